@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dfs.errors import ChunkExists, Conflict, DfsError
+from dfs.errors import ChunkExists, Conflict, DfsError, Overloaded
 from dfs.ids import id_text
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.backup.copies import BackupCopies
@@ -520,7 +520,7 @@ async def test_a_removal_during_a_backup_records_the_chunks_that_it_gives_up(clu
     assert cluster.parts.kept_copies.may_be_lost(handle)
 
 
-@detects(Removal._wait_for_holds, "not self._is_dead(server)", "False")
+@detects(Removal._require_dead, "not self._is_dead(server)", "False")
 @simulated("abcd")
 async def test_a_server_that_returns_while_its_removal_waits_for_a_backup_stays(cluster):
     await cluster.put("/file", [MIB])
@@ -535,6 +535,24 @@ async def test_a_server_that_returns_while_its_removal_waits_for_a_backup_stays(
         await removal
 
 
+@detects(Removal.forget, "if is_queued", "if False")
+@simulated("abcd")
+async def test_a_server_that_returns_while_its_removal_waits_for_another_stays(cluster):
+    await cluster.put("/file", [MIB])
+    first, second = cluster.servers[:2]
+    first.stop()
+    second.stop()
+    await cluster.step(cluster.config.dead_after_s + 2)
+    with cluster.master.pins.hold():
+        forget = cluster.master.administration.removal.forget
+        removals = [cluster.spawn(forget(server.server_id, is_forced=True)) for server in (first, second)]
+        second.start()
+        await cluster.step(5)
+    await removals[0]
+    with pytest.raises(Conflict, match="started again"):
+        await removals[1]
+
+
 async def strand_tail(cluster):
     """Return an open tail whose servers are all dead."""
     handle = await cluster.clients.append("/log", MIB // 2)
@@ -544,7 +562,7 @@ async def strand_tail(cluster):
     return handle
 
 
-@detects(Pins.giving_up.__wrapped__, "while self.has_holds", "while False")
+@detects(Pins.giving_up.__wrapped__, "if self.has_holds", "if False")
 @simulated("abcdef")
 async def test_a_backup_records_a_tail_that_is_discarded_while_it_is_written(cluster):
     handle = await strand_tail(cluster)
@@ -552,7 +570,11 @@ async def test_a_backup_records_a_tail_that_is_discarded_while_it_is_written(clu
         server.hangs_until_s = cluster.now + 8  # delays the backup
     taking = cluster.spawn(backup(cluster))
     await cluster.step(0.5)
-    await cluster.ask(m.EndTail("/log", gives_up=True, is_forced=True))
+    discard = m.EndTail("/log", gives_up=True, is_forced=True)
+    while cluster.parts.tails.all():
+        with contextlib.suppress(Overloaded):  # a client retries
+            await cluster.ask(discard)
+        await cluster.step(1)
     assert cluster.parts.kept_copies.may_be_lost(handle)
     await taking
 
@@ -563,10 +585,10 @@ async def test_a_backup_that_begins_during_a_discard_is_refused(cluster):
     await strand_tail(cluster)
     for server in cluster.servers:
         server.hangs_until_s = cluster.now + 2
-    async with cluster.master.pins.giving_up():
+    with cluster.master.pins.giving_up():
         taking = cluster.spawn(cluster.master.backups._store())
         await cluster.step(0.5)
-    with pytest.raises(DfsError, match="was lost while"):
+    with pytest.raises(DfsError, match="lost or discarded"):
         await taking
 
 

@@ -195,7 +195,8 @@ class ServerAdministration:
         try:
             count, lost = await self.removal.forget(server.server_id, is_forced=message.is_forced)
         except Conflict as error:
-            raise Conflict(f"chunk server {server.name} cannot be removed: {error.message} (--force)") from None
+            hint = "" if message.is_forced or not self._is_dead(server, self._clock.monotonic()) else " (--force)"
+            raise Conflict(f"chunk server {server.name} cannot be removed: {error.message}{hint}") from None
         self._view.forget(server.server_id)
         self._reports.forget(server.server_id)
         return m.RemoveServerReply(server.name, id_text(server.server_id), count, lost)

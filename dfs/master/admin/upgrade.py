@@ -14,6 +14,7 @@ from collections.abc import Mapping
 
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
+from dfs.errors import Overloaded
 from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.ids import new_nonzero_id
 from dfs.log import get_logger
@@ -109,11 +110,16 @@ class UpgradeCoordinator:
     async def _wait_for_registrations(self, deadline: Deadline) -> None:
         """Give the chunk servers time to find a new leader, which otherwise cannot tell their versions."""
         until = deadline.no_later_than(RAISE_WAIT_S)
-        while self._state.level < LEVEL and not until.has_passed:
+        while self._state.level < LEVEL:
             self._leadership.require()
-            servers = (server.server_id for server in self._state.parts.servers.all())
-            if all(map(self._view.get, self._view.offered(servers, self._leadership.clock.monotonic()))):
+            servers, now_s = (
+                (it.server_id for it in self._state.parts.servers.all()),
+                self._leadership.clock.monotonic(),
+            )
+            if all(map(self._view.get, self._view.offered(servers, now_s))) or not self._view.is_new_leader(now_s):
                 return
+            if until.has_passed:
+                raise Overloaded("the new leader is waiting for the chunk servers to register; try again")
             await asyncio.sleep(RAISE_POLL_S)
 
     async def _wait_for_disks(self, deadline: Deadline) -> None:

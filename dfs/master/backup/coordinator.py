@@ -508,7 +508,7 @@ class BackupCoordinator:
                 raise Overloaded("the leader changed while it was writing a checkpoint; try again")
             await self._leadership.propose_or_raise(command)
             if self._pins.unrecorded_loss_count != loss_count:
-                raise Overloaded("a deleted chunk was lost while the leader was writing a checkpoint; try again")
+                raise Overloaded("a chunk was lost or discarded while the leader was writing a checkpoint; try again")
 
         await propose(UnpinExports(0))  # any command advances the state clock, here past all existing garbage
         with self._pins.hold() as since_ms:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
+from dfs.errors import Overloaded
 from dfs.ids import ChunkHandle, ServerId, allocated_ms
 from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.raft_state import MasterState
@@ -18,7 +18,6 @@ from dfs.master.state.views import GarbageChunk
 from dfs.net.messages import Message
 
 SLICE_SIZE: Final = 2000  # chunks examined between two yields to the event loop: a few milliseconds
-HOLD_POLL_S: Final = 0.1  # while giving up a chunk waits for a backup or an export to be pinned
 
 
 class Pins:
@@ -74,14 +73,14 @@ class Pins:
         finally:
             self._holds_ms.remove(since_ms)
 
-    @contextlib.asynccontextmanager
-    async def giving_up(self) -> AsyncIterator[None]:
-        """Enclose a command that gives up a chunk, which the state records only for the pins that it already has.
+    @contextlib.contextmanager
+    def giving_up(self) -> Iterator[None]:
+        """Enclose a command that gives up a tail, which the state records only for the pins that it already has.
 
-        The block waits until the holds have become pins. A hold that begins during the block cannot become one.
+        Raise `Overloaded` until the holds have become pins. A hold that begins during the block cannot become one.
         """
-        while self.has_holds:  # noqa: ASYNC110 - rare, and a checkpoint takes seconds
-            await asyncio.sleep(HOLD_POLL_S)
+        if self.has_holds:
+            raise Overloaded("waiting for a metadata backup or an export that is being written; try again")
         try:
             yield
         finally:

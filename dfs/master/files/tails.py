@@ -195,9 +195,8 @@ class TailCoordinator:
                     raise errors.Conflict(  # unlike NotEnoughServers, the client does not retry this
                         f"{error.message}. If no server has the data any more, run: dfs admin seal FILE --discard"
                     ) from None
-                async with self._pins.giving_up():
-                    if not message.is_forced or not await self._seal_copies(tail):
-                        is_discarded = await self._discard(tail, reported, asked_by, is_forced=message.is_forced)
+                if not message.is_forced or not await self._seal_copies(tail):
+                    is_discarded = await self._discard(tail, reported, asked_by, is_forced=message.is_forced)
             added = stat_path(self._state.parts, message.path).size - size
             names = tuple(server.name for server in map(self._state.parts.servers.get, tail.servers) if server)
             return m.EndTailReply("given_up" if is_discarded else "sealed", added, reported, names)
@@ -221,7 +220,8 @@ class TailCoordinator:
                 "or start them and the file is sealed automatically, or use --force to discard their records"
             )
         try:
-            await self._leadership.propose_or_raise(CommitTail(tail.path, tail.handle, 0, 0, (), (), ()))
+            with self._pins.giving_up():
+                await self._leadership.propose_or_raise(CommitTail(tail.path, tail.handle, 0, 0, (), (), ()))
         except errors.Conflict:
             return False
         log.error(
@@ -622,7 +622,8 @@ class TailCoordinator:
         Records that were appended after the disks were cloned are not included.
         """
         try:
-            await self._fence_and_publish(tail, takes_copies=True)
+            with self._pins.giving_up():  # the copies may be empty
+                await self._fence_and_publish(tail, takes_copies=True)
         except errors.NotEnoughServers:
             return False
         return True

@@ -17,7 +17,7 @@ from dfs.errors import Conflict
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.deletion.orders import Deletions
-from dfs.master.deletion.pins import HOLD_POLL_S, Pins
+from dfs.master.deletion.pins import Pins
 from dfs.master.healing.balance import MoveBudget, plan_balance
 from dfs.master.healing.group_health import dependents
 from dfs.master.healing.group_repair import GroupRepairTask, count_dependents
@@ -45,6 +45,7 @@ UNSEEN_BEATS_MAX = 5  # heartbeats before an order counts as lost; normally the 
 IDLE_RUNS_MAX = 5  # balancing runs without a possible move, after which the cluster counts as settled
 TRIM_WAIT_BEATS = 5  # minimum heartbeat intervals that an unlisted replica is kept, regardless of garbage_grace
 REMOVAL_ROUNDS_MAX = 3  # commits in flight may list the server again
+HOLD_POLL_S = 0.1  # while a removal waits for a backup or an export to be pinned
 
 NO_FAILURES = FailureHistory()
 
@@ -411,7 +412,10 @@ class Removal:
 
         Raise `Conflict` if it holds the only replica of a chunk, unless `is_forced`, or if it returns during removal.
         """
+        is_queued = self._lock.locked()
         async with self._lock:
+            if is_queued:
+                self._require_dead(server_id)
             await self._wait_for_holds(server_id)
             lost = await self.sole_replica_count(server_id)
             if lost and not is_forced:
@@ -436,8 +440,11 @@ class Removal:
         """Wait until the state has all pins. Only then does it record every pinned chunk that loses its last server."""
         while self._pins.has_holds:
             await asyncio.sleep(HOLD_POLL_S)
-            if (server := self._state.parts.servers.get(server_id)) is not None and not self._is_dead(server):
-                raise Conflict("the server started again while its removal waited for a metadata backup or an export")
+            self._require_dead(server_id)
+
+    def _require_dead(self, server_id: ServerId) -> None:
+        if (server := self._state.parts.servers.get(server_id)) is not None and not self._is_dead(server):
+            raise Conflict("it started again while its removal waited for another removal, a backup or an export")
 
     async def _drop_replicas(self, server_id: ServerId, *, is_forced: bool) -> int:
         if not self._state.parts.chunks.replica_count_of(server_id):

@@ -142,6 +142,8 @@ async def _delete_files(cluster: SimCluster, snapshots: Iterable[str]) -> None:
         with contextlib.suppress(DfsError):
             await cluster.change(m.RemoveSnapshot, "/cold", name)
     for tail in list(cluster.parts.tails.all()):
+        while cluster.master.pins.has_holds:
+            await cluster.step(1)
         with contextlib.suppress(Conflict):
             await cluster.ask(m.EndTail(tail.path, gives_up=True, is_forced=True))
     for entry in list_directory(cluster.parts, "/", "", 100)[0]:

@@ -10,7 +10,17 @@ from pathlib import Path
 import pytest
 
 from dfs.clock import Deadline
-from dfs.errors import Conflict, DiskFailed, InvalidArgument, NoQuorum, NotFound, NotLeader, OutcomeUnknown, Unsupported
+from dfs.errors import (
+    Conflict,
+    DiskFailed,
+    InvalidArgument,
+    NoQuorum,
+    NotFound,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    Unsupported,
+)
 from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.master.admin import upgrade
 from dfs.master.admin.upgrade import NewClusterTask
@@ -294,7 +304,8 @@ def test_upgrade_under_a_new_leader_waits_for_every_server_to_register() -> None
         await _register(trio, server, LEVEL)
         trio.group.elect("m2")
         trio.group.elect("m1")
-        assert (await trio.expect(FinishUpgradeReply, FinishUpgrade())).missing == ("chunk server c1",)
+        with pytest.raises(Overloaded, match="waiting for the chunk servers"):
+            await trio.ask(FinishUpgrade())
         await _register(trio, server, LEVEL)
         assert (await trio.expect(FinishUpgradeReply, FinishUpgrade())).level == LEVEL
 
