@@ -9,6 +9,7 @@ import pytest
 
 from dfs.errors import ChunkExists, Conflict, DfsError, Overloaded
 from dfs.ids import id_text
+from dfs.master.admin.administration import ServerAdministration
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.backup.copies import BackupCopies
 from dfs.master.deletion.facts import FactFinder
@@ -19,7 +20,7 @@ from dfs.master.files.tails import TailCoordinator
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.tasks import Removal, SurplusTask
-from dfs.master.state.commands import ReplicaChange
+from dfs.master.state.commands import ChangeReplicas, ReplicaChange
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import WHOLE
@@ -97,6 +98,26 @@ async def test_a_converted_tail_that_is_lost_at_once_is_not_registered(cluster):
     absent.start()
     await cluster.step(12)
     assert (absent.disk.copies(handle), len(cluster.chunks.view(handle).servers)) == ([], 2)
+
+
+@detects(Reports.correct, "any(map(session.recent.was_added, gone))", "False")
+@simulated("abc")
+async def test_a_replica_that_is_stored_again_during_its_removal_is_registered(cluster):
+    (handle,) = await cluster.put("/file", [MIB])
+    await cluster.step(5)
+    cluster.paused.add("repair")
+    server_id, chunk, reports = cluster.servers[0].server_id, cluster.chunks.view(handle), cluster.master.reports
+    recent, propose = reports.sessions[server_id].recent, cluster.master.leadership.propose_or_raise
+
+    async def propose_during_heartbeat(command):
+        if isinstance(command, ChangeReplicas):
+            recent.record([handle], cluster.master.clock.monotonic(), is_held=not command.changes[0].is_added)
+        return await propose(command)
+
+    with patch.object(cluster.master.leadership, "propose_or_raise", propose_during_heartbeat):
+        await reports.correct(server_id, [ReplicaChange(handle, True, chunk.length, chunk.crc)])
+    await cluster.step(5)
+    assert server_id in cluster.chunks.view(handle).servers
 
 
 @detects(gather_without_stragglers, "WAIT_MIN_S,", "60,")
@@ -551,6 +572,27 @@ async def test_a_server_that_returns_while_its_removal_waits_for_another_stays(c
     await removals[0]
     with pytest.raises(Conflict, match="started again"):
         await removals[1]
+
+
+@detects(ServerAdministration.remove, "self._reports.sessions.pop(server.server_id, None)", "pass")
+@simulated("abc")
+async def test_a_server_that_returns_during_its_removal_reports_its_replicas_again(cluster):
+    (handle,) = await cluster.put("/file", [MIB])
+    server, removal = cluster.servers[0], cluster.master.administration.removal
+    server.stop()
+    await cluster.step(cluster.config.dead_after_s + 2)
+    cluster.paused.add("repair")
+
+    async def forget(server_id, *, is_forced):
+        server.start()
+        await cluster.step(5)
+        await removal._drop_replicas(server_id, is_forced=is_forced)
+        raise Conflict("it started again")
+
+    with patch.object(removal, "forget", forget), pytest.raises(Conflict):
+        await cluster.ask(m.RemoveServer(server.name))
+    await cluster.step(5)
+    assert server.server_id in cluster.chunks.view(handle).servers
 
 
 async def strand_tail(cluster):

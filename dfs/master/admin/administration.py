@@ -197,6 +197,11 @@ class ServerAdministration:
         except Conflict as error:
             hint = "" if message.is_forced or not self._is_dead(server, self._clock.monotonic()) else " (--force)"
             raise Conflict(f"chunk server {server.name} cannot be removed: {error.message}{hint}") from None
+        finally:
+            if not self._is_dead(
+                server, self._clock.monotonic()
+            ):  # the map may have lost replicas that it has reported
+                self._reports.sessions.pop(server.server_id, None)
         self._view.forget(server.server_id)
         self._reports.forget(server.server_id)
         return m.RemoveServerReply(server.name, id_text(server.server_id), count, lost)

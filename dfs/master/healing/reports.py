@@ -346,7 +346,8 @@ class Reports:
         """Apply replica changes to the chunk map.
 
         A replica can be deleted while the command that adds it is in flight. The heartbeat that reports the deletion
-        then finds nothing to remove from the map, so this method checks again afterwards.
+        then finds nothing to remove from the map, so this method checks again afterwards. Likewise, a replica can be
+        stored again while its removal is in flight.
         """
         session = self.sessions.get(server_id)
         try:
@@ -360,6 +361,8 @@ class Reports:
         gone = [] if session is None else [handle for handle in listed if session.recent.was_removed(handle)]
         for batch in batches(self._removals(server_id, gone)):
             await self._leadership.propose_or_raise(ChangeReplicas(server_id, tuple(batch)))
+        if session is not None and any(map(session.recent.was_added, gone)):
+            self.request_report(server_id)
 
     # --- queued deletions and uncommitted chunks ------------------------------------------------------
 
