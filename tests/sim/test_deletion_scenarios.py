@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from unittest.mock import patch
 
@@ -20,7 +21,7 @@ from dfs.master.files.tails import TailCoordinator
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.tasks import Removal, SurplusTask
-from dfs.master.state.commands import ChangeReplicas, ReplicaChange
+from dfs.master.state.commands import ChangeReplicas, ReplicaChange, TrimReplicas
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import WHOLE
@@ -464,6 +465,30 @@ async def test_a_backup_stays_if_the_outcome_of_its_last_command_was_unknown(clu
 
 
 # --- surplus replicas
+
+
+@detects(SurplusTask.unlist, "is not sessions[server_id]", "is NotImplemented")
+@simulated("abc")
+async def test_a_replica_that_was_lost_during_its_trim_is_not_listed_again(cluster):
+    (handle,) = await cluster.put("/file", [MIB], 2)
+    await cluster.step(3)
+    propose = cluster.master.leadership.propose_or_raise
+
+    async def restart_during_trim(command):
+        reply = await propose(command)
+        if isinstance(command, TrimReplicas):
+            (server,) = [it for it in cluster.servers if it.server_id == command.server_id]
+            server.stop()
+            server.lose(handle)
+            server.start()
+            await asyncio.sleep(3)
+        return reply
+
+    with patch.object(cluster.master.leadership, "propose_or_raise", restart_during_trim):
+        await cluster.change(m.SetReplication, "/file", 1)
+        await cluster.settle(lambda: not cluster.commands["TrimReplicas"])
+        await cluster.step(3.5)
+    assert not len(cluster.master.healing.trims)
 
 
 @detects(SurplusTask.unlist, "self._reports.request_report(server_id)", "pass")

@@ -277,6 +277,26 @@ async def test_no_group_is_dissolved_if_a_replica_died_since_the_plan(cluster):
     assert cluster.chunks.groups
 
 
+@detects(GroupBuilder._check_departures, "is Liveness.ALIVE", "is not Liveness.DEAD")
+@simulated("abcd", dead_after_s=60.0)
+async def test_no_group_is_dissolved_while_a_replica_is_silent(cluster):
+    group = await convert(cluster)
+
+    async def stop_holder(request):
+        is_expanded = all(len(cluster.chunks.view(it).servers) == 3 for it in group.data)
+        if request == "plan" and is_expanded and cluster.master.erasure.plan().jobs:
+            cluster.holders(group.data[0])[0].stop()
+            cluster.after_request = unchanged
+            await asyncio.sleep(5)
+
+    cluster.paused.add("compaction")  # it makes plans too
+    unchanged, cluster.after_request = cluster.after_request, stop_holder
+    await cluster.change(m.UnsetErasure, "/cold")
+    await wait_until(cluster, lambda: not all(server.is_up for server in cluster.servers))
+    await cluster.step(15)
+    assert cluster.chunks.groups
+
+
 @detects(can_leave, "min(2,", "min(1,")
 @simulated("aabbcc")
 async def test_no_member_leaves_with_all_its_replicas_in_one_rack(cluster):

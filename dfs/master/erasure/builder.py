@@ -22,7 +22,7 @@ from dfs.master.healing.reports import Reports
 from dfs.master.healing.server_set import ServerSet, ServerSnapshot
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.servers.view import ClusterView, why_ineligible
+from dfs.master.servers.view import ClusterView, Liveness, why_ineligible
 from dfs.master.state.commands import FenceWriters, FormGroups, NewGroup, ReplicaChange
 from dfs.master.state.queries.groups import replicas_to_leave
 from dfs.master.state.views import ChunkView
@@ -127,11 +127,12 @@ class GroupBuilder:
 
     def _check_departures(self, job: Job) -> None:
         """The state machine counts the replicas of a leaving member, but does not know which of them are alive."""
-        parts, server_set = self._state.parts, self._monitor.server_set()
+        parts, server_set, now_s = self._state.parts, self._monitor.server_set(), self._clock.monotonic()
         regrouped = {handle for group in job.groups for handle in group.data}
         for old in filter(None, map(parts.chunks.groups.get, job.replaced)):
             for handle, chunk in parts.chunks.member_views(old).items():
-                if not (handle in regrouped or can_leave(chunk.servers, replicas_to_leave(parts, chunk), server_set)):
+                alive = [it for it in chunk.servers if self._view.liveness(it, now_s) is Liveness.ALIVE]
+                if not (handle in regrouped or can_leave(alive, replicas_to_leave(parts, chunk), server_set)):
                     raise Conflict(f"chunk {id_text(handle)} has too few live replicas to leave its erasure group")
 
     async def _build(

@@ -228,6 +228,7 @@ class SurplusTask:
 
     async def unlist(self, chosen: Mapping[ServerId, Sequence[ChunkHandle]]) -> None:
         """Remove replicas from the chunk map, unless the state machine objects, and start their grace period."""
+        sessions = {server_id: self._reports.sessions.get(server_id) for server_id in chosen}
         for server_id, handles in chosen.items():
             if not handles or (server := self._state.parts.servers.get(server_id)) is None:
                 continue
@@ -236,6 +237,9 @@ class SurplusTask:
             except BaseException:
                 self._reports.request_report(server_id)  # otherwise the replicas could be unlisted and forgotten
                 raise
+            if self._reports.sessions.get(server_id) is not sessions[server_id]:  # it may have restarted without them
+                self._reports.sessions.pop(server_id, None)  # so that it reports again
+                continue
             due_s = self._clock.monotonic() + self._wait_s
             for handle in handles:
                 chunk = self._state.parts.chunks.view(handle)
