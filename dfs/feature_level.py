@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 LEVEL_FIRST: Final = 1  # assumed for a node that reports no level
-LEVEL: Final = 4  # the highest level that this release supports
+LEVEL: Final = 5  # the highest level that this release supports
 LEVEL_WRITERS: Final = 2  # chunk handles identify their writer, so that an abandoned upload can be collected
 LEVEL_NAMES: Final = 2  # a directory cannot be moved, copied or restored so that a path below it exceeds the limits
 LEVEL_IMPORTS: Final = 2  # the state records whether it was created by an import
@@ -61,3 +61,4 @@ LEVEL_WRITE_BACK: Final = 4  # directory delegations (dfs.master.state.clients.d
 LEVEL_MIRRORS: Final = 4  # a directory receives the snapshots of another cluster (dfs.net.messages.mirrors)
 LEVEL_ERASURE: Final = 4  # erasure policies and groups (docs/internals/erasure.md)
 LEVEL_SUMMARIES: Final = 4  # a master that supports this level answers `SummarizeState`, whatever the cluster's level
+LEVEL_WORKING_SETS: Final = 5  # narrowed delegations, and conflicts per change (dfs.master.state.clients.working_sets)

@@ -93,9 +93,9 @@ def mount_command(
     status = 1
     try:
         if foreground:
-            status = serve(task, partial(_report_mounted, resolved))
+            status = serve(task, partial(_report_mounted, resolved), warn=_warn)
         else:
-            status = in_background(partial(serve, task, waiting=_report_waiting))
+            status = in_background(partial(serve, task, waiting=_report_waiting, warn=_warn))
     finally:
         if status and is_new:
             with contextlib.suppress(OSError):

@@ -242,6 +242,10 @@ class ClusterAdmin(Caller):
         deadline = Deadline.after(max(self._timeout_s, CHECKPOINT_TIMEOUT_S))
         return self._masters.call(m.TakeBackup(), m.TakeBackupReply, deadline).status
 
+    def delegations(self) -> tuple[m.DelegationStatus, ...]:
+        """Return the mounts that have directory delegations, or have lost them and may still have unsent changes."""
+        return self._ask(m.ListDelegations(), m.ListDelegationsReply).entries
+
     def _recall_all(self) -> None:
         """Make all write-back mounts send their changes, on which the totals of the root directory depend."""
         self._ask(m.Stat("/"), m.StatReply)

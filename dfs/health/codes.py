@@ -46,6 +46,7 @@ class Code(enum.Enum):
     SCHEDULE_LATE = "schedule_late", "schedule", _WARN, _NONE
     MIRROR_STALE = "mirror_stale", "mirror", _FAIL, _DEGRADED
     MIRROR_LOCAL_CHANGES = "mirror_local_changes", "mirror", _WARN, _NONE
+    CHANGES_REJECTED = "changes_rejected", "mount", _WARN, _NOTE
 
     # masters
     NO_LEADER = "no_leader", "quorum", _FAIL, _DEGRADED

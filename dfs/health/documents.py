@@ -42,6 +42,7 @@ def status_json(diagnosis: Diagnosis) -> Json:
         "erasure": erasure_json(cluster.erasure),
         "healing": healing_json(cluster.healing),
         "rollback": None if cluster.rollback is None else asdict(cluster.rollback),
+        "rejections": [asdict(rejection) for rejection in cluster.rejections],
         **fields(cluster, "replication chunk_size level stray_count lost_tail_count time_ahead_ms"),
         "error": None,
     }

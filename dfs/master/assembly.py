@@ -48,6 +48,7 @@ from dfs.master.erasure.builder import GroupBuilder
 from dfs.master.erasure.coordinator import ErasureCoordinator
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.files.chunk_requests import ChunkRequests
+from dfs.master.files.delegate_tracker import DelegateTracker
 from dfs.master.files.delegation_policy import DelegationPolicy
 from dfs.master.files.inline import InlineChunks
 from dfs.master.files.lock_queues import LockQueues
@@ -177,6 +178,7 @@ class Master:
         feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
         self.changes = RecentChanges(feed, leadership, clock)
         self.recalls = Recalls(state, leadership, clock)
+        self.delegates = DelegateTracker(state, leadership, self.recalls)
         self.lock_queues = LockQueues(state, leadership, clock, self.recalls.start)
 
         # Administration
@@ -251,6 +253,7 @@ class Master:
             self.writers.component(),
             self.recalls.component(),
             DelegationPolicy(state, leadership, self.recalls, self.locator).component(),
+            self.delegates.component(),
             self.lock_queues.component(),
             RecentRelocations().component(),
             reports.component(),

@@ -174,6 +174,15 @@ class MasterMetrics:
         yield gauge("dfs_cluster_time_ahead_seconds", text, view.time_ahead_ms / 1000)
         yield gauge("dfs_capacity_bytes", "Capacity of the live chunk servers.", capacity)
         yield gauge("dfs_free_bytes", "Free space on the live chunk servers.", free)
+        yield gauge("dfs_delegating_mounts", "Mounts that hold directory delegations.", view.delegation_count)
+        text = "Rejected deferred changes of mounts that `dfs status` reports."
+        yield gauge("dfs_rejected_changes", text, sum(one.change_count for one in view.rejections))
+        text = "Files with the data of those changes, by their location."
+        places = {
+            place: sum(one.file_count for one in view.rejections if one.is_in_trash is is_in_trash)
+            for place, is_in_trash in (("trash", True), ("namespace", False))
+        }
+        yield gauge("dfs_rejected_files", text, *_by("location", places))
         yield from backup_families(view.backup)
         if view.compaction.state:
             yield from compaction_families(view.compaction)

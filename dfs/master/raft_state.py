@@ -41,17 +41,19 @@ from dfs.master.state.checkpoint.canonical import canonical_dump
 from dfs.master.state.checkpoint.checkpoint import Loader
 from dfs.master.state.cluster import history
 from dfs.master.state.cluster.backups import Backups
-from dfs.master.state.handlers import delegations, history_commands
+from dfs.master.state.handlers import delegations, history_commands, late_changes
 from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.handlers.write_back import write_back
 from dfs.master.state.invariants import check_invariants
 from dfs.master.state.legacy.level1_errors import stored_text
 from dfs.master.state.operations.declarations import Command, Handler
 from dfs.master.state.operations.request_paths import followed
+from dfs.master.state.operations.versions import start_directories
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries.confinement import Subtree
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.net import messages as m
+from dfs.net.parts import CallId
 from dfs.net.security.caller import Caller
 
 TRASH_KEEP_MS = 3 * 24 * 60 * 60 * 1000
@@ -77,6 +79,8 @@ class MasterState:
         self.on_early_expiry: Callable[[EarlyExpiry], None] | None = None
         # Called before a command that may give the content at these paths to other files. It must not raise.
         self.on_share: Callable[[list[str]], None] | None = None
+        # The calls for whose `VersionedReply` this master waits. Applying one fills in the versions. Not replicated.
+        self.awaited_versions: dict[CallId, tuple[tuple[int, int, int], ...]] = {}
         self.fault: str | None = None  # traceback of the last unexpected exception in a handler; the daemon logs it
 
     @property
@@ -127,11 +131,12 @@ class MasterState:
             else:
                 reply = self._run(command, declared.handler)
             if parts.namespace.changes:
-                self._report_changes(command.call.session if isinstance(command, m.Mutation) else b"")
+                delegate = getattr(origin, "key_id", b"") + command.delegate if type(command) is m.WriteBack else b""
+                self._report_changes(command.call.session if isinstance(command, m.Mutation) else b"", delegate)
             if (expired := parts.step()) is not None and self.on_early_expiry is not None:
                 self.on_early_expiry(expired)
             if parts.namespace.changes:
-                self._report_changes(b"")
+                self._report_changes(b"", b"")
         except errors.DfsError as error:
             return m.ErrorReply.of(error)
         except (MemoryError, RecursionError):
@@ -143,7 +148,9 @@ class MasterState:
             return m.ErrorReply.of(errors.InternalError(text))
         return reply
 
-    def _report_changes(self, session: bytes) -> None:
+    def _report_changes(self, session: bytes, delegate: bytes) -> None:
+        if self._parts.delegates.working_sets.watchers:
+            late_changes.record_removals(self._parts, delegate)
         changes, self._parts.namespace.changes = self._parts.namespace.changes, []
         if self.on_inode_change is not None:
             self.on_inode_change(session, changes)
@@ -170,6 +177,7 @@ class MasterState:
         parts.begin_change()
         if type(command) is m.WriteBack:  # the restrictions of a key apply to each of its changes instead
             handler = partial(write_back, execute=partial(self._execute_deferred, key))
+        starts = start_directories(parts, command, key) if command.call in self.awaited_versions else ()
         try:
             if command.call.fence:
                 delegations.require_token(parts, key_id, command.call.fence)
@@ -180,6 +188,8 @@ class MasterState:
             reply = m.ErrorReply(error.code, stored_text(error, parts.level), error.details)
             if error.code == errors.Overloaded.code:
                 return reply  # not stored in the session: the client retries the same call
+        if starts:
+            self.awaited_versions[command.call] = tuple([start.versions(parts) for start in starts])
         return parts.sessions.finish(command.call, reply, key_id)
 
     def _execute(self, command: m.Mutation, handler: Handler, key: m.KeyRecord | None) -> m.Message:

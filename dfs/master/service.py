@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Mapping
 from dfs.errors import DfsError
 from dfs.master.access.control import AccessControl
 from dfs.master.dispatcher import Dispatcher
+from dfs.master.files.versioned_replies import serve_with_versions
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
 from dfs.net.aio.server import AioServer, DirectFuture, FastPath, RequestContext
@@ -54,6 +55,11 @@ class MasterService:
                 refused = DirectFuture()
                 refused.fail(error)
                 return refused
+        if isinstance(message, m.Mutation) and message.call.wants_versions:
+            return serve_with_versions(self._state, message, context, self._admit)
+        return self._admit(message, context)
+
+    def _admit(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
         if context.caller.key_id or self._state.parts.keys or type(message) is m.CreateKey:
             return self._access_control.handle(message, context)
         return self._dispatcher.dispatch(message, context)

@@ -5,21 +5,20 @@ from __future__ import annotations
 import contextlib
 import errno
 import gc
-import json
 import os
 import signal
 import stat
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import Final, NamedTuple, NoReturn
+from typing import Final, NoReturn
 
 from dfs import __version__
-from dfs.client import ClusterAccess
 from dfs.errors import (
     AlreadyExists,
     ConnectionFailed,
@@ -33,23 +32,23 @@ from dfs.errors import (
     Overloaded,
 )
 from dfs.log import configure, get_logger
+from dfs.mount import unsent
 from dfs.mount.access_key import options_for, pinned
-from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, UNSTORED, detach, mount, mounts, set_readahead
+from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, UNSTORED, detach, detach_own, device_at, mount, mounts, set_readahead
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes
 from dfs.mount.handover.state import HandoverState
-from dfs.mount.options import MountOptions
 from dfs.mount.remote.client import MountClient
 from dfs.mount.server import Server, begin, notify
-from dfs.mount.supervisor import RESTART_SIGNAL, TRIAL, Held, Supervisor, new_held, python
+from dfs.mount.supervisor import RESTART_SIGNAL, TRIAL, UNSENT_STATUS, Held, Supervisor, new_held, python
+from dfs.mount.task import Task as Task  # noqa: PLC0414 - earlier releases define it here
 from dfs.system.signals import handled
 
 READY: Final = b"ready"
 RETRY_INTERVAL_S: Final = 1.0  # between attempts to reach the cluster, with the option `wait`
+CLOSE_S: Final = 3.0  # after the unmount, changes that take longer to store are saved to disk first
 LOG_INTERVAL_S: Final = 60.0  # between log entries about these attempts
-# Only mount(2) needs these options. A release that does not know one would refuse to take over after a downgrade.
-_NOT_HANDED_OVER: Final = ("follows_symlinks", "is_remount", "selinux", "key_file")
 _TRANSIENT: Final = (ConnectionFailed, DeadlineExceeded, NoQuorum, NotLeader, Overloaded)
 
 log = get_logger(__name__)
@@ -93,58 +92,6 @@ def _is_dead(mount_point: Path) -> bool:
     return False
 
 
-class Task(NamedTuple):
-    """What to mount and where. Without `log_file`, the log goes to standard error."""
-
-    access: ClusterAccess
-    path: str
-    mount_point: Path
-    options: MountOptions
-    log_file: Path | None
-    source: str = ""  # for the mount table, instead of CLUSTER:PATH
-    key_id: bytes = b""  # of the access key, once the supervisor has loaded it
-
-    def to_text(self, held: Held) -> str:
-        """Serialize this task as the argument of `main`. Other releases read this format.
-
-        The text becomes a command line, so it has the path of the credential, never a secret.
-        """
-        source = self.access
-        access = {"cluster": source.cluster, "masters": source.masters, "old_clients": source.old_clients}
-        access["encrypt"] = source.encrypt
-        if source.key_file is None:
-            access["secret_file"] = str(source.secret_file)
-        else:
-            access |= {"key_file": str(source.key_file), "key_id": self.key_id.hex()}
-        kept = {"memory": held.memory, "device": held.device, "is_ending": held.is_ending}
-        log_file = None if self.log_file is None else str(self.log_file)
-        given = asdict(self.options).items() - asdict(MountOptions()).items()  # an older release may lack a default
-        options = {name: value for name, value in sorted(given) if name not in _NOT_HANDED_OVER}
-        known = {"path": self.path, "folder": str(self.mount_point), "options": options, "log": log_file}
-        return json.dumps({"access": access, "held": kept, **known})
-
-    @classmethod
-    def from_text(cls, text: str) -> tuple[Task, Held]:
-        known = json.loads(text)
-        access = known["access"]
-        secret_file, key_file = (Path(access[name]) if name in access else None for name in ("secret_file", "key_file"))
-        task = cls(
-            ClusterAccess(
-                access["cluster"],
-                tuple(access["masters"]),
-                secret_file,
-                key_file=key_file,
-                encrypt=access.get("encrypt", False),
-            ),
-            known["path"],
-            Path(known["folder"]),
-            MountOptions(**known["options"]),
-            None if known["log"] is None else Path(known["log"]),
-            key_id=bytes.fromhex(access.get("key_id", "")),
-        )
-        return task, Held(**known["held"], can_resend=True)
-
-
 def _check_hidden_files(task: Task) -> None:
     """Refuse a mount point that contains files which a restarted daemon must read: it would deadlock on itself."""
     for path in (Path(sys.prefix), task.access.secret_file, task.access.key_file, task.log_file):
@@ -160,17 +107,25 @@ def serve(
     leave: Callable[[], None] = lambda: None,
     *,
     waiting: Callable[[DfsError], None] = lambda _error: None,
+    warn: Callable[[str], None] = lambda _text: None,
 ) -> int:
     """Mount the file system, serve it until it is unmounted, and return the exit status.
 
     The daemon calls `ready` when the mount is usable, and `waiting` once if it starts to wait for the cluster. The
     supervisor calls `leave` after it has forked the first daemon. SIGINT and SIGTERM unmount and commit dirty data.
+    `warn` gets a message for each earlier mount whose changes are still unsent.
     """
     _check_hidden_files(task)
     configure("mount", str(task.mount_point), "info", task.log_file)
     if task.access.secret_file is not None:  # the working directory changes; the path of a key file is absolute
         task = task._replace(access=replace(task.access, secret_file=task.access.secret_file.absolute()))
-    return _supervise(task, new_held(), ready, leave, waiting)
+
+    def prepare(client: MountClient) -> None:
+        _wait_for_cluster(client, is_patient=task.options.is_patient, waiting=waiting)
+        for directory in unsent.resume(task):
+            warn(f"changes of an earlier mount are still being sent; see its log. They are saved in {str(directory)!r}")
+
+    return _supervise(task, new_held(), ready, leave, prepare)
 
 
 def _supervise(
@@ -178,21 +133,24 @@ def _supervise(
     held: Held,
     ready: Callable[[], None],
     leave: Callable[[], None] = lambda: None,
-    waiting: Callable[[DfsError], None] = lambda _error: None,
+    prepare: Callable[[MountClient], None] = lambda _client: None,
 ) -> int:
     access = pinned(task.access, task.key_id)
     task = task._replace(access=access, key_id=b"" if access.key is None else access.key.id)
 
     def work(held: Held) -> None:
         try:
-            _serve(task, held, ready, waiting)
+            _serve(task, held, ready, prepare)
         except Exception:
             if not held.is_first:  # standard error is /dev/null by now
                 log.exception("mount_server_failed")
             raise
 
     supervisor = Supervisor(work, lambda held: [*python("dfs.mount.daemon"), task.to_text(held)], held)
-    return supervisor.run(leave)
+    if (status := supervisor.run(leave)) != UNSENT_STATUS:
+        return status
+    os.close(held.device)  # programs that still use a detached mount get an error
+    return unsent.keep_sending(task, held)
 
 
 def _wait_for_cluster(client: MountClient, *, is_patient: bool, waiting: Callable[[DfsError], None]) -> None:
@@ -214,7 +172,7 @@ def _wait_for_cluster(client: MountClient, *, is_patient: bool, waiting: Callabl
             return
 
 
-def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[[DfsError], None]) -> None:
+def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[[MountClient], None]) -> None:
     """Run one daemon: the first one, which mounts, or a successor, which takes over."""
     gc.disable()  # restoring the handover state creates no garbage, and collections would dominate its time
     handover, supervisor = HandoverState(held.memory), os.getppid()
@@ -228,12 +186,13 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
 
     with MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls) as client:
         if held.is_first:
-            _wait_for_cluster(client, is_patient=options.is_patient, waiting=waiting)
+            prepare(client)
             if task.access.uses_key:
                 options = options_for(client.keys.own(), options, client.cluster_status().level)
             fd = mount(mount_point, task.source or f"{task.access.cluster}:{task.path}", options)
         else:
             fd = held.device
+        device = handover.device_number(device_at(mount_point))
         locks = k.LOCKS if options.has_locks else k.NOTHING
         try:
             features = begin(fd, locks) if held.is_first else k.WANTED  # a successor has them in the handover state
@@ -276,9 +235,24 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], waiting: Callable[
             server.run()
         except SystemExit:
             with contextlib.suppress(OSError):
-                detach(mount_point)
+                detach_own(mount_point, fd, device)
             server.run(UNMOUNT_WAIT_S)
+        _close(filesystem, is_supervised=os.getppid() == supervisor)
         log.info("unmounted", folder=mount_point)  # keep the device open: threads still use its descriptor number
+
+
+def _close(filesystem: Filesystem, *, is_supervised: bool) -> None:
+    """Store the remaining changes. If that fails or takes long, exit and leave them to the supervisor."""
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, signal.SIG_IGN)
+    closing = threading.Thread(target=filesystem.close, name="dfs-mount-close", daemon=True)
+    closing.start()
+    closing.join(CLOSE_S)
+    if is_supervised and filesystem.unsent_paths():
+        os._exit(UNSENT_STATUS)  # the handover state is valid at every moment
+    closing.join()
+    for path in filesystem.unsent_paths():
+        log.error("mount_bytes_lost", path=path, reason="the supervisor has exited")
 
 
 def _stop(_number: int, _frame: object) -> NoReturn:

@@ -10,6 +10,7 @@ import ctypes
 import errno
 import os
 import re
+import select
 import shutil
 import socket
 import subprocess
@@ -76,12 +77,8 @@ class Mount:
 
 def mounts() -> list[Mount]:
     """Return the dfs mounts of this mount namespace."""
-    try:
-        table = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
-    except FileNotFoundError:  # not Linux, so dfs cannot be mounted
-        return []
     found = []
-    for line in table.splitlines():
+    for line in _mount_table():
         fields, _, rest = line.partition(" - ")
         kind, source, words = rest.split(" ", 2)
         if kind == FILE_SYSTEM_TYPE:
@@ -92,6 +89,27 @@ def mounts() -> list[Mount]:
                 Mount(Path(_unescaped(mount_point)), _unescaped(source), number, options, int(user[1]) if user else 0)
             )
     return found
+
+
+def _mount_table() -> list[str]:
+    try:
+        return Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape").splitlines()
+    except FileNotFoundError:  # not Linux, so dfs cannot be mounted
+        return []
+
+
+def device_at(mount_point: Path) -> str:
+    """Return the device number of the topmost file system on a mount point, or "" if there is none."""
+    rows = (line.split(" ") for line in reversed(_mount_table()))
+    return next((fields[2] for fields in rows if Path(_unescaped(fields[4])) == mount_point), "")
+
+
+def detach_own(mount_point: Path, fd: int, device: str) -> None:
+    """Detach the file system that `fd` serves, whose number is `device`, unless another one has taken its place."""
+    poll = select.poll()
+    poll.register(fd, select.POLLERR)  # after the unmount, another file system can get its number
+    if device_at(mount_point) == device and not poll.poll(0):
+        detach(mount_point)
 
 
 def mount_point_names() -> set[str]:
@@ -282,7 +300,7 @@ def _failure_text(mount_point: Path, error: OSError) -> str:
         return "some of its changes were rejected. Check the log of the mount and the trash, then try again"
     return (
         f"cannot commit its dirty data ({error.strerror}){f' of {unstored}' if unstored else ''}."
-        " Remove the cause and try again, or risk losing that data with: dfs umount --lazy"
+        " Remove the cause and try again, or leave the daemon to retry in the background with: dfs umount --lazy"
     )
 
 

@@ -59,6 +59,7 @@ class ChangeFeed:
         self._has_ended = threading.Event()
         self._lock = threading.RLock()  # guards the position in the feed, and gaps
         self._registering = threading.Lock()  # held during a `WatchInodes` call; taken before `_lock`
+        self._queueing = threading.Lock()  # a change leaves the daemon's caches and enters the queues in one step
         self._has_pending = threading.Event()
         self._watched_s = -math.inf  # when a watch was last requested, if that was after the last gap
 
@@ -86,28 +87,45 @@ class ChangeFeed:
 
     def invalidate(self, changes: Iterable[tuple[int, str, int]]) -> None:
         """Treat changes of this mount, which the feed omits, like those of another client."""
-        for change in changes:
-            for queue, notification in self._changed(*change):
-                if self._is_started:
-                    self._invalidator.send(queue, notification)
+        with self._queueing:
+            for change in changes:
+                for queue, notification in self._changed(*change):
+                    if self._is_started:
+                        self._invalidator.send(queue, notification)
 
     def catch_up(self) -> None:
         """Make the changes that are complete now visible on this mount. The calling request must hold no directory."""
         if not self._is_started:
             return
-        asked_s, deadline, is_complete = time.monotonic(), Deadline.after(CATCH_UP_S), False
-        if (interest := self._nodes.freshness.interest) is not None:
-            interest.exclude_running_requests()
-        self.register()
-        with suppress(DfsError):
-            feed, last, watch = self._position()
-            reply = self._client.changes_since(feed, last, 0, TIMEOUT_S, watch)
-            is_complete = not reply.is_gap
-            self._invalidate(reply)  # the polling thread gets these changes too, and it handles a gap
+        asked_s, deadline = time.monotonic(), Deadline.after(CATCH_UP_S)
+        is_complete = self._fetch()
         while not ((is_complete or self._polled_s >= asked_s) and self._sweeper.is_idle):
             if deadline.has_passed or self._has_ended.wait(CATCH_UP_POLL_S):
                 break
         self._invalidator.wait(deadline)
+
+    def reveal(self, directories: Iterable[Node], caller: k.Header) -> None:
+        """Like `catch_up`, for a request that holds these directories. It cannot wait, so the next ones do."""
+        is_followed = self._is_started and self._nodes.freshness.is_tracked(time.monotonic())
+        if not (is_followed and self._fetch() and self._sweeper.is_idle):
+            self.invalidate((directory.inode, "", 0) for directory in directories)
+        marks = self._invalidator.marks()
+        self._nodes.barriers.add(marks, caller)
+        for node_id in marks:
+            self._send(k.invalidate_inode(node_id, with_pages=False))
+
+    def _fetch(self) -> bool:
+        """Queue the invalidations for the changes that are complete now. Return whether the feed had all of them."""
+        if (interest := self._nodes.freshness.interest) is not None:
+            interest.exclude_running_requests()
+        self.register()
+        try:
+            feed, last, watch = self._position()
+            reply = self._client.changes_since(feed, last, 0, TIMEOUT_S, watch)
+        except DfsError:
+            return False
+        self._invalidate(reply)  # the polling thread gets these changes too, and it handles a gap
+        return not reply.is_gap
 
     def _send(self, notification: Notification) -> None:
         if not self._nodes.is_uncached(k.invalidated_node(notification)):
@@ -147,6 +165,7 @@ class ChangeFeed:
 
     def poll(self) -> bool:
         """Wait for the next changes, and invalidate what they affect. Return whether all of them were unrelated."""
+        self._invalidator.wait_for_room()
         has_changes = not self._is_started and self.register()
         asked_s, (feed, last, watch) = time.monotonic(), self._position()
         reply = self._client.changes_since(feed, last, 0 if has_changes else WAIT_MS, TIMEOUT_S, watch)
@@ -223,11 +242,12 @@ class ChangeFeed:
     def _invalidate(self, reply: m.FollowChangesReply) -> list[tuple[int, Notification]]:
         """Queue the invalidations for the changes in a reply, and return them with their queues."""
         distinct: dict[bytes, tuple[int, Notification]] = {}  # many changes concern the same directory
-        for change in reply.inodes:
-            for queue, notification in self._changed(*change):
-                distinct[b"".join(notification)] = queue, notification
-        for queue, notification in distinct.values():
-            self._invalidator.send(queue, notification)
+        with self._queueing:
+            for change in reply.inodes:
+                for queue, notification in self._changed(*change):
+                    distinct[b"".join(notification)] = queue, notification
+            for queue, notification in distinct.values():
+                self._invalidator.send(queue, notification)
         return list(distinct.values())
 
     def _changed(self, directory_inode: int, name: str, inode: int) -> Iterator[tuple[int, Notification]]:
@@ -236,7 +256,11 @@ class ChangeFeed:
             yield (node.parent or node).id, k.invalidate_inode(node.id, with_pages=False)
         for directory in self._nodes.changed_remotely(directory_inode) if directory_inode else ():
             yield directory.id, k.invalidate_inode(directory.id, with_pages=True)  # its cached listing
-            if self._nodes.has_dentry(directory, name):  # only if necessary, because this waits for the directory lock
+            if not name:  # any of its entries may change without a further report
+                yield from self._everything_in(directory, time.monotonic() - TRACKED_VALID_S - REPEAT_S)
+            elif self._nodes.has_dentry(
+                directory, name
+            ):  # only if necessary, because this waits for the directory lock
                 yield directory.id, k.invalidate_entry(directory.id, name)
             if name == SNAPSHOTS and (snapshots := directory.children.get(name)) is not None:
                 yield from self._snapshots_changed(snapshots)
@@ -248,8 +272,10 @@ class ChangeFeed:
         self._nodes.snapshots_changed(node)
         return self._everything_in(node)
 
-    def _everything_in(self, node: Node) -> Iterator[tuple[int, Notification]]:
-        for name in (*tuple(node.children), *(self._nodes.take_absent(node) if node.absent else ())):
+    def _everything_in(self, node: Node, since_s: float = -math.inf) -> Iterator[tuple[int, Notification]]:
+        """Yield the invalidations of a node and its dentries, except those that the kernel got before `since_s`."""
+        present = [name for name, child in node.children.copy().items() if child.replied_s >= since_s]
+        for name in (*present, *(self._nodes.take_absent(node) if node.absent else ())):
             yield node.id, k.invalidate_entry(node.id, name)
         yield node.id, k.invalidate_inode(node.id, with_pages=node.kind is Kind.DIRECTORY)
 

@@ -6,6 +6,7 @@ import os
 import struct
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -104,6 +105,8 @@ class Filesystem:
         if inherited is None:
             handover.save_mount_info(info)
             client.adapter.keep_open()
+        self._versions = client.versions
+        self._versions.attach(self._nodes)
         self._contents: dict[Node, Content] = {}
         self._feed = ChangeFeed(client, self._nodes, notify)
         self._write_back = client.write_back
@@ -164,13 +167,28 @@ class Filesystem:
         self._write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
 
     def _wrapped(self, handlers: dict[type[k.Body], Handler]) -> dict[type[k.Body], Handler]:
-        """Add fencing, the lease of unlinked files and the reports of rejected changes to the handlers."""
-        handlers |= {body: _fenced(handlers[body]) for body in _MUTATING}
+        """Add fencing, revealing, the lease of unlinked files and the reports of rejected changes to the handlers."""
+        handlers |= {body: partial(self._mutate, handlers[body]) for body in _MUTATING}
         handlers |= {body: _followed(handlers[body], self._lease.note_deletion) for body in _DELETING}
         if self._write_back.is_enabled:
             reports = RejectionReports(self._write_back.sender.rejections, self._nodes, self._contents, self._calls)
             handlers |= reports.around(handlers, _MUTATING)
         return handlers
+
+    def _mutate(
+        self, handler: Handler, header: k.Header, body: k.Body
+    ) -> tuple[bytes | bytearray | memoryview, ...] | None:
+        """Run a handler whose mutations depend on the locks of the caller's session. Whether it succeeds or fails,
+        reveal the earlier changes of other clients in its directories."""
+        token = current_change.set(Scope(None, Sessions(session_of(header.pid))))  # as `changing`, which is slower
+        try:
+            return handler(header, body)
+        finally:
+            current_change.reset(token)
+            if behind := self._versions.behind:
+                held = header.node, body.new_parent if isinstance(body, k.Rename) else 0
+                if directories := [node for one in held if (node := behind.pop(one, None)) is not None]:
+                    self._feed.reveal(directories, header)
 
     def _restore_handles(self, handover: HandoverState) -> dict[int, int]:
         """Reopen the previous daemon's handles. Return them by the request that opened each, which may be resent."""
@@ -214,7 +232,7 @@ class Filesystem:
     def undo(self, header: k.Header, body: k.Body, answer: tuple[bytes | bytearray | memoryview, ...]) -> None:
         """Forget the size, the handle and the references in a reply that a killed process did not receive."""
         if (resized := self._nodes.get(_resized_node(header, body, answer))) is not None:
-            resized.size_bounds.forget()
+            resized.kernel_size.forget()
         if type(body) in _OPENING:
             (handle,) = _ID.unpack_from(answer[-1])
             release = _OPENING[type(body)]
@@ -229,16 +247,24 @@ class Filesystem:
         """Start background commits of old dirty data."""
         self._files.commit_due()
 
+    def unsent_paths(self) -> list[str]:
+        """Return the cluster paths of the files and deferred changes that the masters do not have."""
+        dirty = [content.node.shown_path for content in tuple(self._contents.values()) if content.is_dirty]
+        return sorted({*dirty, *self._write_back.unsent_paths()})  # in this order, in which data moves
+
     def close(self) -> None:
-        """Commit all dirty data, and stop the background threads."""
+        """Try once to store all changes. What is left stays in the handover state, and so do the locks."""
         self._feed.close()
         self._locks.close()
         try:
             self._files.close()
         finally:
             self._write_back.close()
-            self._lease.end()
-            self._holder.close()
+            if self.unsent_paths():
+                self._lease.close()
+            else:
+                self._lease.end()
+                self._holder.close()
 
 
 def _resized_node(header: k.Header, body: k.Body, answer: tuple[bytes | bytearray | memoryview, ...]) -> int:
@@ -253,19 +279,6 @@ def _resized_node(header: k.Header, body: k.Body, answer: tuple[bytes | bytearra
         case k.Create() if body.flags & os.O_TRUNC:
             return int(_ID.unpack_from(answer[0])[0])
     return 0
-
-
-def _fenced(handler: Handler) -> Handler:
-    """Return a handler whose mutations depend on the locks of the caller's session."""
-
-    def handle(header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
-        token = current_change.set(Scope(None, Sessions(session_of(header.pid))))  # as `changing`, which is slower
-        try:
-            return handler(header, body)
-        finally:
-            current_change.reset(token)
-
-    return handle
 
 
 def _followed(handler: Handler, after: Callable[[], None]) -> Handler:

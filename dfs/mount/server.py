@@ -96,7 +96,7 @@ class Server:
         self._threads.start()
 
     def run(self, wait_s: float = math.inf) -> None:
-        """Serve until the unmount, or for at most `wait_s`. Then commit all dirty data."""
+        """Serve until the unmount, or for at most `wait_s`."""
         until_s = time.monotonic() + wait_s
         while not self._has_ended.is_set() and time.monotonic() < until_s:
             self._tick.wait(WATCH_S if self._interrupted else TICK_S)
@@ -106,7 +106,6 @@ class Server:
                 self._filesystem.commit_due()
             except Exception:  # background commits must continue after a bug
                 log.exception("mount_tick_failed")
-        self._filesystem.close()
 
     # --- threads --------------------------------------------------------------------------------------------
 

@@ -31,6 +31,7 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 RESTART_SIGNAL: Final = signal.SIGUSR1  # restart with the installed version
 SIGNALS: Final = (*STOP_SIGNALS, RESTART_SIGNAL)
 TRIAL: Final = "trial"  # as the last argument: only check that this version could take over
+UNSENT_STATUS: Final = os.EX_TEMPFAIL  # of a daemon that has unmounted with changes that it could not store
 CAN_RESEND: Final = b"again"  # sent with the device descriptor: whether the kernel can resend requests
 CANNOT_RESEND: Final = b"once"
 
@@ -103,7 +104,7 @@ class Supervisor:
             signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # never forward a signal to a PID that may be reused
             status = os.waitstatus_to_exitcode(self._reap())
             self._daemon_pid = 0
-            if not status or self._held.is_first:
+            if status in (0, UNSENT_STATUS) or self._held.is_first:
                 return status if status >= 0 else 128 - status  # the shell's convention for a signal
             if self._is_restarting:
                 self._exec_installed()

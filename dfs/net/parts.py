@@ -37,6 +37,7 @@ class CallId(Part, frozen=True, array_like=True, gc=False):
     first_unacked: int
     fence: bytes = b""
     under: bytes = b""  # the sender's directory delegations (dfs.net.messages.write_back)
+    wants_versions: bool = False  # the reply may be a `VersionedReply`
 
 
 class Kind(enum.IntEnum):

@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 
 from dfs.cli import output
 from dfs.cli.admin.backup import admin_backup
+from dfs.cli.admin.delegations import admin_delegations
 from dfs.cli.admin.disks import DISK_COMMANDS
 from dfs.cli.admin.export import admin_export
 from dfs.cli.admin.members import MEMBER_COMMANDS, ini_lines
@@ -50,6 +51,7 @@ for _subcommand in (
     *MEMBER_COMMANDS,
     admin_accept_rollback,
     admin_backup,
+    admin_delegations,
     admin_export,
     admin_import,
     admin_recover,

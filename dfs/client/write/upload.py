@@ -121,7 +121,7 @@ class Upload(Caller):
         # Fast path for inline files.
         if (content := _small(source, self._reserve.inline_size_max(replication))) is not None:
             meter.advance(len(content))
-            return self.finish(commit, (_inline_chunk(content),))
+            return self.finish(commit, (inline_chunk(content),))
         if isinstance(commit, m.AppendExtents):
             replication = self._replication_for(commit)
 
@@ -196,7 +196,7 @@ class Upload(Caller):
     def store_pack(self, data: memoryview, name: str, replication: int, cancellation: Cancellation) -> NewChunk:
         """Store `data`, the content of several small files, as one chunk; `name` describes it in error messages."""
         if len(data) <= self._reserve.inline_size_max(replication):
-            return _inline_chunk(bytes(data))
+            return inline_chunk(bytes(data))
         part = _Part(0, len(data), partial(_MemoryFile(data).pieces, 0, len(data)))
         with self._allocator(replication) as allocator:
             return self.store_part(part, name, allocator, lambda _sent: None, cancellation)
@@ -204,7 +204,7 @@ class Upload(Caller):
     def store_small_file(self, data: memoryview, name: str, replication: int) -> NewChunk:
         """Like `store_pack`, for a whole file of a mount at feature level 3, which has a higher inline limit."""
         if len(data) <= m.INLINE_FILE_SIZE_MAX and self._reserve.inline_size_max(replication):
-            return _inline_chunk(bytes(data))
+            return inline_chunk(bytes(data))
         return self.store_pack(data, name, replication, Cancellation())
 
     def _store_refused(self, chunk: NewChunk, replication: int) -> NewChunk:
@@ -327,7 +327,7 @@ class Upload(Caller):
         if may_be_inline and part.length <= allocator.inline_size_max:
             (content,) = map(bytes, part.pieces())
             reached(part.length)
-            return _inline_chunk(content)
+            return inline_chunk(content)
         failed: dict[ServerId, None] = {}
         failures: list[str] = []
         stalled_s = advanced_s = 0.0
@@ -438,7 +438,7 @@ def _small(source: Path | BinaryIO, size_max: int) -> bytes | None:
     return source.read() if 0 < end - start <= size_max else None
 
 
-def _inline_chunk(content: bytes) -> NewChunk:
+def inline_chunk(content: bytes) -> NewChunk:
     """Return a chunk whose data is sent to the masters in the commit request instead of to chunk servers."""
     return NewChunk(ChunkHandle(b""), len(content), crc32c(content), (), content)
 

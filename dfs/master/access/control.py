@@ -19,9 +19,7 @@ from dfs.errors import (
     AccessDenied,
     AuthenticationFailed,
     DfsError,
-    InternalError,
     InvalidArgument,
-    OutcomeUnknown,
     Overloaded,
     ProtocolError,
 )
@@ -31,6 +29,7 @@ from dfs.master.access.grants import KeyGrants
 from dfs.master.access.limits import KeyLimits
 from dfs.master.access.replies import redacted
 from dfs.master.component import Component
+from dfs.master.finishing import finished_by
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.access.append_only import with_denials
@@ -57,7 +56,6 @@ KEY_STALE_MAX_MS: Final = 1000  # a follower must not serve a revoked key for lo
 SWEEP_EVERY_S: Final = 0.25  # interval for closing the connections of keys that are no longer valid
 
 Dispatch: TypeAlias = Callable[[m.Message, RequestContext], Awaitable[m.Message]]
-Finish: TypeAlias = Callable[[m.Message], m.Message]
 
 
 class ForwardedContext(RequestContext, frozen=True, gc=False):
@@ -176,7 +174,7 @@ class AccessControl:
                 return self._dispatch(request, context)
             self._expect(request)
             answer = self._dispatch(request, context)
-            return _then(answer, lambda reply: self._audited(request, context, self._explained(request, reply)))
+            return finished_by(answer, lambda reply: self._audited(request, context, self._explained(request, reply)))
         if not is_known(self._state.parts.keys, context.caller):
             return self._handle_after_barrier(request, context)
         return self._handle_key(request, context)
@@ -208,7 +206,7 @@ class AccessControl:
         answer = self._dispatch(admitted, context)
         self._in_progress[key.key_id] += 1
         self._in_progress_count += 1
-        return _then(answer, finish)
+        return finished_by(answer, finish)
 
     def _admit(self, key: m.KeyRecord, caller: Caller, request: m.Message) -> m.Message:
         """Do the checks that need no log entry, and return the request to serve."""
@@ -280,39 +278,3 @@ def _is_audited(request: m.Message) -> bool:
     """A request that a master does not serve has no declaration, and is audited."""
     operation = OPERATIONS.get(type(request))
     return operation is None or operation.is_audited
-
-
-def _then(answer: Awaitable[m.Message], finish: Finish) -> Awaitable[m.Message]:
-    """Pass the outcome of a request through `finish`, exactly once. A `DfsError` becomes an `ErrorReply`."""
-    if not isinstance(answer, DirectFuture):
-        return _await_then(answer, finish)
-    finished = DirectFuture()
-
-    def on_done(_: DirectFuture) -> None:
-        try:
-            try:
-                reply = answer.result()
-            except DfsError as error:
-                reply = m.ErrorReply.of(error)
-            except Exception:
-                finish(m.ErrorReply(InternalError.code, ""))
-                raise
-            reply = finish(reply)
-        except Exception as error:  # noqa: BLE001 - a bug, which the RPC server logs
-            finished.fail(error)
-        else:
-            finished.set_result(reply)
-
-    answer.then(on_done)
-    return finished
-
-
-async def _await_then(answer: Awaitable[m.Message], finish: Finish) -> m.Message:
-    try:
-        reply = await answer
-    except DfsError as error:
-        reply = m.ErrorReply.of(error)
-    except BaseException:  # cancelled at its deadline, or a bug
-        finish(m.ErrorReply(OutcomeUnknown.code, ""))
-        raise
-    return finish(reply)

@@ -22,6 +22,7 @@ from dfs.master.servers.view import ClusterView, Liveness, ServerView, replaced_
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.rights import EVERY_KEY
 from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.queries.rejections import current_rejections
 from dfs.master.state.queries.space import space_status
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
@@ -63,7 +64,7 @@ class ClusterStatusReporter:
     def current(self) -> m.GetClusterStatusReply:
         """Return this master's current view of the cluster. It is only meaningful on the leader."""
         state, now_s = self._state, self._clock.monotonic()
-        servers = state.parts.servers.all()
+        servers, now_ms = state.parts.servers.all(), state.parts.clock_at(self._clock.wall_ms())
         live = self._view.offered((server.server_id for server in servers), now_s)
         replaced = replaced_servers(servers, self._view)  # hidden, because the same daemon now runs with new disks
         unclaimed, stored_size = self._reports.unclaimed.space(
@@ -87,6 +88,8 @@ class ClusterStatusReporter:
             time_ahead_ms=max(0, state.parts.calendar_ms - self._clock.wall_ms()),
             lost_tail_count=len(self._tails.lost_tails()),
             erasure=self._erasure.status(),
+            rejections=tuple(current_rejections(state.parts, now_ms)),
+            delegation_count=len(set(state.parts.delegates.holders.values())),
         )
 
     def depends_on(self, server_id: ServerId) -> bool:

@@ -315,13 +315,13 @@ class ChunkLocator:
         )
 
     def _accepts_inline(self, replication: int) -> bool:
-        """Return whether clients may send the data of small chunks to the masters, inside the commit request.
-
-        The masters must have memory for it, and a quorum of masters must be at least as large as the required number of
-        replicas.
-        """
+        """Return whether clients may send the data of small chunks to the masters, inside the commit request."""
         if self._state.level < LEVEL_INLINE or self._state.parts.chunks.inline.memory_size >= INLINE_OFFERED_MAX:
             return False
+        return self.is_inline_durable(replication)
+
+    def is_inline_durable(self, replication: int) -> bool:
+        """Return whether a quorum of masters is at least as large as the number of replicas that a write needs."""
         return len(self._masters()) // 2 + 1 >= self._needed(replication)
 
     def new_handle(self) -> ChunkHandle:

@@ -48,7 +48,7 @@ class DelegationPolicy:
     def _recall(self, subtrees: list[str], path: str, sender: bytes) -> None:
         if self._leadership.is_leader:
             for delegate in {self._state.parts.delegates.holders[subtree] for subtree in subtrees}:
-                self._recalls.recall_directories(delegate)
+                self._recalls.recall_directories(delegate, is_awaited=True)
                 if delegate != sender:
                     self._contest(path)
 
@@ -77,7 +77,7 @@ class DelegationPolicy:
         """Recall all delegations while no data can be stored, so that programs get that error from their calls."""
         if (holders := self._state.parts.delegates.holders) and not self._can_store():
             for delegate in holders.values():
-                self._recalls.recall_directories(delegate)
+                self._recalls.recall_directories(delegate, is_awaited=False)
 
     def _can_store(self) -> bool:
         try:

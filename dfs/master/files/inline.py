@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Final
 
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 
 from dfs.checksum import crc32c
 from dfs.clock import Clock, Deadline
-from dfs.errors import DfsError, Overloaded, ProtocolError
+from dfs.errors import DfsError, NotEnoughServers, Overloaded, ProtocolError
 from dfs.feature_level import LEVEL_INLINE
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
@@ -66,10 +67,26 @@ class InlineChunks:
         self._connections, self._clock, self._view = connections, clock, view
         self._lock = asyncio.Lock()  # concurrent moves of one chunk would conflict
         self._moving: set[asyncio.Task[None]] = set()
+        self._may_have_weak = True  # see `weak_chunks`
 
     def component(self) -> Component:
         older_clients = Interceptor((m.Locate, m.LocateMany), lambda query: not query.takes_inline, self.without_inline)
-        return Component(interceptors=[older_clients], tasks=[InlineTask(self, self._state)])
+        return Component(interceptors=[older_clients], tasks=[InlineTask(self, self._state)], on_applied=self._record)
+
+    def _record(self, command: m.Message | None) -> None:
+        self._may_have_weak |= command is None or (type(command) is m.WriteBack and bool(command.chunks))
+
+    def weak_chunks(self) -> list[ChunkHandle]:
+        """Return some inline chunks that need more copies than a quorum of masters has.
+
+        A mount sends such chunks if the chunk servers cannot take its deferred changes.
+        """
+        if not self._may_have_weak or self._locator.is_inline_durable(m.REPLICATION_MAX):
+            return []
+        goals = self._by_goal(handle for handle, _ in self._state.parts.chunks.inline.items())
+        weak = [one for goal, handles in goals.items() if not self._locator.is_inline_durable(goal) for one in handles]
+        self._may_have_weak = bool(weak)
+        return weak[:MOVE_BATCH]
 
     # --- accepting inline chunks ----------------------------------------------------------------------
 
@@ -263,7 +280,7 @@ def _inline_handles(reply: m.Message) -> list[ChunkHandle]:
 
 
 class InlineTask:
-    """Moves the oldest inline chunks to chunk servers while inline chunks use more than `KEPT_MAX` bytes."""
+    """Moves inline chunks to chunk servers: the weak ones, and the oldest while all use more than `KEPT_MAX` bytes."""
 
     name = "inline"
     interval_s = 1.0
@@ -272,6 +289,9 @@ class InlineTask:
         self._chunks, self._state = chunks, state
 
     async def run_once(self) -> None:
+        if weak := self._chunks.weak_chunks():
+            with suppress(NotEnoughServers):  # `dfs status` reports that
+                await self._chunks.move(weak)
         while self._state.parts.chunks.inline.memory_size > KEPT_MAX:
             oldest = [handle for handle, _ in islice(self._state.parts.chunks.inline.items(), MOVE_BATCH)]
             if not await self._chunks.move(oldest):

@@ -62,6 +62,28 @@ class _LockRecall(_Recall):
     delegation: m.Delegation
 
 
+@dataclass(slots=True)
+class _DirectoryRecall:
+    """The timeout runs from when a request first waits for the delegate, and starts again with each new batch."""
+
+    began_s: float
+    count: int  # of the delegate's changes that have arrived
+    awaited: _Recall | None = None
+    extended_s: float = 0.0  # the waiting time before the last batch
+
+    def record_batch(self, count: int) -> None:
+        if count > self.count and self.awaited is not None:
+            self.extended_s, self.awaited.waited_s = self.extended_s + self.awaited.waited_s, 0.0
+        self.count = count
+
+    @property
+    def is_overdue(self) -> bool:
+        if self.awaited is None:
+            return False
+        total_ms = 1000 * (self.extended_s + self.awaited.waited_s)
+        return self.awaited.is_overdue or total_ms >= m.RECALL_EXTENSION_MAX * m.RECALL_TIMEOUT_MS
+
+
 class Recalls:
     """The recalls in progress, at most one per delegation. Not thread-safe."""
 
@@ -71,7 +93,7 @@ class Recalls:
     def __init__(self, state: MasterState, leadership: Leadership, clock: Clock) -> None:
         self._state, self._leadership, self._clock = state, leadership, clock
         self._recalls: dict[LockKey, _LockRecall] = {}
-        self._of_directories: dict[bytes, _Recall] = {}  # by delegate
+        self._of_directories: dict[bytes, _DirectoryRecall] = {}  # by delegate
         self._changed = asyncio.Event()  # replaced each time it is set
 
     def component(self) -> Component:
@@ -103,28 +125,43 @@ class Recalls:
         if isinstance(command, m.ReturnDirectories | RevokeDirectories):
             self._of_directories.pop(command.delegate, None)
             self._wake()
+        elif isinstance(command, m.WriteBack) and (recall := self._of_directories.get(command.delegate)) is not None:
+            recall.record_batch(self._count_of(command.delegate))
 
-    def recall_directories(self, delegate: bytes) -> None:
-        """Start to recall all directories of a delegate."""
-        if delegate not in self._of_directories:
-            self._of_directories[delegate] = _Recall(self._clock.monotonic(), 0.0)
+    def recall_directories(self, delegate: bytes, *, is_awaited: bool) -> None:
+        """Start to recall all directories of a delegate. It can be revoked only once a request `is_awaited`."""
+        now_s = self._clock.monotonic()
+        if (recall := self._of_directories.get(delegate)) is None:
+            recall = self._of_directories[delegate] = _DirectoryRecall(now_s, self._count_of(delegate))
             self._wake()
+        if is_awaited and recall.awaited is None:
+            recall.awaited = _Recall(now_s, 0.0)
+
+    def recalled_for_s(self, delegate: bytes) -> float | None:
+        """Return how long ago the directories of a delegate were recalled, or None if they were not."""
+        recall = self._of_directories.get(delegate)
+        return None if recall is None else self._clock.monotonic() - recall.began_s
+
+    def _count_of(self, delegate: bytes) -> int:
+        known = self._state.parts.delegates.get(delegate)
+        return 0 if known is None else known.count
 
     async def await_directories(self, delegates: Sequence[bytes], deadline: Deadline) -> None:
         """Recall the directories of some delegates, and wait briefly for them."""
         for delegate in delegates:
-            self.recall_directories(delegate)
+            self.recall_directories(delegate, is_awaited=True)
         await self._wait(lambda: self._of_directories.keys().isdisjoint(delegates), WAIT_MAX_S, deadline)
 
     async def run_once(self) -> None:
         """Revoke the directories that were not returned in time."""
         for delegate, recall in tuple(self._of_directories.items()):
-            recall.advance(self._clock.monotonic())
-            if recall.is_overdue and (known := self._state.parts.delegates.get(delegate)) is not None:
+            if recall.awaited is not None:
+                recall.awaited.advance(self._clock.monotonic())
+            if (known := self._state.parts.delegates.get(delegate)) is None or not known.directories:
+                self._of_directories.pop(delegate, None)
+            elif recall.is_overdue:
                 log.warning("delegations_revoked", delegate=id_text(delegate), directories=known.directories)
                 await self._leadership.propose_or_raise(RevokeDirectories(delegate))
-            elif recall.is_overdue:
-                self._of_directories.pop(delegate, None)
 
     def is_needed(self, message: m.LockFile | m.GetLock) -> bool:
         """Return whether a request has to wait for a delegation."""

@@ -33,6 +33,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders, as_caller
+from dfs.master.state.handlers.late_changes import appended_paths
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.lookups import follow
@@ -439,7 +440,8 @@ class TailCoordinator:
         """
         while True:
             # The paths are resolved in each round, because a symbolic link may have changed.
-            paths = list(named_paths(authorize_caller(self._state.parts, command, caller)))
+            found = authorize_caller(self._state.parts, command, caller)
+            paths = appended_paths(self._state.parts, found) if type(found) is m.WriteBack else [*named_paths(found)]
             self._held.update(paths)
             try:
                 for tail in [tail for path in paths for tail in self._state.parts.tails.below(path)]:

@@ -379,6 +379,15 @@ class RevokeDirectories(m.Message, frozen=True, array_like=True):
     delegate: bytes
 
 
+@m.message(0x08C2)
+class NarrowDirectories(m.Message, frozen=True, array_like=True):
+    """Limit the delegations of `delegate` to these directories, and those that it creates. Reply: Done."""
+
+    delegate: bytes
+    inodes: tuple[int, ...]
+    address: str  # of the mount, for operators
+
+
 @m.message(0x0821)
 class PinInodes(m.Message, frozen=True, array_like=True):
     """Renew the lease that all mounts share, and keep these deleted but open files until it ends. Reply: Done.

@@ -29,7 +29,9 @@ from dfs.master.state import error_texts
 from dfs.master.state.clients.delegates import DELEGATES, DelegateTable
 from dfs.master.state.clients.keys import KEYS, KeyTable
 from dfs.master.state.clients.locks import FENCED_HOLDERS, HOLDERS, LOCKS, LockTable
+from dfs.master.state.clients.rejections import REJECTIONS, Rejections
 from dfs.master.state.clients.sessions import SESSIONS, WRITERS, SessionTable, WriterTable
+from dfs.master.state.clients.working_sets import WORKING_SETS
 from dfs.master.state.cluster.backups import BACKUPS, KEPT_COPIES, Backups, KeptCopies
 from dfs.master.state.cluster.clocks import CALENDAR, CLOCK
 from dfs.master.state.cluster.erasure_policies import ERASURE_POLICIES, PolicyTable
@@ -112,6 +114,8 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("delegates", DELEGATES),
     owned_by("chunks", GROUPS),
     owned_by("erasure_policies", ERASURE_POLICIES),
+    owned_by("delegates.working_sets", WORKING_SETS),
+    owned_by("rejections", REJECTIONS),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
@@ -156,6 +160,7 @@ class StateParts:
         self.sessions = SessionTable()
         self.tails = self.namespace.tails
         self.delegates = DelegateTable()
+        self.rejections = Rejections()
         self.quotas = QuotaTable(self.tails.reserved, self.delegates)
         self.namespace.on_directories = self.quotas.reinstate
         self.trash = self.namespace.trash
@@ -348,6 +353,25 @@ class StateParts:
             self.quotas.set_aside(path, self.trash.next_after(0) or self.trash.next_id, self.trash.next_id)
         else:
             self.quotas.drop(path)
+
+    def may_be_unsent(self, subtree: str, path: str) -> bool:
+        """Return whether the holder of a delegated subtree may have unsent changes at a path in it."""
+        working, directory = self.delegates.working_sets.get(self.delegates.holders[subtree]), self.namespace.root
+        if working is None or not working.is_narrowed:
+            return True
+        for name in path.split("/")[1:]:
+            if not isinstance(child := directory.entries.get(name), Directory):
+                break
+            directory = child
+        return directory.inode in working.directories
+
+    def require_returned(self, path: str, *, is_shallow: bool = False) -> None:
+        """Recall the delegation that covers a path and, unless `is_shallow`, those below it."""
+        delegates = self.delegates
+        if (subtree := delegates.subtree_of(path)) is not None:
+            delegates.recall([subtree] if self.may_be_unsent(subtree, path) else [], path)
+        elif not is_shallow:
+            delegates.recall(delegates.subtrees_below(path), path)
 
     def require_no_snapshots(self, path: str, verb: str) -> None:
         """Raise `HasSnapshots` if any directory at or below `path` has snapshots."""

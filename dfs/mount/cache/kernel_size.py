@@ -1,31 +1,58 @@
-"""Tracks the size that the kernel has cached for a file, and decides when an open must be retried to refresh it.
+"""What the daemon knows about the size that the kernel has cached for a file (`i_size`).
 
-`copy_file_range`, `sendfile` and `splice` stop at that size, even after it has been invalidated. Only a reply with
-attributes raises it, and the kernel discards a reply that an invalidation overtakes. So an open fails with ESTALE if
-the kernel may lack the size. The kernel looks the file up again and retries once, and gets no invalidations meanwhile.
+The kernel discards a reply with attributes that a write, an invalidation or another reply has overtaken, and the daemon
+cannot tell. So a reply only widens the bounds of that size. They narrow with the events that the kernel always applies:
+a write, the reply to SETATTR, O_TRUNC, and the updates of `dfs.mount.data.page_cache.refresh_size`. Two things need it:
 
-Opens by overlayfs and fanotify are not always retried, so only another client's change may cause a refusal.
+- Buffered reads stop at that size, so it must be exact when a lock is granted (`is_exactly`).
+- `copy_file_range`, `sendfile` and `splice` stop at it even after it has been invalidated. So an open fails with ESTALE
+  if it may be too small (`admit`). The kernel looks the file up again and retries once, and gets no invalidations
+  meanwhile. Opens by overlayfs and fanotify are not always retried, so only another client's change may cause that.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 RACE_S: Final = 2.0  # how long after a change or a refusal an invalidation or a retry may still be under way
 
 
 class KernelSize:
-    """The state of one regular file. Times are those of `time.monotonic`."""
+    """The size of one regular file, which is between `low` and `high`. Times are those of `time.monotonic`."""
 
-    __slots__ = ("_is_confirmed", "_refused_s", "_resent_s", "_size", "_wanted")
+    __slots__ = (
+        "_is_confirmed",
+        "_is_setattr_pending",
+        "_last_thread",
+        "_pending_low",
+        "_refused_s",
+        "_replacing_count",
+        "_resent_s",
+        "_size",
+        "_wanted",
+        "high",
+        "low",
+    )
 
     def __init__(self) -> None:
+        self._set(math.inf, 0)  # empty until the first reply, which creates the kernel's inode
         self._size: int | None = None  # unless a reply was discarded; None until this daemon's first reply
         self._is_confirmed = True  # no reply that raised the size can have been discarded
+        self._is_setattr_pending = False  # the kernel may not have processed the reply to the last SETATTR yet
+        self._last_thread = 0  # of the last write or SETATTR; the inode lock serializes them
+        self._replacing_count = 0
         self._refused_s = -math.inf  # when an open was last refused
         self._wanted = 0  # the size at the refusal that began the last refresh
         self._resent_s = -math.inf  # when a reply first had that size
+
+    def _set(self, low: float, high: float) -> None:
+        self.low, self.high = low, high
+        self._pending_low = low  # `low` once the kernel has processed the reply to the last write
+
+    # --- events ---------------------------------------------------------------------------------------------
 
     def replied(self, size: int, now_s: float) -> None:
         """Record a reply with attributes."""
@@ -34,15 +61,67 @@ class KernelSize:
         if size >= self._wanted:
             self._resent_s = min(self._resent_s, now_s)
         self._size = size
+        self.include(size)
 
-    def written(self, end: int) -> None:
-        """Record a local write, with which the kernel extends the size by itself."""
+    def include(self, size: int) -> None:
+        """Record a size that the kernel may adopt."""
+        self.may_shrink_to(size)
+        self.high = max(self.high, size)
+
+    def may_shrink_to(self, size: int) -> None:
+        """Record a size that the kernel may adopt if it is smaller than its own, as after a short read."""
+        self.low, self._pending_low = min(self.low, size), min(self._pending_low, size)
+
+    def written(self, start: int, end: int, thread: int) -> None:
+        """Record a write. If it leaves a gap, the kernel hides the gap until the thread has processed the reply."""
+        if start <= self.low < end:
+            self.low = end
+        self._pending_low, self.high = max(self._pending_low, end), max(self.high, end)
+        self._last_thread, self._is_setattr_pending = thread, False
         if self._size is not None and end > self._size:
             self._size = end
 
+    def begin_setattr(self, thread: int) -> None:
+        """Record a SETATTR. Its reply overwrites any update that reaches the kernel before the thread processes it."""
+        self._last_thread, self._is_setattr_pending = thread, True
+
+    def take_pending_setattr(self) -> bool:
+        """Return whether a SETATTR may still be running, and reset that state. The caller must wait for the SETATTR."""
+        was_pending, self._is_setattr_pending = self._is_setattr_pending, False
+        return was_pending
+
+    def end_change(self, thread: int) -> None:
+        """Record that a thread makes another request, which proves that its write or SETATTR has returned."""
+        if thread and thread == self._last_thread:
+            self.low, self._is_setattr_pending = self._pending_low, False
+
     def emptied(self) -> None:
         """Record an open with O_TRUNC."""
+        self._set(0, 0)
         self._size, self._is_confirmed = 0, True
+
+    def forget(self) -> None:
+        """Record that the kernel may have any size."""
+        self._set(0, math.inf)
+
+    @contextmanager
+    def replacing(self) -> Iterator[None]:
+        """Restart from the sizes that the block records. The kernel must adopt one, and discard all earlier replies."""
+        self._replacing_count += 1
+        self._set(math.inf, 0)
+        try:
+            yield
+        except BaseException:
+            self.forget()
+            raise
+        finally:
+            self._replacing_count -= 1
+
+    # --- decisions ------------------------------------------------------------------------------------------
+
+    def is_exactly(self, size: int) -> bool:
+        """Return whether the kernel is certain to have this size."""
+        return self.low == self.high == size and not self._replacing_count
 
     def is_refreshing(self, now_s: float) -> bool:
         """Return whether a retry may be running. Attributes are then fetched on each use, and never invalidated."""

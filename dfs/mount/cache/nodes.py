@@ -29,7 +29,7 @@ from dfs.errors import Conflict
 from dfs.mount.cache.freshness import NEVER, Freshness
 from dfs.mount.cache.interest import ALWAYS, Interest
 from dfs.mount.cache.kernel_size import KernelSize
-from dfs.mount.cache.size_bounds import SizeBounds
+from dfs.mount.fuse.barriers import Barriers
 from dfs.mount.fuse.protocol import ROOT
 from dfs.mount.handover.state import HandoverState, NodeNote, Orphan
 from dfs.mount.status import NO_VERSION, GrowingStatus, growing, is_growing, is_set_back
@@ -127,10 +127,10 @@ class Node:
         "replied_s",
         "salt",
         "seen",
-        "size_bounds",
         "slot",
         "touched_s",
         "validated",
+        "version",
         "watched_s",
     )
 
@@ -165,7 +165,6 @@ class Node:
         self.committed_version = NO_VERSION  # of the last local commit
         self.kernel_version = NO_VERSION  # of the attributes that the kernel has
         self.kernel_size = KernelSize()
-        self.size_bounds = SizeBounds()
         self.cached_version = NO_VERSION  # of the kernel's page cache
         self.has_pages = False  # whether the page cache may hold any of its data
         self.pages_s = NEVER  # when the status was requested that last confirmed `cached_version`
@@ -175,6 +174,7 @@ class Node:
         # Directories
         self.children = {} if kind is Kind.DIRECTORY else _NO_CHILDREN
         self.absent = {} if kind is Kind.DIRECTORY else _NO_NAMES  # long-lived negative dentries, with their slots
+        self.version = 0  # the caches reflect all changes of its entries up to this ctime
         self.listing: Listing | None = None
         self.changes = 0  # counts changes of its entries; a listing requested before one is stale
         self.listed_s = 0.0  # when the kernel began to cache its entries
@@ -253,6 +253,8 @@ class Nodes:
         self._listed: dict[int, int] = {}  # by node ID, oldest first: the size of each cached listing
         self._listed_count = 0
         self.freshness = Freshness()
+        self.barriers = Barriers()
+        self.root.version = root.ctime_us
         self._bind_root()
         self._restore()
         self._ids = itertools.count(RANDOM_BASE + int(random_fraction() * RANDOM_BASE / 2))
@@ -272,7 +274,7 @@ class Nodes:
             node.slot, node.references, node.salt, node.has_pages = record.slot, record.extra, note.salt, True
             node.seen = note.seen or ((note.place, (note.inode,)) if note.place else None)
             node.copy_inode, node.orphan = note.copy_inode, note.orphan
-            node.size_bounds.forget()
+            node.kernel_size.forget()
             node.is_in_snapshot = bool(note.salt) or note.name == paths.SNAPSHOTS or self.root.is_in_snapshot
         for record, note in found:  # oldest first, so the latest claim to a name wins
             node = self._nodes[record.key]
@@ -431,6 +433,7 @@ class Nodes:
         is_durable = is_durable and not is_in_snapshot and status.inode not in self._by_inode
         node_id = DURABLE_BASE + status.inode if is_durable else next(self._ids)
         node = Node(node_id, parent, name, status.kind, status.inode)
+        node.version = status.ctime_us if status.kind is Kind.DIRECTORY else 0
         node.remote_change_s = self.freshness.last_change_s(status.inode)
         self._nodes[node.id] = node
         self.on_growth()
@@ -480,6 +483,7 @@ class Nodes:
                     self._handover.records.set_extra(node.slot, node.references)
                 return
             del self._nodes[node_id]
+            self.barriers.forget(node_id)
             self._unindex(node)
             self._handover.records.drop([*([] if node.slot is None else [node.slot]), *node.absent.values()])
             self._absent_count -= len(node.absent)

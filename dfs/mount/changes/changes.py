@@ -9,21 +9,30 @@ from dfs.mount.changes.truncation import Layout
 from dfs.net.parts import FileStatus, NewAttributes
 
 
+class History(NamedTuple):
+    """What the uncommitted changes of a file have been through. It ends when they are committed or discarded.
+
+    `tried_size` is the largest size that a failed attempt may have given the file. If the program has truncated the
+    file since, that excess must be removed again. `emptied` is the version that the changes truncated to size 0; data
+    stored since then is kept. `is_cut_refused` means that the program got an error for the truncation, which therefore
+    applies only if the file is unchanged. `is_guarded` means that a failed attempt depended on a lock.
+    """
+
+    tried_size: int = 0
+    emptied: Layout | None = None
+    is_cut_refused: bool = False
+    is_guarded: bool = False
+
+
 class Changes(NamedTuple):
     """Dirty `ranges` and queued `attributes` on top of the version `base`. `mtime_ns` is the time of the last write.
 
-    `tried_size` is the largest size that an earlier, failed attempt may have given the file. If the program has
-    truncated the file since, that excess must be removed again. `emptied` is the version that `ranges` truncated to
-    size 0; data stored since then is kept. `is_cut_refused` means that the program got an error for the truncation,
-    which therefore applies only if the file is unchanged. `yields` means that a version by another client is
-    probably the later one, so the changes are not merged into it.
+    For `yields`, see `dfs.mount.changes.outcome.Facts`.
     """
 
     base: FileStatus
     ranges: DirtyRanges
     attributes: NewAttributes
     mtime_ns: int
-    tried_size: int = 0
-    emptied: Layout | None = None
-    is_cut_refused: bool = False
+    history: History = History()
     yields: bool = False

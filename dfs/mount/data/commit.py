@@ -1,14 +1,9 @@
 """The commits of one open file: what is frozen, sent, retried and replayed, and what the file continues from.
 
-A file is in one of these states:
-
-- *Clean*: only the base exists.
-- *Dirty*: a write, truncation or append is waiting. A commit starts at close or fsync, after `COMMIT_AFTER_S`, or when
-  a chunk or the memory limit is full.
-- *Committing*: the ranges are frozen, and programs write on into a new layer. On success the result becomes the base.
-- *Stale*: a restore of the masters has lost the base. This is final: the changes go to the trash, and all calls fail.
-- *Failed*: after an error the frozen ranges are merged back, and the file is dirty. If the outcome is unknown, they
-  stay frozen and the same calls are replayed. The next close or fsync retries, and reports the error.
+A commit starts at close or fsync, after `COMMIT_AFTER_S`, or when a chunk or the memory limit is full. It freezes the
+dirty ranges, and programs write on into a new layer (dfs.mount.data.layers). On success the result becomes the base.
+After an error the frozen ranges are merged back; if the outcome is unknown, they stay frozen and the same calls are
+replayed. `State` is what the attempts so far mean for the next one, and dfs.mount.changes.outcome decides its result.
 
 With close=async, a commit may succeed by entering the write-back queue (dfs.mount.write_back).
 
@@ -17,6 +12,7 @@ At most one commit runs, under `Commit.lock`, and the frozen ranges do not chang
 
 from __future__ import annotations
 
+import enum
 import math
 import threading
 import time
@@ -33,8 +29,9 @@ from dfs.client.read.open_file import DfsFile
 from dfs.errors import AccessDenied, DeadlineExceeded, DfsError, LimitExceeded, NotFound, QuotaExceeded, Retry
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.changes.changes import Changes
+from dfs.mount.changes.changes import Changes, History
 from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.appenders import Appenders, LogFile
 from dfs.mount.data.layers import NOTHING_NEW, Layers
@@ -56,9 +53,18 @@ TOUCH_INTERVAL_S: Final = 1.0  # between mtime updates of a file that receives r
 log = get_logger(__name__)
 
 
+class State(enum.Enum):
+    """The state of an open file. Only `Commit._enter` changes it."""
+
+    NORMAL = enum.auto()  # no commit has failed since the last success; the file may be clean, dirty or committing
+    FAILED = enum.auto()  # the last commit has failed; the next close or fsync retries, and reports the error
+    LATE = enum.auto()  # the file was closed with uncommitted changes and not written since; they may be superseded
+    STALE = enum.auto()  # its base is lost or rejected. This is final: the changes go to the trash, and all calls fail
+
+
 @dataclass(frozen=True, slots=True)
 class Services:
-    """What all open files of a mount share. `failed` holds the commits whose last attempt has failed."""
+    """What all open files of a mount share. `failed` holds the commits that are `FAILED` or `LATE`."""
 
     client: MountClient
     nodes: Nodes
@@ -96,39 +102,72 @@ class Commit:
         self._backoff = 1
         self._is_over_quota = False  # that is why the last attempt failed
         self._member: Member | None = None  # of the pack that commits the frozen ranges
-        self.tried_size = 0  # this and the next two: see `Changes`
-        self.emptied: Layout | None = None
-        self.is_cut_refused = False
-        self.is_late = False  # the file was closed after a failed commit, and not written since
-        self._is_guarded = False  # a failed attempt depended on a lock
-        self.is_stale = False
+        self.state = State.NORMAL
+        self.history = History()
         self._tail_serial = 0  # of the tail that has received the last record
 
     # --- state ----------------------------------------------------------------------------------------------
 
-    def state(self) -> FileState:
+    def record(self) -> FileState:
         """Return the file's record for the handover state."""
-        layers = self._layers
+        layers, (tried_size, emptied, is_cut_refused, is_guarded) = self._layers, self.history
         mtime_us, rest_ns = divmod(layers.mtime_ns, 1000)
-        retry = layers.appended.record, self.tried_size, self.emptied, self.is_cut_refused
+        retry = layers.appended.record, tried_size, emptied, is_cut_refused
         pack = None if self._member is None else (self._member.pack.key, self._member.position)
-        guards = self.is_late, self._is_guarded, self.scope.sessions.ids
+        guards = self.state is State.LATE, is_guarded, self.scope.sessions.ids
         return FileState(
             layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, self._tail_serial
         )
 
-    def resume(self, state: FileState, packs: dict[int, Pack]) -> None:
+    def resume(self, record: FileState, packs: dict[int, Pack]) -> None:
         """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""
-        if state.pack is not None:
-            key, index = state.pack
+        if record.pack is not None:
+            key, index = record.pack
             self._member = packs.setdefault(key, Pack(self._client.committer.replay, self._calls, key)).join(index)
-        self.tried_size, self.emptied, self.is_cut_refused = state.tried_size, state.emptied, state.is_cut_refused
-        self.is_late, self._is_guarded = state.is_late, state.is_guarded
-        self._tail_serial = state.tail_serial
+        self.history = History(record.tried_size, record.emptied, record.is_cut_refused, record.is_guarded)
+        self._enter(State.LATE if record.is_late else State.NORMAL)
+        self._tail_serial = record.tail_serial
 
-    @property
-    def has_failed(self) -> bool:
-        return self in self._services.failed
+    def resume_stale(self) -> None:
+        """Become stale, for a handle that was so under the previous daemon."""
+        self._enter(State.STALE)
+
+    def _enter(self, state: State) -> None:
+        self.state = state
+        if state is State.FAILED or state is State.LATE:
+            self._services.failed.add(self)
+        else:
+            self._services.failed.discard(self)
+
+    def keep_for_retry(self) -> bool:
+        """Prepare a closed file for later commits. Return False if its only change is a truncation for which the
+        program got an error, which must not take effect at some later time. The caller holds the layers' lock."""
+        is_kept = bool(self._layers.written) or not self.history.is_cut_refused
+        if is_kept and self.state is not State.STALE:
+            self._enter(State.LATE)
+            self._journal.save_state()
+        return is_kept
+
+    def record_write(self) -> None:
+        """Record that a program changes the file again. The caller holds the layers' lock."""
+        if self.state is State.LATE:
+            self._enter(State.FAILED)
+            self._journal.save_state()
+
+    def record_cut(self, *, is_refused: bool) -> None:
+        """Record whether the program got an error for the waiting truncation. The caller holds the layers' lock."""
+        if is_refused != self.history.is_cut_refused:
+            self.history = self.history._replace(is_cut_refused=is_refused)
+            self._journal.save_state()
+
+    def record_emptied(self, layout: Layout) -> None:
+        """Record the version that is about to be truncated to size 0. The caller holds the layers' lock."""
+        tried_size, _, _, is_guarded = self.history
+        self.history = (
+            History(tried_size, layout, False, is_guarded) if layout.status.size else History(is_guarded=is_guarded)
+        )
+        if self.state is State.LATE:
+            self._enter(State.FAILED)
 
     @property
     def is_in_flight(self) -> bool:
@@ -138,15 +177,15 @@ class Commit:
     @property
     def is_cut(self) -> bool:
         """Whether a truncation of bytes that are or may be stored is waiting. The caller holds the layers' lock."""
-        dirty = self._layers.dirty
-        return dirty.kept < self._layers.base.size or dirty.min_size < self.tried_size or self.emptied is not None
+        dirty, history = self._layers.dirty, self.history
+        return dirty.kept < self._layers.base.size or dirty.min_size < history.tried_size or history.emptied is not None
 
     @property
     def yields(self) -> bool:
-        """Whether a version by another client supersedes the changes: they are late, and they are either the whole
-        content, or were made under a lock that the other client may hold by now. The caller holds the layers' lock."""
+        """See `Facts.yields`. The caller holds the layers' lock."""
         ranges = self._layers.frozen or self._layers.dirty
-        return self.is_late and (self._is_guarded or (not ranges.kept and ranges.written == ranges.size))
+        is_whole = not ranges.kept and ranges.written == ranges.size
+        return self.state is State.LATE and (self.history.is_guarded or is_whole)
 
     def is_due(self, now_s: float) -> bool:
         """Return whether a background commit should start."""
@@ -158,12 +197,15 @@ class Commit:
         is_refused &= not isinstance(error, DeadlineExceeded)
         self._backoff = min(2 * self._backoff, BACKOFF_MAX) if is_refused else 1
         self._is_over_quota = isinstance(error, QuotaExceeded)
-        self._services.failed.add(self)
+        if self.state is State.NORMAL:
+            self._enter(State.FAILED)
         self._node.cached_version, self._layers.dirty_since_s = NO_VERSION, time.monotonic()
 
     def _mark_succeeded(self) -> None:
-        self._backoff, self._is_over_quota, self.is_late, self._is_guarded = 1, False, False, False
-        self._services.failed.discard(self)
+        self._backoff, self._is_over_quota = 1, False
+        if self.state is State.FAILED or self.state is State.LATE:
+            self.history = self.history._replace(is_guarded=False)
+            self._enter(State.NORMAL)
 
     def discard(self) -> None:
         """Drop all uncommitted changes, with their records and calls. The caller holds the layers' lock."""
@@ -172,7 +214,7 @@ class Commit:
         if (member := self._member) is not None:
             self._member = None
             member.pack.leave(member.position)
-        self.tried_size, self.emptied, self.is_cut_refused = 0, None, False
+        self.history = History()
         self._layers.clear()
         self._mark_succeeded()
 
@@ -212,9 +254,9 @@ class Commit:
         layers = self._layers
         with layers.lock:
             sizes = layers.dirty.size if layers.has_ranges else 0, len(layers.appended)
-            base = layers.base if self.yields and layers.has_ranges else None
+            base, yields = layers.base, self.yields and layers.has_ranges
         try:
-            self._client.committer.check_room(self._node.path, *sizes, unless_changed=base)
+            self._client.committer.check_room(self._node.path, base, *sizes, yields=yields)
         except QuotaExceeded as error:
             with layers.lock:
                 self._mark_failed(error)
@@ -245,7 +287,7 @@ class Commit:
     # --- a base that a restore or a rejection has lost ------------------------------------------------------
 
     def require_usable(self) -> None:
-        if self.is_stale:
+        if self.state is State.STALE:
             raise lost_error(self._node.shown_path)
 
     def are_records_lost(self) -> bool:
@@ -264,13 +306,15 @@ class Commit:
             return True
         return write_back.has_unreported_rejection(self._node.inode, self.scope.sessions.ids) and layers.is_dirty
 
-    def _is_lost(self) -> bool:
-        if self.is_rejected:
-            return True
-        return self.are_records_lost() or self._client.committer.is_lost(self._node.path, self._layers.base)
+    def _outcome(self) -> Outcome:
+        """Return the outcome that the changes would have now. Ask the masters unless it is certain."""
+        base, is_rejected = self._layers.base, self.is_rejected
+        if is_rejected or self.are_records_lost():
+            return outcome_of(Facts(base, None, is_rejected=is_rejected, is_lost=not is_rejected, yields=False))
+        return outcome_of(self._client.committer.facts(self._node.path, base))
 
     def _require_kept(self) -> None:
-        if self._is_lost():
+        if self._outcome().is_stale:
             raise lost_error(self._node.shown_path)
 
     def _require_records(self) -> None:
@@ -281,19 +325,19 @@ class Commit:
     def check_lost(self) -> None:
         """Make the file stale if its base is lost. Its changes would otherwise mix with the restored content."""
         node, layers = self._node, self._layers
-        if node.is_in_snapshot or not self._is_lost():
+        if node.is_in_snapshot or not self._outcome().is_stale:
             return
         with self.lock:
             with layers.lock:
-                was_stale, self.is_stale = self.is_stale, True
-            if was_stale:
-                return
+                if (before := self.state) is State.STALE:
+                    return
+                self._enter(State.STALE)
             try:
                 log.error("mount_version_lost", path=node.shown_path, saved_as=self._save_changes())
             except (QuotaExceeded, LimitExceeded, AccessDenied, NotFound) as error:
                 log.error("mount_changes_discarded", path=node.shown_path, reason=error.message)
             except BaseException:  # keep the changes; the next use of the file finds the loss again
-                self.is_stale = False
+                self._enter(before)
                 raise
             with layers.lock:
                 self.discard()
@@ -340,8 +384,7 @@ class Commit:
 
     def _send_frozen(self, frozen: DirtyRanges) -> None:
         layers, asked_s = self._layers, time.monotonic()
-        retry = self.tried_size, self.emptied, self.is_cut_refused, self.yields
-        changes = Changes(layers.base, frozen, layers.new, layers.mtime_ns, *retry)
+        changes = Changes(layers.base, frozen, layers.new, layers.mtime_ns, self.history, self.yields)
         is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
         is_guarded = False
         try:
@@ -351,7 +394,7 @@ class Commit:
         except BaseException as error:
             with layers.lock:
                 self._mark_failed(error)
-                self._is_guarded |= is_guarded
+                self.history = self.history._replace(is_guarded=self.history.is_guarded or is_guarded)
                 if self._calls.is_unanswered:  # the next commit replays the same calls
                     self._journal.save_state()
                 else:
@@ -361,9 +404,9 @@ class Commit:
 
     def _thaw(self, frozen: DirtyRanges) -> None:
         """Merge the ranges of a failed commit with the later ones. The caller holds both locks."""
-        if not self.tried_size:
+        if not self.history.tried_size:
             frozen.min_size = math.inf  # only a truncation after the first attempt matters
-        self.tried_size = max(self.tried_size, frozen.size)
+        self.history = self.history._replace(tried_size=max(self.history.tried_size, frozen.size))
         self._journal.save_state()
         frozen.add(self._layers.dirty)
         self._layers.dirty, self._layers.frozen = frozen, None
@@ -382,7 +425,7 @@ class Commit:
             if done.is_alone:
                 layers.keep_ctime(done.status)
             layers.frozen, self._member = None, None
-            self.tried_size, self.emptied, self.is_cut_refused = 0, None, False
+            self.history = History()
             self._mark_succeeded()
             has_more = layers.dirty.is_dirty or layers.appended  # their commit would overwrite the mtime
             left = NewAttributes(mtime_us=new.mtime_us, mtime_rest_ns=new.mtime_rest_ns) if has_more else NOTHING_NEW
@@ -402,7 +445,7 @@ class Commit:
         reader, base = self._reader, self._layers.base
         if reader.file is None or version_of(reader.file.status) != version_of(base) or reader.is_growing:
             return None
-        is_overwrite = 0 < base.size == frozen.kept and not self.tried_size
+        is_overwrite = 0 < base.size == frozen.kept and not self.history.tried_size
         if not is_overwrite or not done.is_alone or reader.newest_version > done.status.version:
             return None
         return self._client.reader_after(reader.file, self._node.path, frozen, done.status)

@@ -32,7 +32,7 @@ from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.append_buffer import ANY_THREAD
-from dfs.mount.data.commit import Commit, Services, send_attributes
+from dfs.mount.data.commit import Commit, Services, State, send_attributes
 from dfs.mount.data.layers import NOTHING_NEW, Layers
 from dfs.mount.data.reader import Reader
 from dfs.mount.handover.state import APPENDED, FileState, Orphan, RecoveredFile
@@ -74,7 +74,7 @@ class Content:
         self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
 
     def _state(self) -> FileState:
-        return self._commit.state()
+        return self._commit.record()
 
     def resume(self, found: RecoveredFile, packs: dict[int, Pack]) -> None:
         """Continue from the state of the previous daemon. Call this before any other method.
@@ -211,7 +211,7 @@ class Content:
     @property
     def is_stale(self) -> bool:
         """Whether a restore of the masters or a rejected change has made this content unusable."""
-        return self._commit.is_stale
+        return self._commit.state is State.STALE
 
     def check_lost(self) -> None:
         """Ask the masters whether the base is lost, and become stale if it is."""
@@ -229,7 +229,7 @@ class Content:
 
     def resume_stale(self) -> None:
         """Become stale, for a handle that was so under the previous daemon."""
-        self._commit.is_stale = True
+        self._commit.resume_stale()
 
     def _may_follow(self) -> bool:
         """Return whether the uncommitted changes mean the same on any base. The caller holds the lock."""
@@ -357,9 +357,7 @@ class Content:
         self._make_room()
         with self._lock:
             self.require_usable()
-            if self._commit.is_late:
-                self._commit.is_late = False
-                self._layers.journal.save_state()
+            self._commit.record_write()
             self._layers.write(offset, data)
             self.is_failure_reported = False
             is_full = self._layers.dirty.written >= self._services.chunk_size
@@ -396,11 +394,10 @@ class Content:
             self.require_usable()
             is_delayed = not size and layout is not None and self._start_from(layout)
             first = layers.frozen or layers.dirty
-            is_retry = commit.emptied is None and size <= first.kept < layers.base.size
+            is_retry = commit.history.emptied is None and size <= first.kept < layers.base.size
             is_due = (size < layers.dirty.kept or is_retry) and not is_delayed
-            if is_due and commit.is_cut_refused:
-                commit.is_cut_refused = False
-                layers.journal.save_state()
+            if is_due:
+                commit.record_cut(is_refused=False)
             self.is_failure_reported &= size == layers.dirty.size
             layers.truncate(size)
         if is_due:
@@ -416,8 +413,7 @@ class Content:
         if version_of(status) > version_of(layers.base) or status.ctime_us > layers.base.ctime_us:
             layers.base = status
         layers.dirty, self._reader.file = DirtyRanges(status.size), None
-        self._commit.emptied, self._commit.is_cut_refused = layout if status.size else None, False
-        self._commit.tried_size, self._commit.is_late = self._commit.tried_size if status.size else 0, False
+        self._commit.record_emptied(layout)
         layers.journal.refresh_state()
         if was_dirty:
             layers.journal.replace(layers.dirty)
@@ -430,8 +426,7 @@ class Content:
             self.commit()
         except DfsError:
             with self._lock:
-                self._commit.is_cut_refused = self._layers.has_ranges
-                self._layers.journal.save_state()
+                self._commit.record_cut(is_refused=self._layers.has_ranges)
             raise
 
     def append(self, data: memoryview, request: int = 0, thread: int = 0) -> None:
@@ -498,7 +493,7 @@ class Content:
     @property
     def has_failed(self) -> bool:
         """Whether the last commit has failed, or the next one will."""
-        return self._commit.has_failed or self.is_stale
+        return self._commit.state is not State.NORMAL
 
     @property
     def losses(self) -> tuple[DfsError, ...]:
@@ -520,15 +515,12 @@ class Content:
     @property
     def is_late(self) -> bool:
         """Whether the uncommitted changes are those of a closed file whose commit has failed."""
-        return self._commit.is_late
+        return self._commit.state is State.LATE
 
     def keep_for_retry(self) -> bool:
-        """Prepare a closed file for later commits. Return False if its only change is a truncation for which the
-        program got an error, which must not take effect at some later time."""
+        """Prepare a closed file for later commits, and return whether it needs any."""
         with self._lock:
-            self._commit.is_late = bool(self._layers.written) or not self._commit.is_cut_refused
-            self._layers.journal.save_state()
-            return self._commit.is_late
+            return self._commit.keep_for_retry()
 
     def await_commit(self) -> None:
         """Wait until no other thread holds the commit lock."""

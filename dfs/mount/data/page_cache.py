@@ -64,7 +64,7 @@ def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notifica
     The GETATTR before a read is not enough, because the kernel discards its reply if a write overtakes it. An update
     waits for running requests, so a request thread passes no `notify`.
     """
-    node, bounds = content.node, content.node.size_bounds
+    node, bounds = content.node, content.node.kernel_size
     if bounds.is_exactly(content.size):
         return True
     if notify is None:

@@ -15,7 +15,7 @@ from dfs.clock import Deadline
 from dfs.log import get_logger
 
 SENDERS_MAX: Final = 8  # queues that are served concurrently
-WAITING_MAX: Final = 10_000  # queued notifications; beyond this, the caller sends synchronously
+WAITING_MAX: Final = 10_000  # queued notifications; beyond this, the change feed waits
 
 Notification = list[bytes | bytearray | memoryview]
 log = get_logger(__name__)
@@ -37,7 +37,7 @@ class Invalidator:
         with self._lock:
             if self._is_closed:
                 return
-            is_taken = self._count < WAITING_MAX and (directory in self._waiting or self._begin(directory))
+            is_taken = directory in self._waiting or self._begin(directory)
             if is_taken:
                 waiting = self._waiting.setdefault(directory, {})
                 self._count -= len(waiting)
@@ -46,15 +46,24 @@ class Invalidator:
         if not is_taken:
             self._notify(notification)
 
+    def marks(self) -> dict[int, threading.Event]:
+        """Return an event for each queue, which is set when the notifications that it has now have been sent."""
+        with self._lock:
+            marks = {directory: threading.Event() for directory in self._waiting}
+            for directory, mark in marks.items():
+                self._waiting[directory][mark] = mark
+            self._count += len(marks)
+        return marks
+
     def wait(self, deadline: Deadline) -> None:
         """Wait until the notifications that are queued now have been sent, or until the deadline."""
-        with self._lock:
-            marks = [threading.Event() for _ in self._waiting]
-            for waiting, mark in zip(self._waiting.values(), marks, strict=True):
-                waiting[mark] = mark
-            self._count += len(marks)
-        for mark in marks:
+        for mark in self.marks().values():
             mark.wait(deadline.remaining_s())
+
+    def wait_for_room(self) -> None:
+        """Wait until the queues are within their limit. The caller must hold no directory."""
+        for mark in self.marks().values() if self._count >= WAITING_MAX else ():
+            mark.wait()
 
     def _begin(self, directory: int) -> bool:
         """Start the sender of a directory; return False if no thread can be started. The caller holds the lock."""

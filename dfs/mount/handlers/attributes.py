@@ -62,8 +62,8 @@ class AttributeRequests:
             self._files.drop_privileges(header, node, unless_capable=True)
         if wanted.valid & k.SET_ATIME:
             node.atime_ns = time.time_ns() if wanted.valid & k.SET_ATIME_NOW else wanted.atime_ns
-        node.size_bounds.begin_setattr(header.pid)
-        with node.size_bounds.replacing():  # the kernel never discards the size in this reply
+        node.kernel_size.begin_setattr(header.pid)
+        with node.kernel_size.replacing():  # the kernel never discards the size in this reply
             return (self._names.attributes_reply(node),)
 
     def _new(self, header: k.Header, node: Node, wanted: k.SetAttributes) -> NewAttributes:

@@ -32,8 +32,7 @@ _ALLOCATE_MODES: Final = (0, KEEP_SIZE, PUNCH_HOLE | KEEP_SIZE, ZERO_RANGE, ZERO
 
 def _note_write(caller: k.Header, node: Node, offset: int, size: int) -> None:
     """Record a request after which the kernel extends its cached size by itself."""
-    node.kernel_size.written(offset + size)
-    node.size_bounds.written(offset, offset + size, caller.pid)
+    node.kernel_size.written(offset, offset + size, caller.pid)
 
 
 class FileIo:
@@ -75,6 +74,7 @@ class FileIo:
     def _get_attributes(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Reply to GETATTR. On a read-only handle a read follows, so appended data is committed first: the kernel
         blocks appends while it reads the last page."""
+        self._nodes.barriers.wait(header)
         file = self._files.find(body[1]) if body[0] & k.GET_HANDLE else None
         if file is not None and not file.is_writable and not file.is_direct:
             file.content.end_append(header.pid)
@@ -95,7 +95,7 @@ class FileIo:
         while len(found) < size and offset + len(found) < file.content.size and (tries := tries - 1):
             found = file.content.read(offset, size)
         if len(found) < size:
-            file.node.size_bounds.may_shrink_to(offset + len(found))
+            file.node.kernel_size.may_shrink_to(offset + len(found))
         return (found,)
 
     def _write(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:

@@ -143,7 +143,7 @@ class LockRequests:
     def _set(self, header: k.Header, body: k.Body) -> tuple[bytes, ...] | None:
         node = self._nodes[header.node]
         lock = self._wanted(node, body)
-        node.size_bounds.end_change(header.pid)
+        node.kernel_size.end_change(header.pid)
         if body[4] == k.UNLOCKED:
             if not self._holder.may_have(lock.inode, lock.owner, is_flock=lock.is_flock):
                 return ()
@@ -221,7 +221,7 @@ class LockRequests:
             return self._flush_file(header, body)
         finally:
             if node is not None:
-                node.size_bounds.end_change(header.pid)
+                node.kernel_size.end_change(header.pid)
                 process = Owner(_inode_of(node), body[1], is_flock=False)
                 self._unlock(node, [process])
                 self._owners.flushed(body[0], process)

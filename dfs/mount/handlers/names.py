@@ -1,7 +1,7 @@
 """Handlers for the namespace (lookup, mkdir, symlink, link, unlink, rename, statfs), and the replies with attributes.
 
 The kernel caches dentries and attributes for `TRACKED_VALID_S` while the change feed can invalidate them, and otherwise
-for `VALID_S`. Two lookups in quick succession fetch the whole directory, because more usually follow.
+for at most `VALID_S`. Two lookups in quick succession fetch the whole directory, because more usually follow.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Names:
     ) -> None:
         """`contents` holds the open files. `expire` invalidates a dentry after the current request."""
         self._client, self._nodes, self._contents, self._expire = client, nodes, contents, expire
-        self._freshness = nodes.freshness
+        self._freshness, self._barriers = nodes.freshness, nodes.barriers
         self.retries = retries
         self._has_owner_map, self.owners = owners is not None, owners or OwnerMap()
         self.handlers: dict[type[k.Body], Handler] = {
@@ -94,7 +94,6 @@ class Names:
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
         found = attributes_of(dirty or status, node.shown_inode(status.inode) if node.salt else status.inode)
         node.kernel_size.replied(found.size, node.replied_s)
-        node.size_bounds.include(found.size)
         if self._has_owner_map:
             uid, gid = self.owners.shown(dirty or status)
             found = found._replace(uid=uid, gid=gid)
@@ -146,7 +145,11 @@ class Names:
 
     def _valid_s(self, status: FileStatus, asked_s: float, *nodes: Node) -> float:
         """Return how long the kernel may cache a reply about the last of these nodes."""
-        if not nodes[-1].may_be_cached():
+        if not nodes[-1].may_be_cached() or self._barriers.is_raised(nodes[-1].id):
+            return 0.0
+        if (
+            nodes[0] is not nodes[-1] and asked_s < nodes[0].remote_change_s
+        ):  # the name may have missed its invalidation
             return 0.0
         content = self._contents.get(nodes[-1])
         if (content is not None and content.is_writable) or isinstance(status, GrowingStatus):
@@ -236,6 +239,7 @@ class Names:
         if body[0] in file_handles.DOT_NAMES:
             return (self._lookup_handle(header.node, body[0]),)
         parent, name = self._nodes[header.node], body[0]
+        self._barriers.record_lookup(header)
         while True:
             known = parent.children.get(name)
             is_refreshing = known is not None and known.kernel_size.is_refreshing(time.monotonic())
@@ -245,7 +249,8 @@ class Names:
         if status is not None:
             return (self.entry(parent, name, status, asked_s),)
         self.retries.end(header)
-        return (k.entry(0, None, TRACKED_VALID_S if self._nodes.add_absent(parent, name, asked_s) else VALID_S),)
+        is_recorded = self._nodes.add_absent(parent, name, asked_s)  # otherwise it could not be invalidated
+        return (k.entry(0, None, TRACKED_VALID_S if is_recorded else 0.0),)
 
     def _lookup_handle(self, node_id: int, name: str) -> bytes:
         asked_s = time.monotonic()
@@ -284,8 +289,8 @@ class Names:
             return None  # single lookups are cheaper
         after, changes = _predecessor(name) if directory.is_large else "", directory.changes
         try:
-            reply = self._client.list_page(directory.path, after)
-        except ABSENT:  # a deleted directory
+            reply = self._client.list_page(directory.path, after, is_patient=False)
+        except (errors.Overloaded, *ABSENT):  # a delegated or deleted directory
             return None
         directory.is_large = reply.has_more or (directory.is_large and after != "")
         listing = Listing(reply.entries, now_s, after, reply.entries[-1].path if reply.has_more else "")

@@ -294,7 +294,6 @@ class OpenFiles:
                 self.require_end(content, 0)
                 content.truncate(0, layout)
                 node.kernel_size.emptied()
-                node.size_bounds.emptied()
                 if is_read_only:  # closing this handle commits nothing
                     content.commit_truncation()
         except BaseException:
@@ -460,7 +459,7 @@ class OpenFiles:
                 if content.user_count > 1:
                     content.user_count -= 1
                     return
-                if not content.is_dirty or self._is_closed or not (may_commit or content.keep_for_retry()):
+                if not content.is_dirty or not (may_commit or content.keep_for_retry()):
                     content.user_count = 0
                     if self._contents.get(node) is content:  # otherwise it is stale
                         node.is_open = node.is_uncached = False
@@ -665,10 +664,11 @@ class OpenFiles:
 
     def _run(self, key: object, task: Callable[[], object]) -> None:
         self._queued.discard(key)
-        task()
+        if not self._is_closed:
+            task()
 
     def close(self) -> None:
-        """Commit all dirty data after the unmount. Each file is tried once, and none after `SHUTDOWN_S`."""
+        """Commit the dirty data after the unmount, and keep what fails. No attempt starts after `SHUTDOWN_S`."""
         until_s = time.monotonic() + SHUTDOWN_S
 
         def commit(content: Content) -> None:
@@ -680,8 +680,9 @@ class OpenFiles:
         for handle in tuple(self._files):
             if (file := self._files.pop(handle, None)) is not None:
                 self.release(file.content)
-        while self._retrying:
-            self.release(self._retrying.pop())
         self._pages.close()
-        self._background.shutdown(cancel_futures=True)
+        self._background.shutdown()
+        for content in tuple(self._retrying):
+            if content.is_dirty and time.monotonic() < until_s:
+                self._drop_if_deleted(content)
         self._appenders.close_idle(0.0)

@@ -15,7 +15,7 @@ import os
 import struct
 import threading
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple
 
 from dfs.checksum import Buffer
 from dfs.system.syscalls import memfd_create
@@ -48,6 +48,28 @@ def make_memory() -> int:
     """Create the shared memory and return its descriptor."""
     fd = memfd_create("dfs-mount")
     os.ftruncate(fd, MEMORY_SIZE)
+    return fd
+
+
+def dump_memory(fd: int, file: BinaryIO) -> None:
+    """Write the slots of a shared memory that no daemon is using, without their unused bytes."""
+    with mmap.mmap(fd, MEMORY_SIZE, prot=mmap.PROT_READ) as memory:
+        slot = 0
+        while size_class := memory[slot + 1]:
+            kind, _, length, *_ = _HEADER.unpack_from(memory, slot)
+            file.write(memory[slot : slot + _BODY_AT + (length if kind else 0)])
+            slot += _size_of(size_class)
+
+
+def load_memory(file: BinaryIO) -> int:
+    """Return a new shared memory with the slots that `dump_memory` has written. Raise `ValueError` for invalid ones."""
+    fd, slot = make_memory(), 0
+    while header := file.read(_BODY_AT):
+        kind, size_class, length, *_ = _HEADER.unpack(header.ljust(_BODY_AT, b"\0"))
+        if not 0 < size_class < SIZE_CLASSES or (kind and _BODY_AT + length > _size_of(size_class)):
+            raise ValueError("invalid record")
+        os.pwritev(fd, [header, file.read(length if kind else 0)], slot)
+        slot += _size_of(size_class)
     return fd
 
 

@@ -49,6 +49,7 @@ QUEUED: Final = 25  # a deferred change (dfs.mount.write_back.queue); the key is
 QUEUE_END: Final = 26  # extra: the index of the next deferred change
 DELEGATE: Final = 27  # the ID of the mount's directory delegations
 REJECTIONS: Final = 28  # the deferred changes that the masters have rejected
+DEVICE_NUMBER: Final = 29  # of the mounted file system
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
 RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them
@@ -342,6 +343,13 @@ class HandoverState:
     def save_mount_info(self, info: MountNote) -> None:
         """Record the mount's description. The latest record counts."""
         self.records.put(MOUNT, 0, 0, _encode(info))
+
+    def device_number(self, current: str) -> str:
+        """Return the recorded device number of the mount. If there is none yet, record `current`."""
+        for record in self.latest(DEVICE_NUMBER):
+            return bytes(record.body).decode()
+        self.records.put(DEVICE_NUMBER, 0, 0, current.encode())
+        return current
 
     def lock_holder(self) -> bytes | None:
         """Return the lock holder ID of the previous daemon, if it had one."""

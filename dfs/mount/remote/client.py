@@ -24,6 +24,7 @@ from dfs.client.servers import room
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.feature_level import LEVEL_WHITEOUTS
+from dfs.mount.cache.versions import DirectoryVersions
 from dfs.mount.changes.commit_plan import changed_spans
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.truncation import Layout, layout_of
@@ -33,6 +34,8 @@ from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.committer import Committer
 from dfs.mount.remote.delegation_calls import DelegationCalls, FencingObserver, FencingToken
 from dfs.mount.remote.fencing import current_change
+from dfs.mount.remote.full_cluster import FullCluster
+from dfs.mount.remote.versions import VersionRequests
 from dfs.mount.status import GONE, growing
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
@@ -95,7 +98,7 @@ class _RecordedLocation:
 
 
 class MountClient:
-    """Thread-safe. Records its mutations in `journal`. `interceptors` see the requests last, as the masters do."""
+    """Thread-safe. Records its mutations in `journal`. `interceptors` see the requests as they are sent."""
 
     def __init__(
         self,
@@ -107,8 +110,12 @@ class MountClient:
     ) -> None:
         self.access, self._journal = access, journal
         self.adapter = PathAdapter(journal, timeout_s, self._rescue)
+        self.versions = DirectoryVersions()
         self.write_back = Router(
-            timeout_s, lambda: self.adapter.has_inodes and not self.delegations.fence(), _current_change
+            timeout_s,
+            lambda: self.adapter.has_inodes and not self.delegations.fence(),
+            _current_change,
+            self.versions.observe,
         )
         # A request passes through these from top to bottom. Exactly-once replay depends on their order.
         in_order = (
@@ -122,7 +129,10 @@ class MountClient:
             journal or Interceptor(),
             # It sees the token that was really sent, and no recorded rejection that has already been handled.
             FencingObserver(lambda token: self.delegations.on_fenced(token)),  # noqa: PLW0108
+            FullCluster(),
             *interceptors,
+            # It unwraps the reply, so the journal records the same one in every release.
+            VersionRequests(self.versions.observe),
         )
         core = self.core = Core(access, timeout_s=timeout_s, interceptors=in_order)
         self.lock_holder = LockHolder(core.masters, core.calls, timeout_s)
@@ -185,9 +195,13 @@ class MountClient:
         """Return all extended attributes, without following a final symbolic link."""
         return self.core.ask(m.Stat(path, is_itself=True, with_xattrs=True), m.StatReply).status.xattrs
 
-    def list_page(self, path: str, after: str) -> m.ListDirectoryReply:
-        """Return one page of the entries of a directory that follow the name `after`."""
-        return self.core.ask(m.ListDirectory(path, after, m.LIST_LIMIT_MAX), m.ListDirectoryReply)
+    def list_page(self, path: str, after: str, *, is_patient: bool = True) -> m.ListDirectoryReply:
+        """Return one page of the entries of a directory that follow the name `after`.
+
+        Unless `is_patient`, raise `Overloaded` instead of waiting for another mount's unsent changes.
+        """
+        request, deadline = m.ListDirectory(path, after, m.LIST_LIMIT_MAX), Deadline.after(self.core.timeout_s)
+        return self.core.masters.call(request, m.ListDirectoryReply, deadline, is_patient=is_patient)
 
     def layout(self, path: str) -> Layout | None:
         """Return the extents of a file, or None if it has an open tail or more extents than fit in one reply."""

@@ -21,6 +21,7 @@ from dfs.log import get_logger
 from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.commit_plan import Rules, Write, plan_safe_writes, plan_writes, rules_for, uncommitted
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
+from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.changes.shared_chunks import store_parts
 from dfs.mount.changes.truncation import Erase, Extent, Layout, layout_of, resolve
 from dfs.mount.handover.calls import CallJournal
@@ -68,11 +69,6 @@ def _first_call(changes: DirtyRanges, rules: Rules) -> list[Part]:
     return next(plan_writes(changes.parts(0, changes.size), rules), Write([], [])).parts
 
 
-def _is_changed(now: FileStatus, before: FileStatus) -> bool:
-    """Return whether the content of a file has changed. Compaction changes only the version, and chmod the ctime."""
-    return now.version != before.version and now.ctime_us != before.ctime_us
-
-
 class Committer:
     """Thread-safe. `lookup` and `set_attributes` are those of `MountClient`."""
 
@@ -94,7 +90,8 @@ class Committer:
         Concurrent changes by other clients survive outside the written ranges. A complete replacement of the content is
         atomic, unless it has more holes than one call can take. Raise `Conflict` if the file no longer exists.
         """
-        base, changes, new, mtime_ns, tried_size, emptied, is_cut_refused, yields = wanted
+        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _), yields = wanted
+        yields &= changes.written > 0
         rules = rules_for(changes, may_keep=self._adapter.has_inodes)  # which implies `LEVEL_KEPT_RANGES`
         target = _Target(path, chunk_size, mtime_ns, rules)
         try:
@@ -120,18 +117,20 @@ class Committer:
             except errors.Conflict:
                 if is_forced:
                     raise
-                done = Committed(self._refreshed(path, base), is_alone=False)  # another client wrote first
-                if yields and self._save_in_trash(target, wanted, done.status):
-                    return done
+                outcome, now = self._judge(path, base, yields=yields)  # another client wrote first
+                if outcome is Outcome.SUPERSEDED:
+                    return self._supersede(target, wanted, now)
+                done = Committed(now, is_alone=False)
                 if emptied is not None and not changes.kept:
                     status, is_complete = self._truncate_late(target, emptied, changes, whole)
                     done = Committed(status, is_alone=False)
                     if is_complete:
                         return done
             done, replayed = self._replay_writes(target, done)
-            now = self._refreshed(path, base) if yields else done.status
-            if _is_changed(now, done.status) and self._save_in_trash(target, wanted, now):
-                return Committed(now, is_alone=False)
+            if yields:
+                outcome, now = self._judge(path, done.status, yields=True)
+                if outcome is Outcome.SUPERSEDED:
+                    return self._supersede(target, wanted, now)
             done = self._write_ranges(target, done, changes, committed + replayed)
             if new != NewAttributes():
                 status = self._set_attributes(path, new, follow_symlinks=False, inode=base.inode)
@@ -140,10 +139,10 @@ class Committer:
         except errors.NotFound:
             raise errors.Conflict(f"{base.path!r} no longer exists, so its changes cannot be committed") from None
 
-    def check_room(self, path: str, size: int, appended_size: int, *, unless_changed: FileStatus | None) -> None:
+    def check_room(self, path: str, base: FileStatus, size: int, appended_size: int, *, yields: bool) -> None:
         """Raise `QuotaExceeded` if a file cannot grow to `size` and then take an append. The commit checks again."""
-        now = self._lookup(path)
-        if unless_changed is not None and now.size and _is_changed(now, unless_changed):
+        outcome, now = self._judge(path, base, yields=yields)
+        if outcome is Outcome.SUPERSEDED:
             return
         self._core.upload.check_quota(path, ((size - now.size if size else 0) + appended_size) * now.replication)
 
@@ -168,21 +167,16 @@ class Committer:
         is_complete = sum(part.length for part in parts) == changes.size
         return self._replace(target, base, parts, new if is_complete else NewAttributes(), tries)
 
-    def _save_in_trash(self, target: _Target, superseded: Changes, now: FileStatus) -> bool:
-        """Store changes as a deleted file next to theirs, because merging them would damage the later version `now`.
-
-        Return False if there is nothing to damage. Bytes that were not written become holes.
-        """
+    def _supersede(self, target: _Target, superseded: Changes, now: FileStatus) -> Committed:
+        """Store changes as a deleted file next to the later version `now`. Bytes that were not written become holes."""
         base, ranges, path = superseded.base, superseded.ranges, now.path
-        if not (ranges.written and now.size and now.link_count):
-            return False
         try:
             saved = self.store_in_trash(path, "superseded", base, ranges, target.chunk_size)
         except errors.QuotaExceeded:  # keeping them would hide the later version on this mount
             log.error("mount_changes_discarded", path=path, reason="a later version exists, and the quota is full")
         else:
             log.error("mount_changes_superseded", path=path, saved_as=saved)
-        return True
+        return Committed(now, is_alone=False)
 
     def store_in_trash(self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int) -> str:
         """Store uncommitted changes of `base` as a deleted file, whose name extends `path`. Return its path."""
@@ -391,25 +385,28 @@ class Committer:
 
     def _refreshed(self, path: str, old: FileStatus) -> FileStatus:
         """Return the current status of a file; raise `Conflict` if it no longer exists, or `old` is lost."""
+        return self._judge(path, old, yields=False)[1]
+
+    def _judge(self, path: str, base: FileStatus, *, yields: bool) -> tuple[Outcome, FileStatus]:
+        """Return the outcome of changes of `base`, and the current status. Raise `Conflict` if the file is unusable."""
         now = self._lookup(path)
-        if now.inode != old.inode:
+        if now.inode != base.inode:
             raise errors.Conflict(f"{now.path!r} has been replaced by another file")
-        if self._adapter.has_inodes and self._is_lost(old, now):
+        if (outcome := outcome_of(self._facts(base, now, yields=yields))).is_stale:
             raise lost_error(now.path)
-        return now
+        return outcome, now
 
-    def is_lost(self, path: str, seen: FileStatus) -> bool:
-        """Return whether a version of a file was rejected at its write-back, or lost by a restore of the masters."""
-        if not self._adapter.has_inodes:
-            return False
-        try:
-            now = self._lookup(path)
-        except GONE:
-            return self._is_lost(seen, None)
-        return self._is_lost(seen, now)
+    def facts(self, path: str, base: FileStatus) -> Facts:
+        """Ask the masters what has become of a version. The file may be gone."""
+        now = None
+        with contextlib.suppress(*GONE):
+            now = self._lookup(path) if self._adapter.has_inodes else None
+        return self._facts(base, now, yields=False)
 
-    def _is_lost(self, seen: FileStatus, now: FileStatus | None) -> bool:
-        return self._write_back.is_rejected(seen.version) or is_lost(self._core, seen, now)
+    def _facts(self, base: FileStatus, now: FileStatus | None, *, yields: bool) -> Facts:
+        is_rejected = self._write_back.is_rejected(base.version)
+        was_lost = not is_rejected and self._adapter.has_inodes and is_lost(self._core, base, now)
+        return Facts(base, now, is_rejected=is_rejected, is_lost=was_lost, yields=yields)
 
     def is_tail_lost(self, serial: int) -> bool:
         """Return whether a restore of the masters has lost the tail with this serial number."""

@@ -19,9 +19,10 @@ from dfs.client.calls.locks import HolderListener, LockHolder, OwnerKey, owner_k
 from dfs.ids import ID_SIZE
 from dfs.mount.handover.state import HandoverState, HeldLocksNote
 from dfs.net.lock_ranges import Lock, LockKey, with_lock, without_range
+from dfs.net.messages import ANY_SESSION
 from dfs.net.parts import FileLock
 
-UNKNOWN: Final = -1  # the session of a process that the daemon cannot see; it matches every session
+UNKNOWN: Final = ANY_SESSION  # the session of a process that the daemon cannot see; it matches every session
 SESSIONS_MAX: Final = 64  # per file; further ones count as unknown
 _NO_HOLDER: Final = bytes(ID_SIZE)  # a token that the masters never accept
 

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from dfs.clock import boot_s
+from dfs.mount.write_back.pace import Pace
 from dfs.mount.write_back.queue import Queued
 from dfs.mount.write_back.view import View
 from dfs.net import messages as m
@@ -36,7 +37,8 @@ class Delegate:
 
     def __init__(self, note: DelegateNote, slot: int) -> None:
         self.note, self.slot = note, slot
-        self.view = View()
+        self.view, self.pace = View(), Pace()
+        self.is_inline = False  # the chunk servers have refused its data; see dfs.mount.write_back.batches
         self.is_ending = False  # it takes no more changes, and is returned when the queue is empty
         self.valid_until_s = -math.inf
         self.used_s = boot_s()

@@ -106,6 +106,8 @@ def _set_attributes(context: Context, message: m.SetAttributes) -> Plan:
     may_exceed = context.credentials.is_key and new.xattrs  # a key does not see all attributes that count
     if message.inode != old.inode or message.version or IMPLICIT in old.xattrs or may_exceed:
         raise Undecided
+    if old.kind is Kind.DIRECTORY:
+        context.view.require_listed(old.path)
     made = rules.changed(_attributes(old), new)
     _require_permitted(context, message, new, made)
     mtime_ns = old.mtime_ns if new.mtime_us is None else _mtime_ns(context, new)
@@ -140,9 +142,10 @@ def _rename(context: Context, message: m.Rename) -> Plan:
     if message.whiteout or (replaced and (replaced is old or replaced.kind is not Kind.FILE or not message.overwrite)):
         raise Undecided
     status = replace(old, path=target, ctime_us=context.time_us)
-    expected = _expected(old), _expected(replaced, new_directory.inode)
+    expected = _expected(old, directory.inode), _expected(replaced, new_directory.inode)
     change = m.DeferredChange(m.Action.RENAME, (source, target), expected, context.time_us)
-    updates = (source, None), (target, status), _touched(context, directory), _touched(context, new_directory)
+    touched = dict([_touched(context, directory), _touched(context, new_directory)])
+    updates = (source, None), (target, status), *touched.items()
     entries = view.entry(source, old.inode), view.entry(target, (replaced or old).inode)
     return Plan(change, m.StatReply(as_replied(status)), updates, entries)
 
@@ -193,7 +196,7 @@ def _in_place(context: Context, change: m.DeferredChange, status: FileStatus) ->
 
 
 def _removal(context: Context, action: m.Action, directory: FileStatus, old: FileStatus, reply: m.Message) -> Plan:
-    change = m.DeferredChange(action, (old.path,), (_expected(old),), context.time_us)
+    change = m.DeferredChange(action, (old.path,), (_expected(old, directory.inode),), context.time_us)
     updates = (old.path, None), _touched(context, directory)
     return Plan(change, reply, updates, (context.view.entry(old.path, old.inode),))
 

@@ -14,7 +14,6 @@ import msgspec
 
 from dfs.mount.handover.state import QUEUE_END, QUEUED, HandoverState
 from dfs.net import messages as m
-from dfs.small_data import PACK_SIZE
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -79,11 +78,11 @@ class Queue:
         """Return the whole content of a version, if that is in the queue."""
         return self._contents.get(version)
 
-    def batch(self) -> list[Queued]:
-        """Return as many of the oldest changes as one request can take."""
+    def batch(self, size_max: int) -> list[Queued]:
+        """Return as many of the oldest changes as fit in one request and in `size_max` bytes, and at least one."""
         batch, size = list[Queued](), 0
         for queued in islice(self.changes, m.WRITE_BACK_CHANGES_MAX):
-            if (size := size + queued.size) > PACK_SIZE and batch:
+            if (size := size + queued.size) > size_max and batch:
                 break
             batch.append(queued)
         return batch

@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
@@ -21,7 +21,6 @@ from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.ids import ID_SIZE, ChunkHandle
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.write_back.activity import Activity
@@ -35,8 +34,7 @@ from dfs.net.blocking.channel import expect
 from dfs.net.parts import CallId, FileStatus, Kind, LocatedExtent
 from dfs.small_data import MOUNT_PACKED_SIZE_MAX
 
-QUEUED_CHANGES_MAX: Final = 2048  # a recall must be able to send them all in time
-QUEUED_SIZE_MAX: Final = 16 * 1024 * 1024  # bytes, for the same reason
+QUEUED_CHANGES_MAX: Final = 2048  # a recall must be able to send them all in time; `Pace` limits their size
 VIEW_ENTRIES_MAX: Final = 50_000  # about 30 MiB
 LOADS_MAX: Final = 8  # requests to the masters for one local answer
 DIRECT_WAIT_S: Final = 0.05  # how long a change waits for direct mutations, before it becomes one itself
@@ -44,7 +42,6 @@ ADVISORY_WAIT_S: Final = 1.0  # how long a request waits for a queue on which it
 _UNORDERED: Final = frozenset({m.KeepLocks, m.UnlockFile, m.ReturnDelegation, m.ReturnDirectories})
 _READS: Final = frozenset({m.Stat, m.ListDirectory, m.Locate, m.LocateFiles, m.ListQuotas})  # have the field `under`
 
-log = get_logger(__name__)
 T = TypeVar("T", bound=m.Message)
 
 
@@ -60,9 +57,12 @@ class Router(Interceptor):
         timeout_s: float,
         may_defer: Callable[[], bool],
         current_change: Callable[[], tuple[int | None, tuple[int, ...]]],
+        observe: Callable[[Iterable[tuple[int, int, int]]], None],
     ) -> None:
         """`may_defer` returns False if the current thread's mutation must reach the masters before it returns.
-        `current_change` returns the file that it commits, if any, and the sessions that have made it."""
+        `current_change` returns the file that it commits, if any, and the sessions that have made it. `observe` takes
+        the versions of the directories of a deferred change, as in `VersionedReply`."""
+        self._observe = observe
         self._timeout_s, self._may_defer, self._current_change = timeout_s, may_defer, current_change
         self._ask: Ask
         self._change: Mutate
@@ -76,8 +76,8 @@ class Router(Interceptor):
         self, sender: Sender, nodes: Nodes, journal: CallJournal, credentials: Credentials, memory_size: int
     ) -> None:
         self.sender, self._nodes, self._journal, self._credentials = sender, nodes, journal, credentials
-        self._queued_size_max = min(QUEUED_SIZE_MAX, memory_size)
-        self.is_enabled, self.file_size_max = True, min(MOUNT_PACKED_SIZE_MAX, sender.pack_size)
+        self._memory_size = memory_size
+        self.is_enabled, self.file_size_max = True, min(MOUNT_PACKED_SIZE_MAX, sender.batches.pack_size)
         sender.resume()
 
     def wrap_ask(self, ask: Ask) -> Ask:
@@ -102,11 +102,9 @@ class Router(Interceptor):
         return self.is_enabled and self.sender.rejections.is_marked(inode, sessions)
 
     def close(self) -> None:
-        """Send all changes and return the delegations, after the unmount."""
+        """Try to send all changes and return the delegations, after the unmount."""
         if self.is_enabled:
             self.sender.close(Deadline.after(self._timeout_s))
-        for path in self.unsent_paths():
-            log.error("mount_bytes_lost", path=path)
 
     def unsent_paths(self) -> list[str]:
         if not self.is_enabled:
@@ -208,7 +206,7 @@ class Router(Interceptor):
         if self.sender.failure is not None:
             raise Undecided
         sessions = self._check_rejections()
-        is_full = len(queue) >= QUEUED_CHANGES_MAX or queue.size >= self._queued_size_max
+        is_full = len(queue) >= QUEUED_CHANGES_MAX or queue.size >= min(delegate.pace.queue_size_max, self._memory_size)
         if is_full or not number or len(view) >= VIEW_ENTRIES_MAX:
             raise _Full
         time_us, replication = delegate.next_time_us(), delegate.note.replication
@@ -217,6 +215,8 @@ class Router(Interceptor):
             raise _Full
         self.sender.add(Queued(planned.change, data, planned.entries, sessions), message, planned.reply)
         for path, status in planned.updates:
+            if status is not None and status.kind is Kind.DIRECTORY and status.inode in view:
+                self._observe([(status.inode, view.existing(path).ctime_us, status.ctime_us)])
             view.put(path, status, is_new=True)
         return planned.reply
 
@@ -269,10 +269,11 @@ class Router(Interceptor):
                     return None
             reply = m.StatReply if isinstance(request, m.Stat) else m.ListDirectoryReply
             try:
-                found: m.Message | None = self._ask(replace(request, under=delegate.note.id), reply, deadline)
+                load = replace(request, under=delegate.note.id)
+                found: m.Message | None = self._ask(load, reply, deadline, is_patient=False)
             except (errors.NotFound, errors.NotADirectory):
                 found = None
-            except errors.InvalidName:
+            except (errors.InvalidName, errors.Overloaded):  # the latter if the delegation is being recalled
                 return None
             with sender.lock:
                 if delegate.view.generation == generation and not self._direct_count:

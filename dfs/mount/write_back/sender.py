@@ -17,18 +17,17 @@ from msgspec.structs import replace
 
 from dfs import errors, paths
 from dfs.client.core import Core
-from dfs.client.write.pack_builder import build_packs
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline, boot_s
 from dfs.ids import new_session_id
 from dfs.log import get_logger
 from dfs.mount.handover.state import DELEGATE, HandoverState
 from dfs.mount.status import GONE
+from dfs.mount.write_back.batches import Batches
 from dfs.mount.write_back.delegate import Delegate, DelegateNote, lease_s
 from dfs.mount.write_back.queue import Queue, Queued
 from dfs.mount.write_back.rejections import Rejections
 from dfs.net import messages as m
-from dfs.small_data import PACK_SIZE
 
 WRITE_BACK_AFTER_S: Final = 0.05  # the age of the oldest change at which a batch is sent
 RETURN_AFTER_S: Final = 1.0  # without a change, the delegations are returned
@@ -52,8 +51,7 @@ class Sender:
     ) -> None:
         """`invalidate` drops the cached entries whose changes may have had another result than was computed."""
         self._core, self._handover, self._invalidate = core, handover, invalidate
-        self._upload = core.upload.for_write_back()
-        self.pack_size = min(chunk_size, PACK_SIZE)
+        self.batches = Batches(core, chunk_size)
         self.lock = threading.RLock()
         self.changed = threading.Condition(self.lock)
         self.queue, self.rejections = Queue(handover), rejections
@@ -163,7 +161,7 @@ class Sender:
         while (batch := self._next_batch(delegate)) is not None:
             try:
                 if batch:
-                    self._finish(delegate, batch, self._send(delegate.note, batch))
+                    self._send(delegate, batch)
                 else:
                     self._core.change(lambda call: m.ReturnDirectories(call, delegate.note.id), m.Done)
                     self._forget(delegate)
@@ -182,29 +180,19 @@ class Sender:
                     delegate.is_ending |= not self.queue
                     self._attempts += 1
                     self._due_s = 0.0 if delegate.is_ending else boot_s() + WRITE_BACK_AFTER_S
-                    return self.queue.batch()
+                    return self.queue.batch(delegate.pace.batch_size_max)
                 self.changed.wait(wait_s)
             return None
 
-    def _send(self, note: DelegateNote, batch: list[Queued]) -> m.WriteBackReply:
-        """Store the data in shared chunks. A very small file gets an inline chunk, so reading it needs no server."""
-        upload, name = self._upload, batch[0].change.paths[0]
-        contents = (queued.data for queued in batch)
-        packs, placed = build_packs(contents, self.pack_size, upload.inline_size_max(note.replication))
-        chunks = tuple(upload.store_small_file(data, name, note.replication) for data in packs)
-        changes = tuple(
-            replace(queued.change, extent=extents[0]) if extents else queued.change
-            for queued, extents in zip(batch, placed, strict=True)
-        )
-        request = m.WriteBack(NO_CALL, note.id, self.queue.start - note.start, changes, (), note.replication)
-        return upload.commit(request, chunks, m.WriteBackReply)
-
-    def _finish(self, delegate: Delegate, batch: list[Queued], reply: m.WriteBackReply) -> None:
-        start = self.queue.start - delegate.note.start
-        done = batch[: reply.count - start]
-        rejected = [] if reply.rejected_from is None else done[max(0, reply.rejected_from - start) :]
-        for position, queued in enumerate(rejected, reply.count - len(rejected)):
-            _log_rejection(queued.change, reply.reason, is_first=position == reply.rejected_from)
+    def _send(self, delegate: Delegate, batch: list[Queued]) -> None:
+        start, began_s = self.queue.start - delegate.note.start, boot_s()
+        sent_count, reply = self.batches.send(delegate, start, batch)
+        delegate.pace.record(sum(queued.size for queued in batch[:sent_count]), boot_s() - began_s)
+        done, rejected = batch[: reply.count - start], list[Queued]()
+        for position, queued in enumerate(done, start):
+            if (code := _rejection_code(reply, position)) is not None:
+                _log_rejection(queued.change, code)
+                rejected.append(queued)
         if reply.must_return:
             self.end()
             self._invalidate([entry for queued in done for entry in queued.entries])
@@ -214,10 +202,10 @@ class Sender:
             self.queue.remove(len(done))
             delegate.allow(reply.allowance, self.queue.changes)
             self.failure = None
-            if len(self.queue) >= m.WRITE_BACK_CHANGES_MAX:
+            if len(self.queue) >= m.WRITE_BACK_CHANGES_MAX or self.queue.size >= delegate.pace.batch_size_max:
                 self._due_s = 0.0
             self.changed.notify_all()
-            if len(done) < len(batch):
+            if len(done) < sent_count:
                 self.changed.wait_for(lambda: self._is_stopped, BUSY_PAUSE_S)
 
     def _fail(self, error: errors.DfsError) -> None:
@@ -254,10 +242,18 @@ def _start(work: Callable[[Delegate], None], delegate: Delegate) -> None:
     threading.Thread(target=work, args=(delegate,), name="dfs-mount-write-back", daemon=True).start()
 
 
-def _log_rejection(change: m.DeferredChange, code: str, *, is_first: bool) -> None:
+def _rejection_code(reply: m.WriteBackReply, position: int) -> str | None:
+    """Return the error code of a change, "" if it was rejected because of an earlier one, or None if it was applied."""
+    if reply.rejected_from is not None and position >= reply.rejected_from:
+        return reply.reason if position == reply.rejected_from else ""
+    return next((code for index, code in reply.rejected if index == position), None)
+
+
+def _log_rejection(change: m.DeferredChange, code: str) -> None:
     names = dict(zip(("path", "target"), change.paths, strict=False))
-    reason = "the masters could not apply it" if is_first else "an earlier change was rejected"
-    log.error("mount_change_rejected", action=change.action.name.lower(), **names, code=code, reason=reason)
+    reason = "the masters could not apply it" if code else "it may depend on an earlier change that was rejected"
+    action = change.action.name.lower()
+    log.error("mount_change_rejected", action=action, **names, code=code or errors.Conflict.code, reason=reason)
 
 
 def _for_waiter(failure: errors.DfsError) -> errors.DfsError:

@@ -108,12 +108,17 @@ class View:
             raise Undecided
         return status
 
+    def require_listed(self, path: str) -> _Directory:
+        """Return a directory that is new or was listed. The leader expects unsent changes only in those."""
+        if (directory := self._directories.get(path)) is None:
+            raise Undecided
+        if not directory.is_listed:
+            raise Unloaded(_first_page(path))
+        return directory
+
     def names(self, path: str) -> set[str]:
         """Return names that include all entries of a directory."""
-        directory = self._directories.get(path)
-        if directory is not None and not directory.is_listed:
-            raise Unloaded(_first_page(path))
-        if directory is None or not directory.is_complete:
+        if not (directory := self.require_listed(path)).is_complete:
             raise Undecided
         return directory.names
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dfs.ids import SessionId
 from dfs.net.messages.base import Message, message
 
-__all__ = ["FOLLOW_WAIT_MAX_MS", "FollowChanges", "FollowChangesReply", "WatchInodes"]
+__all__ = ["FOLLOW_WAIT_MAX_MS", "FollowChanges", "FollowChangesReply", "VersionedReply", "WatchInodes"]
 FOLLOW_WAIT_MAX_MS = 1000  # if the leader takes longer to reply, it may be partitioned
 WATCH_RANGES_MAX = 8192  # per request and per watch; each takes about 100 bytes of the leader's memory
 WATCH_SHIFT_MAX = 64  # one range then has all inodes
@@ -40,7 +40,8 @@ class FollowChangesReply(Message, frozen=True, array_like=True):
     is_gap: bool
     # From feature level 3 on, the same changes as (directory inode, name, inode). With a directory, that entry was
     # added or removed. With directory 0 and no name, the content or the attributes of the inode changed. The name
-    # `.snapshot` with inode 0 means that a snapshot of the directory was created or removed.
+    # `.snapshot` with inode 0 means that a snapshot of the directory was created or removed. A directory
+    # with no name and inode 0 was delegated to a mount, which may change its entries before they are reported.
     inodes: tuple[tuple[int, str, int], ...] = ()
     watch: int = 0  # the ID of the request's watch; 0 if the leader does not have it
 
@@ -60,6 +61,20 @@ class WatchInodes(Message, frozen=True, array_like=True):
     inode_ranges: tuple[int, ...]  # the values of `inode >> shift`
     shift: int
     is_new: bool
+
+
+@message(0x01A3)
+class VersionedReply(Message, frozen=True, array_like=True):
+    """The reply to a mutation with `wants_versions`, which may be an error, in its encoded form.
+
+    `versions` has (inode, version before the call, version after it) for each directory at which a path of the request
+    starts. The version of a directory is its ctime, which changes with each of its entries. A retry, or a master of an
+    earlier release, gives the plain reply instead.
+    """
+
+    code: int
+    header: bytes
+    versions: tuple[tuple[int, int, int], ...]
 
 
 def coarsened(ranges: set[int], shift: int = 0, ranges_max: int = WATCH_RANGES_MAX) -> tuple[set[int], int]:

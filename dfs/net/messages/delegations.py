@@ -12,6 +12,7 @@ from dfs.net.messages.base import Message, Mutation, message
 
 DELEGATED_LOCKS_MAX = 64  # locks that a mount may hold under one delegation
 RECALL_TIMEOUT_MS = 10_000  # a delegation that is not returned this long after its recall is revoked
+RECALL_EXTENSION_MAX = 6  # while its batches arrive, a mount gets up to this many times as long
 
 
 class Delegation(p.Part, frozen=True, array_like=True, gc=False):

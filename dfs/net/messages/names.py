@@ -19,6 +19,7 @@ from dfs.net.messages.compaction import CompactionStatus
 from dfs.net.messages.erasure import ErasureStatus
 from dfs.net.messages.members import MemberList
 from dfs.net.messages.repair import RollbackStatus
+from dfs.net.messages.write_back import RejectionStatus
 
 # --- reads
 
@@ -62,6 +63,8 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     time_ahead_ms: int = 0  # how far the time of the replicated state is ahead of the clocks
     lost_tail_count: int = 0  # tails of another incarnation that may hold records; `stray_count` omits them
     erasure: ErasureStatus = ErasureStatus()
+    rejections: tuple[RejectionStatus, ...] = ()  # of deferred changes, oldest first
+    delegation_count: int = 0  # mounts with directory delegations
 
     @property
     def is_state_missing(self) -> bool:

@@ -14,6 +14,8 @@ from dfs.net.messages.base import Message, Mutation, message
 
 DELEGATED_DIRECTORIES_MAX: Final = 64  # subtrees of one delegate
 WRITE_BACK_CHANGES_MAX: Final = 256  # changes in one WriteBack: about 20 ms of a master's time
+CHANGE_SESSIONS_MAX: Final = 128  # process sessions of one change
+ANY_SESSION: Final = -1  # stands for a process whose session is unknown
 
 
 class Action(enum.IntEnum):
@@ -38,7 +40,7 @@ class Expected(p.Part, frozen=True, array_like=True, gc=False):
     mode: int = 0
     uid: int = 0
     gid: int = 0
-    directory: int = 0  # the inode of the directory in which the change creates the entry, if it does
+    directory: int = 0  # the inode of the directory in which the change adds or removes the entry, if it does
 
 
 class DeferredChange(p.Part, frozen=True, array_like=True, gc=False):
@@ -98,7 +100,8 @@ class WriteBack(Mutation, frozen=True, array_like=True):
     """Apply a delegate's changes in order, skipping those that were applied before. Reply: WriteBackReply.
 
     `start` counts the delegate's earlier changes. After a revocation, a change is rejected unless its entries are as
-    expected. All later changes are then rejected too, and the data of each goes to the trash.
+    expected, and its data goes to the trash. With `sessions`, only the later changes that depend on it are
+    rejected too; otherwise all are.
     """
 
     delegate: bytes
@@ -106,6 +109,9 @@ class WriteBack(Mutation, frozen=True, array_like=True):
     changes: tuple[DeferredChange, ...]
     chunks: tuple[p.NewChunk, ...]
     replication: int  # of the chunks
+    # For each change, the sessions of the processes that have made it; see setsid(2). Ignored before feature level 5.
+    sessions: tuple[tuple[int, ...], ...] = ()
+    more_extents: tuple[tuple[int, p.NewExtent], ...] = ()  # each continues the data of `changes[i]`; feature level 5
 
 
 @message(0x07EB)
@@ -115,8 +121,11 @@ class WriteBackReply(Message, frozen=True, array_like=True):
     count: int
     allowance: Allowance
     must_return: bool  # the delegate must end, and the changes may have had other results than it computed
-    rejected_from: int | None = None  # counts the changes before the first rejected one
+    rejected_from: int | None = None  # counts the changes before the one from which on all are rejected
     reason: str = ""  # the error code of that change
+    # The other rejected changes from `start` on: the count of changes before each, and its error code. The code is
+    # empty if the change depends on a rejected one.
+    rejected: tuple[tuple[int, str], ...] = ()
 
 
 @message(0x07EC)
@@ -124,3 +133,35 @@ class ReturnDirectories(Mutation, frozen=True, array_like=True):
     """Return all subtrees of a delegate, and forget its ID. Reply: Done, also for an unknown ID."""
 
     delegate: bytes
+
+
+class DelegationStatus(p.Part, frozen=True, array_like=True):
+    """A delegate. `state` is "active", "recalled" or "revoked"; a revoked mount may still have unsent changes."""
+
+    delegate: bytes
+    state: str
+    directories: tuple[str, ...]  # the top of each subtree
+    address: str  # of the mount; empty if unknown
+    key: str  # the name of its access key; empty for the cluster secret
+    changed_ms: int  # the time of its last grant or applied change
+
+
+@message(0x07ED)
+class ListDelegations(Message, frozen=True, array_like=True):
+    """List all delegates, oldest first."""
+
+
+@message(0x07EE)
+class ListDelegationsReply(Message, frozen=True, array_like=True):
+    entries: tuple[DelegationStatus, ...]
+
+
+class RejectionStatus(p.Part, frozen=True, array_like=True):
+    """The rejected changes of one delegate. `path` is that of the first, and `time_ms` the time of the last."""
+
+    time_ms: int
+    path: str
+    change_count: int
+    file_count: int  # files with their data that are still in the trash, or were created because it is disabled
+    saved_path: str  # of one of these files
+    is_in_trash: bool

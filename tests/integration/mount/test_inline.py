@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.client.write.upload import NO_CALL, _inline_chunk
+from dfs.client.write.upload import NO_CALL, inline_chunk
 from dfs.master.files import inline
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent
@@ -67,9 +67,7 @@ def test_the_limit_applies_to_access_keys(here: Machine) -> None:
     with client_with_key(here.client, "alice") as alice:
 
         def commit(size: int) -> None:
-            message = m.CommitFile(
-                NO_CALL, f"/alice/{size}", (_inline_chunk(bytes(size)),), (NewExtent(0, 0, size),), 3
-            )
+            message = m.CommitFile(NO_CALL, f"/alice/{size}", (inline_chunk(bytes(size)),), (NewExtent(0, 0, size),), 3)
             alice._change(lambda call: replace(message, call=call), m.StatReply)
 
         commit(LIMIT)

@@ -87,8 +87,8 @@ def test_a_late_listing_does_not_resurrect_a_deleted_name(here: Machine, monkeyp
     here.put("gone", b"")
     list_page = here.client.list_page
 
-    def delayed(path: str, after: str) -> Any:
-        reply = list_page(path, after)
+    def delayed(path: str, after: str, **options: Any) -> Any:
+        reply = list_page(path, after, **options)
         here.ask(k.Unlink("gone"))
         return reply
 
@@ -237,7 +237,7 @@ def test_rewinddir_returns_all_current_entries(here: Machine, monkeypatch: pytes
     node = int.from_bytes(here.ask(k.MakeDirectory("many", 0o755, 0))[:8], "little")
     list_page = here.client.list_page
 
-    def short(path: str, after: str) -> Any:
+    def short(path: str, after: str, **_options: Any) -> Any:
         reply = list_page(path, after)
         return structs.replace(reply, entries=reply.entries[:2], has_more=len(reply.entries) > 2)
 
@@ -263,7 +263,7 @@ def test_lookups_in_sorted_order_are_batched(counted: CountedMachine, monkeypatc
     counted.client.put_many({f"/{name}": b"x" for name in wanted})
     list_page, asked = counted.client.list_page, []
 
-    def short(path: str, after: str) -> Any:
+    def short(path: str, after: str, **_options: Any) -> Any:
         """Return at most 20 entries per page."""
         asked.append(after)
         reply = list_page(path, after)

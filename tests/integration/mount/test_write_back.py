@@ -367,15 +367,60 @@ def test_a_program_cannot_continue_unaware_of_a_rejection(here, other):
 
 
 @pytest.mark.guarantee("A revoked mount overwrites nothing")
-def test_a_late_change_does_not_enter_another_directory_of_the_same_name(here, other):
+def test_a_late_change_follows_its_directory_and_does_not_enter_another_of_the_same_name(here, other):
     other.make_directory("/d")
     here.put("private", b"data", directory=here.node("d"))
     here.cut_off()
     other.rename("/d", "/old")
     other.make_directory("/d")
     here.reconnect()
+    here.sync()
+    assert (list(other.list("/d")), other.read_file("/old/private")[1]) == ([], b"data")
+
+
+@both_credentials
+def test_a_late_append_follows_that_of_another_client(here, other):
+    other.put(b"old ", "/log")
+    handle = here.reopen("log", APPEND)
+    here.write(handle, b"mine ")
+    here.ask(k.Flush(handle))
+    here.cut_off()
+    other.append(b"theirs ", "/log")
+    here.reconnect()
+    here.sync()
+    here.write(handle, b"more")
+    here.ask(k.Flush(handle))
+    here.sync()
+    assert contents(other) == {"log": b"old theirs mine more"}
+
+
+@pytest.mark.guarantee("A revoked mount overwrites nothing")
+@pytest.mark.parametrize("lock", [k.MakeDirectory("lock", 0o755, 0), k.MakeSymlink("lock", "me")], ids=["mkdir", "ln"])
+def test_a_lock_that_another_client_has_held_meanwhile_is_rejected(here, other, lock):
+    other.put(b"1", "/counter")
+    here.ask(lock)
+    here.put("result", b"computed from 1")
+    here.cut_off()
+    other.make_directory("/lock")
+    other.remove_directory("/lock")
+    here.reconnect()
     assert errno_of(here, k.FsyncDirectory(0)) == errno.EIO
-    assert not list(other.list("/d"))
+    assert [*contents(other)] == ["counter"]
+
+
+@both_credentials
+def test_a_conflict_leaves_the_changes_of_other_sessions_alone(here, admin, other, monkeypatch):
+    def put_as(session, name, data):
+        for module in "handlers.open_files", "handlers.file_io", "filesystem":
+            monkeypatch.setattr(f"dfs.mount.{module}.session_of", lambda _: session)
+        here.put(name, data)
+
+    put_as(1, "earlier", b"kept")
+    reject_after(here, other, lambda: (put_as(2, "unrelated", b"kept"), put_as(1, "dependent", b"saved")))
+    assert contents(other) == {"conflict": b"theirs", "earlier": b"kept", "unrelated": b"kept"}
+    (rejection,) = admin.cluster_status().rejections
+    assert (rejection.path, rejection.change_count, rejection.file_count) == ("/conflict", 4, 2)
+    assert rejection.saved_path in {entry.path for entry in admin.list_trash()}
 
 
 def reject_after(here, other, change):
@@ -415,11 +460,10 @@ def lost_data(client):
 
 
 @pytest.mark.guarantee("A revoked mount overwrites nothing")
-@pytest.mark.parametrize("flags", [os.O_RDWR, APPEND], ids=["write", "append"])
 @pytest.mark.parametrize("opened", [None, os.O_RDONLY, os.O_WRONLY], ids=["alone", "reader", "writer"])
-def test_a_rejected_version_does_not_mix_with_that_of_another_client(here, other, flags, opened):
+def test_a_rejected_version_does_not_mix_with_that_of_another_client(here, other, opened):
     other.put(b"", "/f")
-    handle = here.reopen("f", flags)
+    handle = here.reopen("f")
     here.write(handle, b"mine")
     here.ask(k.Flush(handle))
     here.cut_off()

@@ -29,7 +29,7 @@ def test_observers_are_called_in_a_fixed_order() -> None:
 
     assert owners("on_applied") == [
         *("RecentChanges", "TimeReset", "RollbackGuard", "Pins", "Recalls", "LockQueues", "RecentRelocations"),
-        *("Reports", "AccessControl"),
+        *("Reports", "AccessControl", "InlineChunks"),
     ]
     assert owners("on_inode_change") == ["RecentChanges", "AccessControl"]
     assert owners("on_leadership") == [

@@ -21,7 +21,7 @@ def test_a_file_from_the_previous_daemon_is_admitted():
 
 
 def test_local_writes_need_no_retry(known):
-    known.written(20)
+    known.written(10, 20, thread=1)
     known.replied(20, 0.1)
     assert admit(known, 20)
 

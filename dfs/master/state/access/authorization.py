@@ -123,7 +123,7 @@ def authorize(parts: StateParts, key: m.KeyRecord, request: MessageT) -> Message
 
 def _require_directory(parts: StateParts, subtree: Subtree, key: m.KeyRecord) -> None:
     if subtree.directory() is None:
-        parts.delegates.require_returned(key.root)
+        parts.require_returned(key.root)
         raise AccessDenied(
             f"the directory {shown(key.root)} of access key {key.name!r} does not exist; ask the administrator",
             path=key.root,

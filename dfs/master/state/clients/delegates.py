@@ -9,6 +9,7 @@ A revoked delegate has no subtrees and blocks nobody. Its row stays, so that its
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -16,11 +17,13 @@ import msgspec
 from dfs.errors import Conflict, Overloaded
 from dfs.ids import ID_SIZE
 from dfs.master.state.clients.keys import KEY_SHARE
+from dfs.master.state.clients.working_sets import WorkingSets
 from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.net.messages import HOLDER_LEASE_MS, RETENTION_MS, Allowance
 from dfs.paths import INODE_MARK, ROOT, is_below, parent
 
 DELEGATES_MAX: Final = 4_000  # per cluster; a mount beyond it sends each change immediately
+REVOKED_KEPT: Final = 100  # with a working set, this many revoked delegates are kept however long they are silent
 
 
 class Delegate(msgspec.Struct, array_like=True, gc=False):
@@ -50,6 +53,7 @@ class DelegateTable(dict[bytes, Delegate]):
     def __init__(self) -> None:
         super().__init__()
         self.holders: dict[str, bytes] = {}  # by the path of a subtree
+        self.working_sets = WorkingSets()
         self._below: dict[str, set[str]] = {}  # by path: the subtrees at or below it
         # Called with the subtrees that block a request, its path, and the delegate that has sent it, if any.
         self.on_conflict: Callable[[list[str], str, bytes], None] = lambda _subtrees, _path, _sender: None
@@ -63,6 +67,9 @@ class DelegateTable(dict[bytes, Delegate]):
         while path and path not in self.holders:
             path = path.rpartition("/")[0]
         return path or (ROOT if ROOT in self.holders else None)
+
+    def is_narrowed(self, delegate: bytes) -> bool:
+        return delegate in self.working_sets and self.working_sets[delegate].is_narrowed
 
     def subtrees_below(self, path: str) -> list[str]:
         """Return the delegated directories at or below a path, in no particular order."""
@@ -80,13 +87,6 @@ class DelegateTable(dict[bytes, Delegate]):
         if subtrees:
             self.on_conflict(subtrees, path, sender)
             raise Overloaded("waiting for a mount with close=async to write back its changes; try again")
-
-    def require_returned(self, path: str, *, is_shallow: bool = False) -> None:
-        """Recall the subtree that contains a path and, unless `is_shallow`, those below it."""
-        if (subtree := self.subtree_of(path)) is not None:
-            self.recall([subtree], path)
-        if not is_shallow:
-            self.recall(self.subtrees_below(path), path)
 
     def require_room(self, delegate: bytes) -> None:
         """Raise `Conflict` unless a new delegate can be added."""
@@ -108,29 +108,34 @@ class DelegateTable(dict[bytes, Delegate]):
         if self.subtree_of(path) is None:
             self._set(delegate, (*(known for known in delegate.directories if not is_below(known, path)), path))
 
-    def revoke(self, delegate: Delegate) -> None:
+    def revoke(self, delegate: Delegate, now_us: int) -> None:
         self._set(delegate, ())
+        self.working_sets.revoke(delegate.id, now_us)
         delegate.names = delegate.size = 0
         delegate.must_return = True
 
-    def revoke_key(self, key_id: bytes) -> None:
+    def revoke_key(self, key_id: bytes, now_us: int) -> None:
         for delegate in self.values():
             if delegate.id[:-ID_SIZE] == key_id:
-                self.revoke(delegate)
+                self.revoke(delegate, now_us)
 
     def forget(self, *ids: bytes) -> None:
         for one in ids:
             if (delegate := self.pop(one, None)) is not None:
                 self._set(delegate, ())
+                self.working_sets.forget(one)
 
-    def expire(self, passed_ms: int) -> None:
+    def expire(self, passed_ms: int, now_us: int) -> None:
         """Age the delegates. A mount returns idle delegations by itself, so a silent one has failed."""
+        kept = set(
+            islice((one for one, working in reversed(self.working_sets.items()) if working.revoked_us), REVOKED_KEPT)
+        )
         for delegate in list(self.values()):
             delegate.silent_ms += passed_ms
-            if delegate.silent_ms >= RETENTION_MS:
+            if delegate.silent_ms >= RETENTION_MS and delegate.id not in kept:
                 self.forget(delegate.id)
             elif delegate.silent_ms >= HOLDER_LEASE_MS:
-                self.revoke(delegate)
+                self.revoke(delegate, now_us)
 
     def _set(self, delegate: Delegate, directories: tuple[str, ...]) -> None:
         for subtree in delegate.directories:
@@ -152,6 +157,7 @@ class DelegateTable(dict[bytes, Delegate]):
         held = sorted((subtree, one.id) for one in self.values() for subtree in one.directories)
         assert held == sorted(self.holders.items()), "the index of delegated directories is wrong"
         assert all(self._below[subtree] == {subtree} for subtree in self.holders), "delegated subtrees overlap"
+        assert self.working_sets.keys() <= self.keys(), "a working set has no delegate"
 
 
 def _with_ancestors(path: str) -> Iterator[str]:

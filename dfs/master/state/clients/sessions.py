@@ -22,7 +22,14 @@ from typing import Final
 import msgspec
 
 from dfs.errors import InvalidArgument, Overloaded, SessionExpired
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FAILURE_DETAILS, LEVEL_FIRST, LEVEL_IMPORTS, LEVEL_KEY_LIMITS
+from dfs.feature_level import (
+    LEVEL_ATTRIBUTES,
+    LEVEL_FAILURE_DETAILS,
+    LEVEL_FIRST,
+    LEVEL_IMPORTS,
+    LEVEL_KEY_LIMITS,
+    LEVEL_WORKING_SETS,
+)
 from dfs.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writer_of
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
 from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, require
@@ -39,6 +46,7 @@ _FAILURE_SIZE = 512  # nominal bytes per failed file in a CommitManyReply
 _LEVEL_1_STATUS_FIELDS = 11  # fields of a FileStatus at feature level 1
 _LEVEL_1_DELETE_FIELDS = 5  # fields of a DeleteReply at feature level 1
 _LEVEL_3_FAILURE_FIELDS = 3  # fields of a FileFailure up to feature level 3
+_LEVEL_4_WRITE_BACK_FIELDS = 5  # fields of a WriteBackReply at feature level 4
 _MANY = m.CommitManyReply.type_code.to_bytes(TYPE_SIZE, "big")
 _FILES = m.CommitFilesReply.type_code.to_bytes(TYPE_SIZE, "big")
 
@@ -147,7 +155,7 @@ class SessionTable(OrderedDict[SessionId, Session]):
 
     def finish(self, call: CallId, result: m.Message, key_id: bytes = b"") -> m.Message:
         """Store the result of a call started with `begin`; return it exactly as a retry would receive it."""
-        early = _earlier_result(result, self.level) if self.level < LEVEL_FAILURE_DETAILS else None
+        early = _earlier_result(result, self.level) if self.level < LEVEL_WORKING_SETS else None
         session = self[SessionId(key_id + call.session) if key_id else call.session]
         session.results[call.sequence] = encode_result(result) if early is None else early
         return result if early is None else _decode_result(early)
@@ -209,7 +217,9 @@ def _size_of(result: bytes) -> int:
 def _earlier_result(reply: m.Message, level: int) -> bytes | None:
     """Encode a result without the fields that were added after a feature level; return None if it has none."""
     fields: tuple[object, ...]
-    if isinstance(reply, m.CommitManyReply | m.CommitFilesReply) and reply.failures:
+    if isinstance(reply, m.WriteBackReply):
+        fields = msgspec.structs.astuple(reply)[:_LEVEL_4_WRITE_BACK_FIELDS]
+    elif isinstance(reply, m.CommitManyReply | m.CommitFilesReply) and reply.failures and level < LEVEL_FAILURE_DETAILS:
         failures = [msgspec.structs.astuple(failure)[:_LEVEL_3_FAILURE_FIELDS] for failure in reply.failures]
         fields = tuple(failures if field is reply.failures else field for field in msgspec.structs.astuple(reply))
     elif isinstance(reply, m.StatReply) and level < LEVEL_ATTRIBUTES:

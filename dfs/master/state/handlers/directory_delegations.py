@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from dfs.errors import Conflict, Fenced, InvalidArgument
-from dfs.feature_level import LEVEL_WRITE_BACK
+from dfs.feature_level import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
 from dfs.ids import ID_SIZE
 from dfs.master.state.clients.delegates import Delegate
-from dfs.master.state.commands import RevokeDirectories
+from dfs.master.state.clients.working_sets import DIRECTORIES_MAX, WorkingSet
+from dfs.master.state.commands import NarrowDirectories, RevokeDirectories
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import leader_command, mutation
 from dfs.master.state.operations.lookups import no_follow
@@ -32,6 +33,8 @@ def require_delegable(parts: StateParts, command: m.AcquireDirectory) -> None:
     parts.namespace.check_changeable(path)
     if not isinstance(parts.namespace.find(path), Directory):
         raise Conflict(f"{shown(path)} is not a directory")
+    if (above := delegates.subtree_of(path)) is not None and delegates.holders[above] != command.delegate:
+        raise Conflict(f"{shown(path)} is below another mount's delegation")
     obstacles = {
         "another mount's delegation": any(
             delegates.holders[subtree] != command.delegate for subtree in delegates.subtrees_below(path)
@@ -73,12 +76,20 @@ def acquire(parts: StateParts, command: m.AcquireDirectory) -> m.DirectoryGrant:
     if command.is_new and command.delegate not in parts.delegates:
         parts.delegates.require_room(command.delegate)
         parts.delegates.add(delegate := Delegate(command.delegate, parts.replication, parts.now_us))
+        if parts.level >= LEVEL_WORKING_SETS:
+            parts.delegates.working_sets[delegate.id] = WorkingSet()
     elif len((delegate := valid_delegate(parts, command.delegate)).directories) >= m.DELEGATED_DIRECTORIES_MAX:
         raise Conflict(f"a mount can have at most {m.DELEGATED_DIRECTORIES_MAX} directory delegations")
+    elif parts.delegates.is_narrowed(delegate.id):
+        raise Fenced("this mount did not respond in time and must return its directory delegations")
+    inode = parts.namespace.find(command.path).inode
     parts.delegates.grant(delegate, command.path)
+    if (working := parts.delegates.working_sets.get(delegate.id)) is not None:
+        working.subtrees = delegate.directories
+        parts.delegates.working_sets.include(delegate.id, (inode,))
     delegate.time_us, delegate.names, delegate.size, delegate.numbers = parts.now_us, 0, 0, ()
     replenish(parts, delegate)
-    parts.namespace.changes.append((parts.namespace.find(command.path).inode, "", 0))  # other mounts drop its listing
+    parts.namespace.changes.append((inode, "", 0))  # other mounts drop what they know about its entries
     return m.DirectoryGrant(command.path, delegate.directories, delegate.allowance, parts.now_us, delegate.replication)
 
 
@@ -86,6 +97,8 @@ def replenish(parts: StateParts, delegate: Delegate) -> None:
     """Raise an allowance by at most half of what is left under each limit. It never shrinks: it may be in use."""
     delegate.silent_ms, key = 0, parts.keys.get(delegate.id[:-ID_SIZE])
     if key is not None and key.status(parts.calendar_ms + KEY_EXPIRY_MARGIN_MS) != "active":
+        delegate.must_return = True
+    if (working := parts.delegates.working_sets.get(delegate.id)) and len(working.directories) >= DIRECTORIES_MAX:
         delegate.must_return = True
     if delegate.must_return:
         return
@@ -125,5 +138,15 @@ def give_back(parts: StateParts, command: m.ReturnDirectories) -> m.Done:
 @leader_command(RevokeDirectories, since=LEVEL_WRITE_BACK, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def revoke(parts: StateParts, command: RevokeDirectories) -> m.Done:
     if (delegate := parts.delegates.get(command.delegate)) is not None:
-        parts.delegates.revoke(delegate)
+        parts.delegates.revoke(delegate, parts.now_us)
+    return m.Done()
+
+
+@leader_command(
+    NarrowDirectories, since=LEVEL_WORKING_SETS, changes={}, shares=(), new_chunks=None, is_user_change=False
+)
+def narrow(parts: StateParts, command: NarrowDirectories) -> m.Done:
+    if (working := parts.delegates.working_sets.get(command.delegate)) is not None and not working.revoked_us:
+        parts.delegates.working_sets.include(command.delegate, command.inodes)
+        working.is_narrowed, working.address = True, command.address
     return m.Done()

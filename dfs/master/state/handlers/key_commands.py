@@ -125,7 +125,7 @@ def revoke_key(parts: StateParts, command: m.RevokeKey) -> m.KeyReply:
         raise NotFound(f"access key {key.name!r} has another ID")
     parts.sessions.forget_key(key.key_id)
     parts.locks.forget_key(key.key_id)
-    parts.delegates.revoke_key(key.key_id)
+    parts.delegates.revoke_key(key.key_id, parts.now_us)
     return _store(parts, replace(key, state=m.KeyState.REVOKED, changed_ms=parts.calendar_ms))
 
 

@@ -119,7 +119,7 @@ def expire_locks(parts: StateParts, command: ExpireLocks) -> m.Done:
         parts.unlinked.clock_ms += command.passed_ms
     if parts.level >= LEVEL_LOCK_RETENTION:
         parts.locks.trim_expired(command.limit)
-        parts.delegates.expire(command.passed_ms)
+        parts.delegates.expire(command.passed_ms, parts.now_us)
         parts.unlinked.retained.expire(parts.unlinked.clock_ms - m.RETENTION_MS, command.limit)
     return m.Done()
 

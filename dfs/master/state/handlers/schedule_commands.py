@@ -125,7 +125,7 @@ def run_schedule(parts: StateParts, command: RunSchedule) -> m.SnapshotReply | m
         return m.Done()
     if parts.restore is not None:
         parts.restore.check(path)  # the tree is partly restored, or an expired snapshot is the restore's source
-    parts.delegates.require_returned(path)
+    parts.require_returned(path)
     if parts.tails.below(path):
         raise TailOpen(f"records are being appended at or below {shown(path)}; the tail must be sealed first")
     directory, name = live_directory(parts, path), _free_name(parts, path, schedule.name_at(parts.calendar_ms))

@@ -53,7 +53,7 @@ def _open_tail(parts: StateParts, command: BeginTail, *, is_lost: bool) -> Done:
     if parts.restore is not None:
         parts.restore.check(resolved.path)
     for name in (resolved, *resolved.aliases):
-        parts.delegates.require_returned(name.path)
+        parts.require_returned(name.path)
     if isinstance(file, Directory):
         raise IsADirectory(f"{shown(command.path)} is a directory; only files can be appended to")
     if file is not None:

@@ -330,7 +330,7 @@ def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
 def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     """Restore a trash entry. Its path is tried both as given and resolved, since an ancestor may now be a symlink."""
     paths = command.path, symlinks.follow(parts, command.path, is_followed=False)
-    parts.delegates.require_returned(paths[1])
+    parts.require_returned(paths[1])
     trash_id = command.trash_id or max(parts.trash.newest(path) or 0 for path in paths) or None
     entry = None if trash_id is None else parts.trash.get(trash_id)
     if trash_id is None or entry is None:

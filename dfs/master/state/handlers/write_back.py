@@ -1,8 +1,10 @@
 """The handler of `WriteBack`, which applies the deferred changes of a mount in order.
 
 Each change is authorized and applied as the mutation that it stands for, so nothing here trusts the mount. A delegation
-only ensures that the change succeeds. Without one, the change is *late*, and must find its entries as the mount saw
-them. The first failure fences the delegate, so the state always has a prefix of its changes.
+only ensures that the change succeeds. Without one, the change is *late* (dfs.master.state.handlers.late_changes).
+
+A change that fails is rejected, and so are the later ones that depend on it. If the dependencies are unknown, the
+delegate is *fenced*: all of its later changes are rejected.
 """
 
 from __future__ import annotations
@@ -10,19 +12,24 @@ from __future__ import annotations
 import stat
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from msgspec.structs import replace
 
 from dfs import paths
-from dfs.errors import Conflict, DfsError, Fenced, InvalidArgument, LimitExceeded, Overloaded
-from dfs.feature_level import LEVEL_WRITE_BACK
+from dfs.errors import Conflict, DfsError, Fenced, InvalidArgument, LimitExceeded, Overloaded, TailOpen
+from dfs.feature_level import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
 from dfs.ids import ID_SIZE
 from dfs.master.state.clients.delegates import Delegate
+from dfs.master.state.clients.rejections import TRASH_IDS_MAX
+from dfs.master.state.clients.working_sets import WorkingSet
 from dfs.master.state.content import extents as packing
 from dfs.master.state.content.extents import Packable
+from dfs.master.state.handlers import late_changes
 from dfs.master.state.handlers.content_commands import check_content, check_replication, resolve_file, write_stored
 from dfs.master.state.handlers.directory_delegations import replenish
-from dfs.master.state.operations import effects, identities
-from dfs.master.state.operations.declarations import COMMANDS, Handler, mutation, select
+from dfs.master.state.operations import identities
+from dfs.master.state.operations.declarations import COMMANDS, Handler, Since, mutation, select
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import Subtree
@@ -32,13 +39,22 @@ from dfs.net.attributes import ID_MAX, make_attributes
 from dfs.net.parts import CallId, NewAttributes
 
 TIME_AHEAD_MAX_MS: Final = 1000  # how far the time of a change may be ahead of the cluster time
+MORE_EXTENTS_MAX: Final = 64  # in one batch, so that the data of a change fits in a flat extent list
 
 Execute: TypeAlias = Callable[[m.Mutation, Handler], m.Message]  # authorizes a mutation, and applies it with a handler
 
 
+class _Step(NamedTuple):
+    """A change of a batch, with its data and the sessions that have made it."""
+
+    change: m.DeferredChange
+    extents: list[Packable]
+    sessions: tuple[int, ...]
+
+
 @mutation(
     m.WriteBack,
-    since=LEVEL_WRITE_BACK,
+    since=Since(LEVEL_WRITE_BACK, refuses={"more_extents": LEVEL_WORKING_SETS}, drops={"sessions": LEVEL_WORKING_SETS}),
     paths={},
     rights=Rights(lambda _: (Need(APPEND | WRITE),), identities.own_delegate, needs_directory=False),
     seals=False,
@@ -50,31 +66,45 @@ Execute: TypeAlias = Callable[[m.Mutation, Handler], m.Message]  # authorizes a 
 def write_back(parts: StateParts, command: m.WriteBack, execute: Execute | None = None) -> m.WriteBackReply:
     assert execute is not None, "only MasterState can apply a batch"
     _check(parts, command)
-    stored = iter(check_content(parts, command.chunks, [one.extent for one in command.changes if one.extent]).extents)
+    contents = _contents(parts, command)
+    if any(map(parts.tails.at, late_changes.appended_paths(parts, command))):
+        raise TailOpen("records are being appended to a file of this batch; the tail must be sealed first")
     delegate = parts.delegates.get(command.delegate) or Delegate(command.delegate, command.replication, 0)
     if command.delegate not in parts.delegates or command.start > delegate.count:  # the masters were restored
         delegate.count = command.start
         _fence(parts, delegate, Fenced.code)
+    working = parts.delegates.working_sets.get(delegate.id) if command.sessions else None
+    if working is not None:
+        working.rejected = [one for one in working.rejected if one[0] >= command.start]
     for chunk in command.chunks:  # held until the end, because a later change may replace an earlier one
         parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, command.replication, 1, chunk.content)
-    for index, change in enumerate(command.changes, command.start):
-        extents = [next(stored)] if change.extent else []
+    sessions = command.sessions or [()] * len(contents)
+    for index, step in enumerate(map(_Step, command.changes, contents, sessions), command.start):
         if index < delegate.count:
             continue
         try:
-            if delegate.rejected_from is None:
-                _apply(parts, delegate, command.call, change, extents, execute)
-            if delegate.rejected_from is not None and extents:
-                _save(parts, delegate, command.call, change, extents[0], execute)
+            if not _apply_or_reject(parts, delegate, working, command.call, step, execute):
+                _record_rejection(parts, delegate, command.call, step.change, step.extents, execute)
         except Overloaded:  # the mount sends the rest again
             break
         delegate.count += 1
     for chunk in command.chunks:
         parts.chunks.dereference(chunk.handle, command.replication, parts.clock_ms)
     replenish(parts, delegate)
+    rejected = () if working is None else tuple(working.rejected)
     return m.WriteBackReply(
-        delegate.count, delegate.allowance, delegate.must_return, delegate.rejected_from, delegate.reason
+        delegate.count, delegate.allowance, delegate.must_return, delegate.rejected_from, delegate.reason, rejected
     )
+
+
+def _contents(parts: StateParts, command: m.WriteBack) -> list[list[Packable]]:
+    """Validate the data of a batch, and return the extents of each change."""
+    first = ((index, change.extent) for index, change in enumerate(command.changes) if change.extent)
+    placed, contents = [*first, *command.more_extents], [list[Packable]() for _ in command.changes]
+    stored = check_content(parts, command.chunks, [extent for _, extent in placed]).extents
+    for (index, _), extent in zip(placed, stored, strict=True):
+        contents[index].append(extent)
+    return contents
 
 
 def _check(parts: StateParts, command: m.WriteBack) -> None:
@@ -88,14 +118,56 @@ def _check(parts: StateParts, command: m.WriteBack) -> None:
             raise InvalidArgument("a deferred change has the wrong number of paths")
         if change.extent is not None and (change.extent.chunk < 0 or not change.is_write):
             raise InvalidArgument("a deferred change has an invalid extent")
+    if command.sessions and (
+        len(command.sessions) != len(command.changes) or max(map(len, command.sessions)) > m.CHANGE_SESSIONS_MAX
+    ):
+        raise InvalidArgument("the sessions of a batch do not match its changes")
+    if len(command.more_extents) > MORE_EXTENTS_MAX:
+        raise LimitExceeded(f"request has {len(command.more_extents)} more extents, the limit is {MORE_EXTENTS_MAX}")
+    for index, extent in command.more_extents:
+        if not 0 <= index < len(command.changes) or command.changes[index].extent is None or extent.chunk < 0:
+            raise InvalidArgument("a deferred change has an invalid extent")
     if parts.is_untouched:
         raise Conflict("the masters hold no files; the changes must wait until their state is restored")
 
 
 def _fence(parts: StateParts, delegate: Delegate, reason: str) -> None:
-    parts.delegates.revoke(delegate)
+    parts.delegates.revoke(delegate, parts.now_us)
     if delegate.rejected_from is None:
         delegate.rejected_from, delegate.reason = delegate.count, reason
+
+
+def _apply_or_reject(
+    parts: StateParts,
+    delegate: Delegate,
+    working: WorkingSet | None,
+    call: CallId,
+    step: _Step,
+    execute: Execute,
+) -> bool:
+    """Return whether a change was applied. `working` is None unless the batch has sessions. Raise only `Overloaded`."""
+    change, extents, sessions = step
+    if delegate.rejected_from is not None:
+        return False
+    if working is not None and any(index == delegate.count for index, _ in working.rejected[-1:]):
+        return False  # an earlier batch could not save its data yet
+    code = ""
+    if working is None or not working.depends_on_rejected(change, sessions):
+        is_movable = working is not None and not delegate.directories
+        found = late_changes.relocated(parts, change) if is_movable else change
+        try:
+            _apply(parts, delegate, call, found, extents, execute, may_merge=is_movable)
+            return True
+        except Overloaded:
+            raise
+        except DfsError as error:
+            code = error.code
+    if working is None or working.is_full:
+        _fence(parts, delegate, code or Conflict.code)
+    else:
+        parts.delegates.revoke(delegate, parts.now_us)
+        working.reject(delegate.count, change, sessions, code)
+    return False
 
 
 def _apply(
@@ -105,19 +177,22 @@ def _apply(
     change: m.DeferredChange,
     extents: list[Packable],
     execute: Execute,
+    *,
+    may_merge: bool,
 ) -> None:
-    """Apply one change with its own time and number, or fence the delegate. Raise only `Overloaded`."""
+    """Apply one change with its own time and number, or raise its error."""
 
     def handle(_: StateParts, found: Any) -> m.Message:
-        _require_unchanged(parts, delegate, change, found)
+        _require_unchanged(parts, delegate, change, found, is_merged=is_merged)
         if change.is_write:
             return write_stored(parts, found, extents)
         return COMMANDS[type(found)].handler(parts, found)
 
     number = change.number if change.is_creation or change.is_write else None
     if number is not None and not any(start <= number < end for start, end in delegate.numbers):
-        _fence(parts, delegate, InvalidArgument.code)
-        return
+        raise InvalidArgument(f"the number {number} is not reserved for this mount")
+    if is_merged := may_merge and late_changes.is_merged(parts, change):  # it gets the current time and a new version
+        change, number = replace(change, attributes=None), None
     parts.begin_change()
     allowance, now_us, replication = (delegate.names, delegate.size), parts.now_us, parts.replication
     if delegate.directories:  # a late change gets the current time, so that incremental backups find it
@@ -125,21 +200,20 @@ def _apply(
         parts.now_us = min(max(change.time_us, delegate.time_us), latest_us)
     time_us, parts.replication, parts.namespace.reserved_id = parts.now_us, delegate.replication, number
     delegate.names = max(0, delegate.names - change.is_creation)
-    delegate.size = max(0, delegate.size - (extents[0][2] if extents else 0))
+    delegate.size = max(0, delegate.size - sum(length for _, _, length in extents))
     try:
         execute(_as_mutation(call, change), handle)
     except Overloaded:
         delegate.names, delegate.size = allowance
         raise
-    except DfsError as error:
-        _fence(parts, delegate, error.code)
-        return
     finally:
         parts.now_us, parts.replication, parts.namespace.reserved_id = max(now_us, time_us), replication, None
     delegate.time_us = time_us
     delegate.must_return |= time_us != change.time_us
     if number is not None:
         delegate.numbers = tuple((max(start, number + 1), end) for start, end in delegate.numbers if number + 1 < end)
+    if change.action is m.Action.MAKE_DIRECTORY and delegate.id in parts.delegates.working_sets:
+        parts.delegates.working_sets.include(delegate.id, (change.number,))
 
 
 def _as_mutation(call: CallId, change: m.DeferredChange) -> m.Mutation:
@@ -163,30 +237,46 @@ def _as_mutation(call: CallId, change: m.DeferredChange) -> m.Mutation:
             return m.RemoveDirectory(call, path)
 
 
-def _require_unchanged(parts: StateParts, delegate: Delegate, change: m.DeferredChange, found: m.Message) -> None:
+def _require_unchanged(
+    parts: StateParts, delegate: Delegate, change: m.DeferredChange, found: m.Message, *, is_merged: bool
+) -> None:
     """Raise `Conflict` if another client may have changed what the mount based a change on."""
     for field, path, expected in zip(COMMANDS[type(found)].paths, change.paths, change.expected, strict=True):
         if delegate.directories:
             is_unchanged = parts.delegates.subtree_of(path) in delegate.directories
         else:
-            is_unchanged = _is_as_expected(parts, path, expected)
+            is_unchanged = late_changes.is_as_expected(parts, delegate.id, path, expected, is_merged=is_merged)
         if not is_unchanged or select(found, field) != (path,):  # a directory may have become a symbolic link
             raise Conflict(f"{paths.shown(path)} was changed by another client")
 
 
-def _is_as_expected(parts: StateParts, path: str, expected: m.Expected) -> bool:
-    node, directory = effects.find(parts, path), effects.find(parts, paths.parent(path))
-    inode = expected.directory and (0 if directory is None else directory.inode)
-    if node is None:
-        return expected == m.Expected(directory=inode)
-    attributes, version = node.attributes, node.version if isinstance(node, File) else 0
-    return expected == m.Expected(node.inode, version, attributes.mode, attributes.uid, attributes.gid, inode)
+def _record_rejection(
+    parts: StateParts,
+    delegate: Delegate,
+    call: CallId,
+    change: m.DeferredChange,
+    extents: list[Packable],
+    execute: Execute,
+) -> None:
+    """Save the data of a rejected change, and record where it is. Raise only `Overloaded`."""
+    path, trash_id = _save(parts, delegate, call, change, extents, execute) if extents else ("", 0)
+    if parts.level >= LEVEL_WORKING_SETS:
+        rejection = parts.rejections.record(delegate.id, change.paths[0][: paths.PATH_SIZE_MAX], parts.clock_ms)
+        if trash_id and len(rejection.trash_ids) < TRASH_IDS_MAX:
+            rejection.trash_ids.append(trash_id)
+        elif path and not trash_id:
+            rejection.live_count, rejection.live_path = rejection.live_count + 1, path
 
 
 def _save(
-    parts: StateParts, delegate: Delegate, call: CallId, change: m.DeferredChange, extent: Packable, execute: Execute
-) -> None:
-    """Keep the data of a rejected change in a file that only its owner can read. Raise only `Overloaded`.
+    parts: StateParts,
+    delegate: Delegate,
+    call: CallId,
+    change: m.DeferredChange,
+    extents: list[Packable],
+    execute: Execute,
+) -> tuple[str, int]:
+    """Keep the data of a rejected change in a file that only its owner can read; return its path and its trash ID.
 
     The file goes to the trash. If that is disabled, it gets a live name if the quotas allow it.
     """
@@ -195,7 +285,8 @@ def _save(
     path = _saved_path(parts, root, change)
     uid, gid = (key and key.owner) or (min(max(0, seen.uid), ID_MAX), min(max(0, seen.gid), ID_MAX))
     attributes = make_attributes(stat.S_IFREG | seen.mode & stat.S_IRWXU, uid, gid, parts.replication)
-    file = File(0, 0, parts.now_us, parts.now_us, attributes, extent[2], packing.pack([extent]))
+    size, trash_id = sum(length for _, _, length in extents), 0
+    file = File(0, 0, parts.now_us, parts.now_us, attributes, size, packing.pack(extents))
 
     def link(_: StateParts, found: m.CommitFile) -> m.Message:
         resolved = resolve_file(parts, found, found.path)
@@ -210,12 +301,14 @@ def _save(
         raise
     except DfsError:
         pass
-    parts.chunks.reference(extent[0], file.replication)
+    for handle, _, _ in extents:
+        parts.chunks.reference(handle, file.replication)
     if not file.inode:
         file.inode = file.version = parts.namespace.allocate_id()
         trash_id = parts.namespace.add_to_trash(path, file, parts.clock_ms)
         if key is not None:
             parts.trash.charge(key.key_id, trash_id, Subtree(parts, root).space_quota())
+    return path, trash_id
 
 
 def _saved_path(parts: StateParts, root: str, change: m.DeferredChange) -> str:

@@ -6,6 +6,8 @@ from dfs.master.state.clients.delegates import DelegateTable
 from dfs.master.state.operations.declarations import COMMANDS, OPERATIONS, Change, select
 from dfs.master.state.operations.lookups import is_set
 from dfs.master.state.parts import StateParts
+from dfs.master.state.tree.detached import components
+from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net import messages as m
 from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS_MARK, parent
 
@@ -14,7 +16,7 @@ def recall_for(parts: StateParts, sent: m.Message, resolved: m.Message, key: m.K
     """Raise `Overloaded` if a request could observe or disturb a mount's unsent changes."""
     delegates = parts.delegates
     if isinstance(sent, m.ListTrash | m.EmptyTrash):  # any subtree may have unsent deletions
-        delegates.require_returned(ROOT if key is None else key.root)
+        parts.require_returned(ROOT if key is None else key.root)
     sender = (b"" if key is None else key.key_id) + getattr(getattr(sent, "call", sent), "under", b"")
     if isinstance(sent, m.Mutation) and sender in delegates:
         _recall_moved(parts, resolved, sender)
@@ -23,10 +25,20 @@ def recall_for(parts: StateParts, sent: m.Message, resolved: m.Message, key: m.K
             if f"{SNAPSHOTS_MARK}/" in path:
                 continue
             if (subtree := delegates.subtree_of(path)) is not None:
-                found = [subtree]
+                found = [subtree] if _is_blocked(parts, sent, subtree, path) else []
             else:
                 found = _visible_below(delegates, sent, path, is_shallow=is_set(sent, lookup.is_shallow))
             delegates.recall([one for one in found if delegates.holders[one] != sender], path, sender)
+
+
+def _is_blocked(parts: StateParts, request: m.Message, subtree: str, path: str) -> bool:
+    """Return whether a path in a subtree must wait for the holder. Once that has stopped responding, other mounts get
+    the status of its directories, because their kernels check each directory on the way to an unaffected one."""
+    is_lookup = isinstance(request, m.Stat) and request.path.startswith(INODE_MARK)
+    is_narrowed = parts.delegates.is_narrowed(parts.delegates.holders[subtree])
+    if is_lookup and is_narrowed and isinstance(node_below(parts.namespace.root, components(path)), Directory):
+        return False
+    return parts.may_be_unsent(subtree, path)
 
 
 def _visible_below(delegates: DelegateTable, request: m.Message, path: str, *, is_shallow: bool) -> list[str]:

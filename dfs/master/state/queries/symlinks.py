@@ -47,7 +47,7 @@ def follow(parts: StateParts, path: str, is_followed: bool = True, root: str = R
         child = _child(parts, current, found, name)
         link = child.attributes.link if child is not None and (is_followed or names) else b""
         if link or (count and ".." in names):  # the result does not show that it depends on this entry
-            parts.delegates.require_returned(join(current, name), is_shallow=True)
+            parts.require_returned(join(current, name), is_shallow=True)
         if link:
             count += 1
             if count > LINKS_MAX:

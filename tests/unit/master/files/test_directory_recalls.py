@@ -210,8 +210,10 @@ def test_a_mount_that_ignores_a_recall_is_revoked(world, mount, monkeypatch):
 
 
 @pytest.mark.usefixtures("mount")
-def test_a_silent_mount_is_revoked_and_finally_forgotten(world):
+@pytest.mark.parametrize("is_among_the_last", [True, False])
+def test_a_silent_mount_is_revoked_and_forgotten_unless_it_is_among_the_last(world, monkeypatch, is_among_the_last):
+    monkeypatch.setattr("dfs.master.state.clients.delegates.REVOKED_KEPT", int(is_among_the_last))
     world.state.apply(0, ExpireLocks(m.RETENTION_MS, m.HOLDER_LEASE_MS, 1))
     assert (world.admin.code(m.Stat, "/data/above/tree"), len(world.state.parts.delegates)) == ("ok", 1)
     world.state.apply(0, ExpireLocks(m.RETENTION_MS, m.RETENTION_MS, 1))
-    assert not world.state.parts.delegates
+    assert len(world.state.parts.delegates) == is_among_the_last

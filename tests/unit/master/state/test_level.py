@@ -68,7 +68,7 @@ NEWER = {
     "unknown command": _entry(0x08FF, "/b"),
     "message that became a command": _entry(m.Ping.type_code),
     "extra field": _entry(m.MakeDirectory.type_code, CALL, "/b", False, None, "key=7"),
-    "extra nested field": _entry(m.MakeDirectory.type_code, [*CALL, b"", b"", "key 7"], "/b", False),
+    "extra nested field": _entry(m.MakeDirectory.type_code, [*CALL, b"", b"", False, "key 7"], "/b", False),
     "extra field after empty ones": _entry(m.MakeDirectory.type_code, CALL, "/b", False, None, 0, "", 7),
     "extra envelope field": msgspec.msgpack.encode([5_000, SetBalance.type_code, b"\x91\x00", 1]),
     "changed field type": _entry(m.MakeDirectory.type_code, CALL, ["/b", "/c"]),
@@ -85,7 +85,7 @@ def test_log_entry_from_newer_release_stops_master_unapplied(what: str) -> None:
 
 def test_unknown_empty_fields_are_accepted() -> None:
     state, twin = _filled(), _filled()
-    state.apply_encoded(_entry(m.MakeDirectory.type_code, [*CALL, b"", b"", 0], "/b", False, None, "", False))
+    state.apply_encoded(_entry(m.MakeDirectory.type_code, [*CALL, b"", b"", False, 0], "/b", False, None, "", False))
     twin.apply(5_000, m.MakeDirectory(CallId(SESSION, 3, 1), "/b"))
     assert list(state.dump()) == list(twin.dump())
 

@@ -1,0 +1,121 @@
+"""A handover state on disk, which outlives a shutdown.
+
+Each has a directory of its own, which the process that sends its changes keeps locked. The file in it is a gzip stream
+without compression: one line with the task of the mount, followed by the records.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import gzip
+import io
+import os
+import tempfile
+import time
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO, Final, cast
+
+import platformdirs
+
+from dfs.errors import StorageCorrupt
+from dfs.mount.handover.records import dump_memory, load_memory
+
+STATE: Final = "state"
+DRAFT: Final = "state.tmp"
+
+
+def saved_directories() -> list[Path]:
+    """Return the directories of this user that have a state, oldest first."""
+    return sorted(file.parent for file in _base().glob(f"*/{STATE}"))
+
+
+def _base() -> Path:
+    return Path(platformdirs.user_state_dir("dfs")) / "unsent"
+
+
+class SavedState:
+    """One directory. It is used through a descriptor, because a later mount may hide its path."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+
+    @classmethod
+    def create(cls) -> SavedState:
+        """Return a new, locked directory that only this user can read."""
+        _base().mkdir(parents=True, exist_ok=True)
+        saved = cls(Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime()), dir=_base())))
+        saved.lock()
+        for directory in saved.directory.parents:
+            with suppress(OSError), cls(directory) as parent:
+                os.fsync(parent._fd)
+        return saved
+
+    def __enter__(self) -> SavedState:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        os.close(self._fd)
+
+    def lock(self) -> bool:
+        """Return whether this process now has the directory for itself."""
+        try:
+            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
+
+    @property
+    def is_removed(self) -> bool:
+        return not os.fstat(self._fd).st_nlink
+
+    @property
+    def touched_ns(self) -> int:
+        """A time that `touch` changes."""
+        return os.fstat(self._fd).st_mtime_ns
+
+    def touch(self) -> None:
+        os.utime(self._fd)
+
+    def write(self, task: str, memory: int) -> None:
+        """Replace the state atomically and durably; raise `OSError`."""
+        with open(DRAFT, "wb", opener=partial(os.open, mode=0o600, dir_fd=self._fd)) as raw:
+            with io.BufferedWriter(gzip.GzipFile(fileobj=raw, mode="wb", compresslevel=0)) as file:
+                file.write(f"{task}\n".encode())
+                dump_memory(memory, file)
+            raw.flush()
+            os.fsync(raw.fileno())
+        os.rename(DRAFT, STATE, src_dir_fd=self._fd, dst_dir_fd=self._fd)
+        os.fsync(self._fd)
+
+    def task(self) -> str:
+        """Return the task of the mount; raise `StorageCorrupt` or `OSError`."""
+        with self._reading() as file:
+            return file.readline().decode()
+
+    def memory(self) -> int:
+        """Return a shared memory with the records; raise `StorageCorrupt` or `OSError`."""
+        with self._reading() as file:
+            file.readline()
+            return load_memory(file)
+
+    @contextmanager
+    def _reading(self) -> Iterator[BinaryIO]:
+        try:
+            with open(STATE, "rb", opener=partial(os.open, dir_fd=self._fd)) as raw, gzip.open(raw) as file:
+                yield cast("BinaryIO", file)
+        except (EOFError, ValueError, gzip.BadGzipFile, zlib.error) as error:
+            raise StorageCorrupt(f"the unsent changes in {str(self.directory)!r} are damaged: {error}") from None
+
+    def remove(self) -> None:
+        """Remove the state durably, so that its changes are not sent again, and then the directory."""
+        for name in STATE, DRAFT:
+            with suppress(FileNotFoundError):
+                os.unlink(name, dir_fd=self._fd)
+        os.fsync(self._fd)
+        with suppress(OSError):
+            os.rmdir(f"../{self.directory.name}", dir_fd=self._fd)

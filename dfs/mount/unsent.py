@@ -1,0 +1,188 @@
+"""Keeps sending the changes that a mount still had when it was unmounted, also after a shutdown.
+
+The supervisor saves the handover state to disk. Each attempt then runs in a new daemon without a FUSE device, which
+takes over as after a crash. Between attempts no daemon changes the state, so it can be saved again. If the supervisor
+is stopped, the next mount of the cluster starts this module as a program to continue.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NoReturn
+
+from dfs.errors import DfsError
+from dfs.log import configure, get_logger
+from dfs.mount.access_key import pinned
+from dfs.mount.filesystem import Filesystem
+from dfs.mount.handover.saved import SavedState, saved_directories
+from dfs.mount.handover.state import HandoverState
+from dfs.mount.remote.client import MountClient
+from dfs.mount.supervisor import SIGNALS, STOP_SIGNALS, UNSENT_STATUS, Held, python
+from dfs.mount.task import Task
+
+STOP_S: Final = 20.0  # how long an attempt may continue after a signal
+PAUSE_MAX_S: Final = 30.0  # between attempts; it starts at a second and doubles
+POLL_S: Final = 0.05
+RESUME_WAIT_S: Final = 5.0  # how long a new mount waits for the changes of earlier ones
+PATHS_LOGGED: Final = 5
+
+log = get_logger(__name__)
+
+
+def keep_sending(task: Task, held: Held, saved: SavedState | None = None) -> int:
+    """Retry until all changes are stored, a signal arrives, or their directory is removed. Return the exit status."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    return _Retries(task, held, saved).run()
+
+
+class _Retries:
+    def __init__(self, task: Task, held: Held, saved: SavedState | None) -> None:
+        self._task, self._held, self._saved = task, held, saved
+        self._stop_s = time.monotonic() + STOP_S if held.is_ending else math.inf  # when the last attempt is killed
+
+    def run(self) -> int:
+        is_saved, pause_s = self._save(), 1.0
+        if self._saved is not None and is_saved:
+            log.warning("mount_changes_saved", directory=self._saved.directory, action="retrying until they are stored")
+        while self._attempt() != 0:
+            if not self._is_given_up():
+                is_saved = self._save()
+                self._pause(pause_s)
+            if self._is_given_up() or (self._is_stopped() and not is_saved):
+                log.error("mount_bytes_lost", reason="the unsent changes were removed, or could not be saved")
+                return 1
+            if self._is_stopped():
+                log.warning("mount_changes_unsent", action="the next mount of this cluster by this user sends them")
+                return 0
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+        if self._saved is not None:
+            self._saved.remove()
+        log.info("unmounted", folder=self._task.mount_point)
+        return 0
+
+    def _is_stopped(self) -> bool:
+        return self._stop_s < math.inf
+
+    def _is_given_up(self) -> bool:
+        return self._saved is not None and self._saved.is_removed
+
+    def _save(self) -> bool:
+        try:
+            self._saved = self._saved or SavedState.create()
+            self._saved.write(self._task.to_text(Held(-1)), self._held.memory)
+        except OSError as error:
+            log.error("mount_changes_not_saved", reason=str(error), effect="they are lost if this process is stopped")
+            return False
+        return True
+
+    def _attempt(self) -> int:
+        """Run one daemon, and return its exit status."""
+        if not (pid := os.fork()):
+            _send_once(self._task, self._held.memory)
+        if not self._wait(lambda: bool(os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))):
+            os.kill(pid, signal.SIGKILL)  # the handover state is valid at every moment
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+    def _pause(self, pause_s: float) -> None:
+        """Wait until the next attempt, which a new mount can request by touching the directory."""
+        saved, until_s = self._saved, time.monotonic() + pause_s
+        touched_ns = saved and saved.touched_ns
+        self._wait(
+            lambda: self._is_stopped() or time.monotonic() >= until_s or touched_ns != (saved and saved.touched_ns)
+        )
+
+    def _wait(self, is_done: Callable[[], bool]) -> bool:
+        """Wait for a condition. Return False if the time after a signal has passed first, or the user has given up."""
+        while not is_done():
+            if time.monotonic() >= self._stop_s or self._is_given_up():
+                return False
+            if signal.sigtimedwait(STOP_SIGNALS, POLL_S) is not None:
+                self._stop_s = min(self._stop_s, time.monotonic() + STOP_S)
+        return True
+
+
+def _send_once(task: Task, memory: int) -> NoReturn:
+    """Take over the handover state, try to store its changes, and exit."""
+    status, options = UNSENT_STATUS, task.options
+    try:
+        handover = HandoverState(memory)
+        client = MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls)
+        filesystem = Filesystem(
+            client,
+            task.path,
+            memory_size=options.memory_size,
+            notify=lambda _parts: None,
+            is_async=options.is_async,
+            handover=handover,
+        )
+        filesystem.close()
+        if paths := filesystem.unsent_paths():
+            log.warning("mount_changes_waiting", count=len(paths), paths=paths[:PATHS_LOGGED])
+        else:
+            status = 0
+            client.close()
+    except Exception:
+        log.exception("mount_server_failed")
+    finally:
+        os._exit(status)
+
+
+def resume(task: Task) -> list[Path]:
+    """Have the saved changes of earlier mounts of a cluster sent, and wait briefly. Return the directories left."""
+    own = [directory for directory in saved_directories() if _continue(directory, task)]
+    until_s = time.monotonic() + RESUME_WAIT_S
+    while (own := [one for one in own if one in saved_directories()]) and time.monotonic() < until_s:
+        time.sleep(POLL_S)
+    return own
+
+
+def _continue(directory: Path, task: Task) -> bool:
+    """Make sure that a process sends the changes in a directory. Return False if they belong to another cluster."""
+    try:
+        with SavedState(directory) as saved:
+            access = Task.from_text(saved.task())[0].access
+            if access.cluster != task.access.cluster or set(access.masters).isdisjoint(task.access.masters):
+                return False
+            saved.touch()
+        command = [*python(__name__), str(directory)]
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)  # noqa: S603 - this program
+        reason = done.stderr.decode(errors="replace").strip()[-500:] if done.returncode else ""
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        reason = str(error)
+    if reason and directory.exists():
+        log.error("mount_changes_not_resumed", directory=directory, reason=reason)
+    return True
+
+
+def main() -> int:
+    """Load the state in a directory unless another process has it, and send its changes in the background."""
+    try:
+        saved = SavedState(Path(sys.argv[1]))
+        if not saved.lock():
+            return 0
+        task, _ = Task.from_text(saved.task())
+        task, held = task._replace(access=pinned(task.access, task.key_id)), Held(saved.memory())
+    except (OSError, DfsError) as error:
+        sys.exit(str(error))
+    if os.fork():
+        return 0
+    os.setsid()
+    os.chdir("/")
+    with open(os.devnull, "r+b") as nothing:  # noqa: PTH123
+        for number in range(3):
+            os.dup2(nothing.fileno(), number)
+    with suppress(OSError):
+        configure("mount", str(task.mount_point), "info", task.log_file or saved.directory.parent / "sender.log")
+    return keep_sending(task, held, saved)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
