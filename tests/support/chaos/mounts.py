@@ -87,15 +87,16 @@ class Mount:
         key_file: Path | None = None,
         root: str = ROOT,
         options: str = OPTIONS,
+        log: Path | None = None,
     ) -> None:
-        self.point, self.log = point, point.with_suffix(".log")
-        point.mkdir()
+        self.point, self.log = point, log or point.with_suffix(".log")
+        point.mkdir(exist_ok=True)
         command = [*launcher, sys.executable, "-P", "-m", "dfs", "mount", "--foreground", "--path", root, "-o", options]
         credential = {"DFS_KEY_FILE": str(key_file)} if key_file else {"DFS_CONFIG": str(cluster.config_path)}
         environ = os.environ | credential
-        with self.log.open("ab") as log:
+        with self.log.open("ab") as file:
             self.process = subprocess.Popen(
-                [*command, str(point)], env=environ, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                [*command, str(point)], env=environ, stdin=subprocess.DEVNULL, stdout=file, stderr=file
             )
 
     @property

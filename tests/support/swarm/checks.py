@@ -19,10 +19,12 @@ from typing import Any, NamedTuple
 from msgspec import structs
 
 from dfs.chaos.verdict import RunLog
+from dfs.mount.data.commit import COMMIT_AFTER_S
 from dfs.net.messages import GetClusterStatusReply
 from tests.differential.mount_worker import digest
 from tests.support.swarm.configuration import COPIES, COUNTER, HELD, LOGS, LOSSES, ROOT, TIMEOUT_S, Configuration
 from tests.support.swarm.history import ABSENT, ANONYMOUS, EVENT, Error, Grant, Operation, is_log_record, shorten
+from tests.support.swarm.patches import CLIENTS
 
 BYTES = "no acknowledged byte is wrong"
 LISTINGS = "a listing has every entry that existed throughout"
@@ -34,6 +36,8 @@ SPACE = "space returns"
 DAEMONS = "no daemon crashes"
 SPACE_COUNTS = ("file_count", "trash_count", "unlinked_count", "inline_count", "chunk_count", "garbage_count")
 POLICY_DELAY_S = 2.0  # within which a new policy or the revocation of its key takes effect
+# With one of these thresholds, an ordinary file may count as a log, or as having very many extents.
+TRUNCATED_AT_ONCE = (f"{CLIENTS} EXTENTS_MIN", "dfs.net LOCATE_EXTENTS_MAX")
 _TRACEBACK = re.compile(r"Traceback \(most recent call last\):\n(?:[ \t].*\n)+.*")
 _BLOCK_SIZE = 512  # bytes that are compared at once
 
@@ -169,11 +173,31 @@ class _Checker:
                 file: self._possible(self._contents[file], read, fresh_s, sees_own=file not in self._uncertain)[0]
                 for file in files
             }
+            allowed = {file: [one for one in found if self._may_see(read, one)] for file, found in allowed.items()}
             if not any(self._is_explained(read, versions) for versions in allowed.values() if versions):
                 texts = [
                     f"file {file}: {_describe(read.content, one.value)}" for file in files for one in allowed[file]
                 ]
                 yield Violation(BYTES, f"expected {' or '.join(texts[-4:]) or 'no file'}", read)
+
+    def _may_see(self, read: Operation, version: _Version) -> bool:
+        """Another client sees a file empty after O_TRUNC only if something has committed it before the new content."""
+        put, thresholds = version.operation, self._configuration.thresholds
+        if version.value or not put.truncates or not put.contents[-1][1] or read.via == put.via or put.error:
+            return True
+        commit_after_s = thresholds.get(f"{CLIENTS} COMMIT_AFTER_S", COMMIT_AFTER_S)
+        if put.ended_s - put.begun_s >= commit_after_s or not thresholds.keys().isdisjoint(TRUNCATED_AT_ONCE):
+            return True
+        began_s = self._run_log.began_s
+        faults = [
+            (began_s + one.struck_s, began_s + one.whole_s) for one in self._run_log.moments if put.via in one.targets
+        ]
+        syncs = [
+            (one.begun_s, one.ended_s)
+            for one in self._operations
+            if one.via == put.via and one.name == "fsync directory"
+        ]
+        return any(begun_s < put.ended_s and put.begun_s < ended_s for begun_s, ended_s in (*faults, *syncs))
 
     @staticmethod
     def _is_explained(read: Operation, versions: list[_Version]) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from tests.support.swarm.patches import EAGER_WRITE_BACK, THRESHOLDS
+from tests.support.swarm.protocols import COPY, PROTOCOLS
 
 ROOT = "/swarm"  # the directory of the keys, the mounts and the buckets
 SHARED = "shared"  # has the logs and the counter
@@ -58,6 +59,7 @@ MOUNT_FAULTS = ("kill-mount", "pause-mount", "restart-mount", "cut-mount")
 SILENCES = ("pause", "cut", "kill")  # of a mount, beyond the recall timeout; it does not return from an "abort"
 CONFLICTS = ("put", "delete", "chmod")  # what another client does meanwhile to a file with unsent changes
 HARMLESS = ("read", "unrelated")
+ROUND_FAULTS = ("none", "slow link", "full cluster", "stall", "umount", "lazy umount")
 COPIES = ("backup", "export", "disk-snapshot")
 LOSSES = ("restore", "import-export", "roll-back")  # each returns the masters to the copy
 RECOVERIES = (*zip(COPIES, LOSSES, strict=True), ("export", "import-export", "import-export"))
@@ -82,6 +84,17 @@ class MountSetup(msgspec.Struct, frozen=True):
     credential: Credential = Credential()
 
 
+class Round(msgspec.Struct, frozen=True):
+    """A protocol that runs on two mounts with these values of `close`, and a fault of the first."""
+
+    protocol: str
+    fault: str
+    modes: tuple[str, str]
+
+    def __str__(self) -> str:
+        return f"{self.protocol} on {' and '.join(self.modes)} with {self.fault}"
+
+
 class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that a seed decides before the run starts."""
 
@@ -94,6 +107,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     delays: tuple[float, float] = (0.0, 0.0)  # the share of late replies, and their longest delay in seconds
     faults: tuple[str, ...] = ()
     revocations: tuple[tuple[str, str], ...] = ()  # first: a silence, and what another client does meanwhile
+    rounds: tuple[Round, ...] = ()  # next
     events: tuple[str, ...] = ()  # in order, after the faults
     masters: int = 1
     chunk_size: int = 128 * 1024
@@ -128,6 +142,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
         yield "thresholds: " + ", ".join(f"{key.split()[-1]}={value}" for key, value in self.thresholds.items())
         yield f"faults: {', '.join(self.faults) or 'none'}"
         yield f"revocations: {', '.join(map(' and '.join, self.revocations)) or 'none'}"
+        yield f"rounds: {'; '.join(map(str, self.rounds)) or 'none'}"
         yield f"events: {', '.join(self.events) or 'none'}"
         yield f"delays: {self.delays[0]:.0%} of replies up to {self.delays[1]} s late"
         settings = {"masters": self.masters, "chunk_size": self.chunk_size} | self.settings
@@ -195,6 +210,7 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
         delays=rng("delays").choice(((0.0, 0.0), (0.0, 0.0), (0.3, 0.01), (0.1, 0.1), (0.05, 0.4))),
         faults=tuple(fault for fault in faults if masters > 1 or not fault.endswith("follower")),
         revocations=_revocations(rng("revocations")) if can_mount else (),
+        rounds=_rounds(rng("rounds")) if can_mount else (),
         events=events,
         masters=masters,
         chunk_size=rng("chunk size").choice((128 * 1024, 128 * 1024, 1024 * 1024)),
@@ -211,6 +227,20 @@ def _revocations(rng: random.Random) -> tuple[tuple[str, str], ...]:
     intrusions = [*rng.sample(CONFLICTS, 2), rng.choice(HARMLESS)]
     rng.shuffle(intrusions)
     return *zip(rng.sample(SILENCES, len(SILENCES)), intrusions, strict=True), ("abort", "put")
+
+
+def _rounds(rng: random.Random) -> tuple[Round, ...]:
+    def modes(fault: str) -> tuple[str, str]:
+        first, second = (
+            "async" if rng.random() < share else "sync" for share in (0.3 if fault == "none" else 0.8, 0.3)
+        )
+        return first, second
+
+    faults = rng.sample((*ROUND_FAULTS, "none", "stall"), rng.choice((0, 2, 3)))
+    return tuple(
+        Round(rng.choice(PROTOCOLS if fault == "none" else (*PROTOCOLS, COPY, COPY)), fault, modes(fault))
+        for fault in faults
+    )
 
 
 def _events(rng: random.Random) -> tuple[str, ...]:

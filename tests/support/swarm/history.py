@@ -63,6 +63,7 @@ class Operation(msgspec.Struct, kw_only=True):
 
     names: dict[str, int] = {}  # the file ID that each path has afterwards
     contents: list[tuple[int, bytes]] = []  # the contents that files get, in order
+    truncates: bool = False  # the first of `contents` is the result of O_TRUNC, which the next one should replace
     commits: tuple[int, ...] = ()  # the files whose contents are visible to all clients afterwards
     record: bytes = b""  # what it appends to a log, or writes into the counter
     is_committed: bool = False  # `record` is visible to all clients afterwards

@@ -107,7 +107,11 @@ SHORT_DAYS = (
     ("dfs.s3", "LIFECYCLE_INTERVAL_S", "constant", DAY_S / 4),
     ("dfs.s3", "expired_entries", "pause after", EXPIRY_PAUSE_S),
 )
-MOUNT_PROBES = (("dfs.mount.write_back", "Queue", "observe queue", None), ("dfs.net", "Channel", "allow cuts", None))
+MOUNT_PROBES = (
+    ("dfs.mount.write_back", "Queue", "observe queue", None),
+    ("dfs.net", "Channel", "allow slow links", None),
+    ("dfs.net", "Channel", "allow cuts", None),
+)
 LEASE_INTERVAL_S = 1.0  # between two steps of the masters' lease clock
 FAST_FORWARD_MS = 7 * 24 * 3600 * 1000  # per step; the open files of a killed mount are retained long after its lease
 CLOCKS_AHEAD = "clocks-ahead"  # while a run's directory has this file, all clocks are `CLOCK_JUMP_MS` ahead
@@ -161,6 +165,7 @@ def environment(
     wanted += [("dfs.net", "Channel", "delay", delays)] if delays[0] else []
     wanted += SHORT_DAYS if has_short_days else []
     wanted += [*MOUNT_PROBES, ("dfs.master", "Recalls", "observe recalls", str(directory))]
+    wanted += [("dfs.chunk", "measure_space", "allow full disks", str(directory))]
     environ = {name: value for name, value in os.environ.items() if not name.startswith("DFS_")}
     environ.pop("PYTHONDONTWRITEBYTECODE", None)  # each process would compile dfs again
     return environ | {"PYTHONPATH": python_path(directory, wanted), "DFS_SETTINGS": str(directory / "metadata.json")}
@@ -281,4 +286,6 @@ _PATCHES: dict[str, Callable[..., None]] = {
     "observe queue": probes.observe_queue,
     "observe recalls": probes.observe_recalls,
     "allow cuts": probes.allow_cuts,
+    "allow slow links": probes.allow_slow_links,
+    "allow full disks": probes.allow_full_disks,
 }

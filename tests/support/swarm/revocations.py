@@ -1,21 +1,18 @@
 """Silence a mount that has unsent changes until its delegations are revoked, and check what becomes of the changes.
 
-The mount is a separate one, because a rejection affects all of its programs. It sends a batch only when it must.
+The mount is a separate one, which sends a batch only when it must. All changes come from one session, so all that
+follow a conflict are rejected. `coordination.py` has the late changes that are independent.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import pickle
 import random
 import stat
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from dfs.client import DfsClient
 from dfs.net.parts import NewAttributes
@@ -26,7 +23,7 @@ from tests.support.swarm import history, patches, sequences
 from tests.support.swarm.actor import expect
 from tests.support.swarm.history import Error, Operation
 from tests.support.swarm.interfaces import Failure
-from tests.support.swarm.probes import SHORT_RECALLS, MountProbe
+from tests.support.swarm.probes import SHORT_RECALL_S, MountProbe, short_recalls
 from tests.support.swarm.report import FAST_FORWARD
 from tests.support.swarm.sequences import Change, Entry, Tree
 
@@ -79,16 +76,8 @@ def _mounted(
         yield mount
     finally:
         mount.abort()
-        (directory / SHORT_RECALLS).symlink_to(ROOT)  # for the delegations that it still had
-
-
-def _call(function: Callable[..., Any], *arguments: object) -> Any:
-    """Call a function in another process, because the harness itself never touches a mount."""
-    command, call = [sys.executable, "-S", "-P", "-m", sequences.__name__], pickle.dumps((function, arguments))
-    result = pickle.loads(subprocess.check_output(command, input=call, timeout=WAIT_S))
-    if isinstance(result, OSError):
-        raise result
-    return result
+        with short_recalls(directory, ROOT, SHORT_RECALL_S):
+            admin.stat(ROOT)  # revokes the delegations that it still had
 
 
 class _Rounds:
@@ -121,14 +110,14 @@ class _Rounds:
     def _defer(self) -> tuple[str, list[Change]]:
         for _ in range(ATTEMPTS_MAX):
             changes = sequences.generate(seed := self._rng.getrandbits(48))
-            _call(sequences.perform, self._mount.point / str(seed), changes)
+            sequences.call(sequences.perform, self._mount.point / str(seed), changes)
             if self._probe.unsent.exists():
                 break
         return str(seed), changes
 
     @contextlib.contextmanager
     def _silenced(self, silence: str) -> Iterator[None]:
-        mount, link = self._mount, self._mount.point.with_name(SHORT_RECALLS)
+        mount = self._mount
         with contextlib.ExitStack() as stack:
             if silence == "abort":
                 mount.abort()
@@ -136,8 +125,7 @@ class _Rounds:
                 stack.enter_context(self._probe.cut_off() if silence == "cut" else mount.paused())
             if silence == "kill" and mount.can_restart:
                 stack.callback(mount.crash)  # the successor finds the delegations revoked
-            link.symlink_to(ROOT)
-            stack.callback(link.unlink)
+            stack.enter_context(short_recalls(mount.point.parent, ROOT, SHORT_RECALL_S))
             yield
 
     def _intrude(self, intrusion: str, directory: str, tree: Tree, unsent: list[Change]) -> dict[str, Entry | None]:
@@ -157,14 +145,14 @@ class _Rounds:
 
     def _sync(self) -> str:
         try:
-            _call(sequences.sync, self._mount.point)
+            sequences.call(sequences.sync, self._mount.point)
         except OSError as error:
             return errno.errorcode[error.errno]
         return ""
 
     def _mounted_tree(self, name: str) -> Tree | str:
         try:
-            return _call(sequences.mounted_tree, self._mount.point / name)
+            return sequences.call(sequences.mounted_tree, self._mount.point / name)
         except OSError as error:  # the kernel may still have a rejected name
             return str(error)
 

@@ -41,7 +41,7 @@ from tests.support.chaos.run import UnrestrictedRun
 from tests.support.erasure import workload
 from tests.support.frontends.s3 import running_gateway
 from tests.support.frontends.web import running_dashboard
-from tests.support.swarm import checks, expiry, history, mirror, revocations
+from tests.support.swarm import checks, coordination, expiry, history, mirror, revocations
 from tests.support.swarm import configuration as c
 from tests.support.swarm.checks import DAEMONS, Violation
 from tests.support.swarm.erasure import Erasure
@@ -91,6 +91,7 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
         erasure = Erasure(cluster, admin, configuration, directory)
         erasure.prepare()
         revocations.perform(cluster, admin, configuration, directory)
+        coordination.perform(cluster, admin, configuration, directory)
         events = Events(cluster, admin, configuration, directory)
         puller = mirror.Mirror(cluster, admin, configuration, directory)
         with contextlib.ExitStack() as clients:
@@ -288,8 +289,8 @@ def _check_space(admin: DfsClient, configuration: c.Configuration, directory: Pa
     (directory / FAST_FORWARD).touch()
     for snapshot in list(admin.snapshots.list()):
         admin.snapshots.remove(snapshot.directory, snapshot.name)
-    roots = c.ROOT, CHAOS_ROOT, mirror.TARGET, revocations.ROOT, workload.DIRECTORY, LOST_TAILS_DIRECTORY
-    for path in filter(admin.exists, roots):
+    roots = c.ROOT, CHAOS_ROOT, mirror.TARGET, revocations.ROOT, coordination.ROOT, workload.DIRECTORY
+    for path in filter(admin.exists, (*roots, LOST_TAILS_DIRECTORY)):
         admin.delete(path, recursive=True, skip_trash=True)
     admin.empty_trash()
     with contextlib.suppress(DeadlineExceeded):

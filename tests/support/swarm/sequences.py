@@ -9,13 +9,16 @@ import os
 import pickle
 import random
 import stat
+import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from dfs.client import DfsClient
 
+WAIT_S = 180.0
 LENGTH = 30
 FILES = ("a", "b", "c", "d")
 FILE_MODE, DIRECTORY_MODE, LINK_MODE = stat.S_IFREG | 0o600, stat.S_IFDIR | 0o700, stat.S_IFLNK | 0o777
@@ -56,14 +59,9 @@ def generate(seed: int) -> list[Change]:
 
 
 def applied_count(changes: list[Change], found: Tree) -> int | None:
-    """Return how many changes lead to a tree, or None. A replacement is two calls, so it may stop after O_TRUNC."""
+    """Return how many changes lead to a tree, or None."""
     trees = [Tree(), *(change.tree for change in changes)]
-    if found in trees:
-        return trees.index(found)
-    for count, (action, (name, *_), tree, _) in enumerate(changes):
-        if action == "replace" and found == tree | {name: tree[name]._replace(content=b"")}:
-            return count
-    return None
+    return trees.index(found) if found in trees else None
 
 
 def _draw(rng: random.Random, tree: Tree) -> Change:
@@ -123,6 +121,20 @@ def sync(directory: Path) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
+
+
+def list_and_unlink(directory: Path, name: str) -> None:
+    assert name in [path.name for path in directory.iterdir()]
+    (directory / name).unlink()
+
+
+def call(function: Callable[..., Any], *arguments: object) -> Any:
+    """Call a function of this module in another process, because the harness itself never touches a mount."""
+    command, pickled = [sys.executable, "-S", "-P", "-m", __name__], pickle.dumps((function, arguments))
+    result = pickle.loads(subprocess.check_output(command, input=pickled, timeout=WAIT_S))
+    if isinstance(result, OSError):
+        raise result
+    return result
 
 
 def main() -> None:

@@ -134,7 +134,8 @@ def _put(actor: Actor, path: str) -> None:
     if old and file is not old:
         actor.commit(old)
     contents = [(file, b""), (file, content)] if is_mount else [(file, content)]
-    with actor.change("put", via, style, path, rights, names={} if file is old else {path: file}, contents=contents):
+    names, truncates = {} if file is old else {path: file}, is_mount and file is old
+    with actor.change("put", via, style, path, rights, names=names, contents=contents, truncates=truncates):
         via.put(style, path, content, exists=bool(old))
         if isinstance(via, S3):
             expect(lambda: actor.admin.client.stat(f"{ROOT}/{path}").size, lambda: len(content), 0)
