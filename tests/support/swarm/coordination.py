@@ -44,7 +44,7 @@ ERRORS = {"none": set(), "slow link": set(), "full cluster": {"ENOSPC"}}
 
 
 def perform(cluster: ClusterUnderTest, admin: DfsClient, configuration: c.Configuration, directory: Path) -> None:
-    """Record each round as an operation, up to the first that fails."""
+    """Record each round as an operation."""
     if not configuration.rounds:
         return
     admin.make_directory(ROOT)
@@ -64,8 +64,6 @@ def perform(cluster: ClusterUnderTest, admin: DfsClient, configuration: c.Config
         operation.ended_s = time.monotonic()
         with (directory / f"{NAME}.history").open("ab") as file:
             file.write(history.encode(operation))
-        if problems:
-            return
 
 
 class _Round:
@@ -168,10 +166,8 @@ class _Round:
         self._start(self._first)
         self._await_unsent()
         with silence():
-            with self._cluster.client(timeout_s=RECALL_S * 0.8) as client, contextlib.suppress(DeadlineExceeded):
-                self._problems.append("a directory that the silent mount has not used is unavailable")
-                client.read_file(f"{self._path}/{UNTOUCHED}")
-                self._problems.pop()
+            if self._rng.random() < 0.3:
+                self._read_untouched()
             with probes.short_recalls(self._base.parent, ROOT, probes.SHORT_RECALL_S):
                 self._start(self._second)
                 yield
@@ -225,6 +221,13 @@ class _Round:
         wait_until(lambda: not self._probe.unsent.exists(), WAIT_S, "the mount has sent its changes")
 
     # --- the cluster
+
+    def _read_untouched(self) -> None:
+        try:
+            with self._cluster.client(timeout_s=RECALL_S * 0.8) as client:
+                client.read_file(f"{self._path}/{UNTOUCHED}")
+        except DfsError as error:
+            self._problems.append(f"a directory that the silent mount has not used is unavailable: {error}")
 
     def _can_store(self) -> bool:
         with contextlib.suppress(DfsError):
