@@ -86,7 +86,7 @@ class _Retries:
     def _attempt(self) -> int:
         """Run one daemon, and return its exit status."""
         if not (pid := os.fork()):
-            _send_once(self._task, self._held.memory)
+            _send_once(self._task, self._held.memory, self._saved)
         if not self._wait(lambda: bool(os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))):
             os.kill(pid, signal.SIGKILL)  # the handover state is valid at every moment
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
@@ -109,7 +109,7 @@ class _Retries:
         return True
 
 
-def _send_once(task: Task, memory: int) -> NoReturn:
+def _send_once(task: Task, memory: int, saved: SavedState | None) -> NoReturn:
     """Take over the handover state, try to store its changes, and exit."""
     status, options = UNSENT_STATUS, task.options
     try:
@@ -127,6 +127,8 @@ def _send_once(task: Task, memory: int) -> NoReturn:
         if paths := filesystem.unsent_paths():
             log.warning("mount_changes_waiting", count=len(paths), paths=paths[:PATHS_LOGGED])
         else:
+            if saved is not None:
+                saved.clear()  # at once, because the parent may have been killed
             status = 0
             client.close()
     except Exception:

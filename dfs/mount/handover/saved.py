@@ -111,11 +111,15 @@ class SavedState:
         except (EOFError, ValueError, gzip.BadGzipFile, zlib.error) as error:
             raise StorageCorrupt(f"the unsent changes in {str(self.directory)!r} are damaged: {error}") from None
 
-    def remove(self) -> None:
-        """Remove the state durably, so that its changes are not sent again, and then the directory."""
+    def clear(self) -> None:
+        """Remove the state durably, so that its changes are not sent again."""
         for name in STATE, DRAFT:
             with suppress(FileNotFoundError):
                 os.unlink(name, dir_fd=self._fd)
         os.fsync(self._fd)
+
+    def remove(self) -> None:
+        """Remove the state and the directory."""
+        self.clear()
         with suppress(OSError):
             os.rmdir(f"../{self.directory.name}", dir_fd=self._fd)

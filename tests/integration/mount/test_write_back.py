@@ -6,6 +6,7 @@ import contextlib
 import errno
 import io
 import itertools
+import json
 import math
 import os
 import random
@@ -27,7 +28,7 @@ from dfs.paths import at_inode
 from dfs.testing.cluster import wait_until
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.commands import cluster_at_level
+from tests.support.in_process.commands import Dfs, cluster_at_level
 from tests.support.mount.daemon import Server
 from tests.support.mount.requests import errno_of, resolve, setattr_
 
@@ -625,3 +626,32 @@ def test_the_masters_store_exactly_what_the_mount_has_computed(cluster, admin, m
     here.end()
     assert compared > 20
     assert here.sent["WriteBack"] > 5
+
+
+def test_a_full_cluster_takes_the_queue_and_lets_files_be_deleted(cluster, here, other, monkeypatch):
+    def refuse(*_):
+        raise errors.DiskFull("no room")
+
+    other.put(b"", "/spare")
+    here.put("f", data := random.Random(1).randbytes(200_000))
+    monkeypatch.setattr(here.sender.batches._upload, "store_small_file", refuse)
+    here.ask(k.Unlink("spare"))
+    here.sync()
+    assert contents(other) == {"f": data}
+
+
+def test_the_commands_show_a_delegation_and_where_rejected_data_is(here, admin, other):
+    dfs = Dfs(admin)
+    here.put("conflict", b"mine")
+    assert [(one["state"], one["directories"]) for one in json.loads(dfs("admin", "delegations", "--json"))] == [
+        ("active", ["/"])
+    ]
+    here.cut_off()
+    assert dfs("admin", "delegations").decode().splitlines()[1].split()[:2] == ["/", "revoked"]
+    other.put(b"theirs", "/conflict")
+    here.reconnect()
+    here.client.write_back.flush()
+    (entry,) = other.list_trash()
+    assert f"in the trash (1 file, such as '{entry.path}')" in dfs("status").decode()
+    other.undelete(entry.path)
+    assert "rejected" not in dfs("status").decode()

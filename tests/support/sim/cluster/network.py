@@ -110,7 +110,7 @@ class _Channel:
     def __init__(self, source: Node, address: str) -> None:
         self._source, self._address = source, address
 
-    async def call(self, request: m.Message, deadline: Deadline) -> m.Message:
+    async def call(self, request: m.Message, deadline: Deadline, payload: bytes = b"") -> m.Message:
         cluster = self._source.cluster
         cluster.oracle.record_request(self._address, request)
         reply = await call(cluster, self._source, self._address, request, deadline.remaining_s())

@@ -311,6 +311,10 @@ class SimServer(Node):
                 return m.VerifyReplicaReply(is_good)
             case m.FetchReplica() | m.EncodeParity() | m.VerifyGroup():
                 return self._convert(request)
+            case m.StoreMany():
+                for chunk in request.chunks:
+                    self.store(chunk.handle, chunk.length)
+                return m.StoreManyReply(self.server_id, tuple(chunk.handle for chunk in request.chunks))
             case m.CreateTail():
                 return await self._create_tail(request, timeout_s)
             case m.FenceTail():

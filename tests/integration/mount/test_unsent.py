@@ -1,0 +1,96 @@
+"""Changes that a real mount has not stored outlive an unmount, a shutdown and an upgrade."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from dfs import __version__
+from dfs.local.process import ProcessIdentity
+from dfs.testing.cluster import wait_until
+from tests.compat.commands import ROOT
+from tests.compat.releases import source_of
+from tests.support.mount.counting import lift_time_limits_of_daemons
+from tests.support.mount.fuse_mounts import TIMEOUT_S, servers, why_not_mountable
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(os.geteuid() or bool(why_not_mountable()), reason="needs root and FUSE"),
+]
+
+
+@pytest.fixture
+def point(pair, request, monkeypatch):
+    made = pair.first.with_name(request.node.name.replace("[", "-").strip("]"))
+    monkeypatch.setitem(pair.environ, "XDG_STATE_HOME", f"{made}.state")
+    return made
+
+
+@pytest.fixture
+def client(pair):
+    with pair.cluster.client() as made:
+        yield made
+
+
+def saved(point):
+    return list(point.with_suffix(".state").glob("dfs/unsent/*/state"))
+
+
+def mount(pair, point, *options):
+    pair.dfs("mount", "--path", f"/{point.name}", "-o", ",".join((f"log={point}.log", *options)), str(point))
+
+
+def unmount_with_a_failed_commit(pair, client, point):
+    """Return the supervisor, once it has saved an append that a quota refuses."""
+    client.put(b"old ", f"/{point.name}/f", parents=True)
+    client.quotas.set(f"/{point.name}", stored_size=15)
+    mount(pair, point)
+    pair.shell(f"echo more data >> {point}/f || true; umount {point}")
+    wait_until(lambda: saved(point), TIMEOUT_S, "the changes are saved")
+    return ProcessIdentity.of(servers(point)[0])
+
+
+@pytest.mark.parametrize("ending", [None, signal.SIGTERM, signal.SIGKILL], ids=["none", "shutdown", "kill"])
+def test_a_failed_commit_is_stored_once_after_the_unmount(pair, client, point, ending):
+    supervisor = unmount_with_a_failed_commit(pair, client, point)
+    if ending:
+        wait_until(
+            lambda: "mount_changes_waiting" in point.with_suffix(".log").read_text(), TIMEOUT_S, "it has retried"
+        )
+        os.killpg(supervisor.pid, ending)
+        assert supervisor.wait_exited(TIMEOUT_S)
+    client.quotas.clear(f"/{point.name}")
+    if ending:
+        mount(pair, point)
+        pair.dfs("umount", str(point))
+    wait_until(lambda: not saved(point), TIMEOUT_S, "the saved changes are sent")
+    assert client.read_file(f"/{point.name}/f")[1] == b"old more data\n"
+
+
+def test_removing_the_saved_changes_gives_them_up(pair, client, point):
+    supervisor = unmount_with_a_failed_commit(pair, client, point)
+    pair.shell(f"rm -r {point}.state/dfs/unsent/*")
+    assert supervisor.wait_exited(TIMEOUT_S)
+    assert "mount_bytes_lost" in point.with_suffix(".log").read_text()
+
+
+def test_a_mount_of_release_0_4_is_upgraded_with_its_deferred_changes(
+    pair, client, point, tmp_path, tmp_path_factory, monkeypatch
+):
+    (installed := tmp_path / "installed").symlink_to(source_of("79159725", tmp_path_factory))
+    lift_time_limits_of_daemons(tmp_path, monkeypatch)
+    client.make_directory(f"/{point.name}")
+    with monkeypatch.context() as patch:
+        patch.setitem(pair.environ, "PYTHONPATH", f"{installed}:{tmp_path}:{ROOT}")
+        mount(pair, point, "close=async")
+    pair.shell("mkdir d; for n in $(seq 20); do echo $n > d/$n; echo more >> d/$n; done; mv d/1 d/one", cwd=point)
+    assert pair.cluster.masters[0].state.parts.namespace.find(f"/{point.name}/d").entries.get("one") is None
+    installed.unlink()
+    pair.dfs("mount", "--restart", str(point))
+    assert pair.shell("cat d/one; sync .", cwd=point) == "1\nmore\n"
+    pair.dfs("umount", str(point))
+    assert f"version={__version__}" in point.with_suffix(".log").read_text()
+    found = {one.path: client.read_file(f"/{point.name}/d/{one.path}")[1] for one in client.list(f"/{point.name}/d")}
+    assert found == {str(n) if n > 1 else "one": b"%d\nmore\n" % n for n in range(1, 21)}

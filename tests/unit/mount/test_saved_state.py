@@ -1,0 +1,40 @@
+"""The handover state on disk."""
+
+from __future__ import annotations
+
+import stat
+
+import pytest
+
+from dfs.errors import StorageCorrupt
+from dfs.mount.handover.records import make_memory
+from dfs.mount.handover.saved import STATE, SavedState, saved_directories
+from dfs.mount.handover.state import QUEUED, HandoverState
+
+
+@pytest.fixture
+def saved(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    HandoverState(memory := make_memory()).records.put(QUEUED, 7, 0, b"data" * 1000)
+    with SavedState.create() as made:
+        made.write("the task", memory)
+        yield made
+
+
+def test_another_process_finds_the_records_but_cannot_take_them_while_they_are_in_use(saved):
+    (directory,) = saved_directories()
+    with SavedState(directory) as other:
+        assert (other.task(), other.lock()) == ("the task\n", False)
+        (record,) = HandoverState(other.memory()).latest(QUEUED)
+    assert (record.key, bytes(record.body)) == (7, b"data" * 1000)
+    assert stat.S_IMODE(directory.stat().st_mode) == 0o700
+    saved.remove()
+    assert (saved.is_removed, saved_directories()) == (True, [])
+
+
+@pytest.mark.parametrize("damage", [lambda data: data[:-20], lambda data: data.replace(b"data", b"date", 1)])
+def test_damage_is_detected(saved, damage):
+    file = saved.directory / STATE
+    file.write_bytes(damage(file.read_bytes()))
+    with pytest.raises(StorageCorrupt, match="unsent changes"):
+        saved.memory()
