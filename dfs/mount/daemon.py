@@ -120,10 +120,10 @@ def serve(
     if task.access.secret_file is not None:  # the working directory changes; the path of a key file is absolute
         task = task._replace(access=replace(task.access, secret_file=task.access.secret_file.absolute()))
 
-    def prepare(client: MountClient) -> None:
+    def prepare(client: MountClient, task: Task) -> None:
         _wait_for_cluster(client, is_patient=task.options.is_patient, waiting=waiting)
-        for directory in unsent.resume(task):
-            warn(f"changes of an earlier mount are still being sent; see its log. They are saved in {str(directory)!r}")
+        for directory, reason in unsent.resume(task).items():
+            warn(f"{str(directory)!r} has unsent changes of an earlier mount: {reason}")
 
     return _supervise(task, new_held(), ready, leave, prepare)
 
@@ -133,7 +133,7 @@ def _supervise(
     held: Held,
     ready: Callable[[], None],
     leave: Callable[[], None] = lambda: None,
-    prepare: Callable[[MountClient], None] = lambda _client: None,
+    prepare: Callable[[MountClient, Task], None] = lambda _client, _task: None,
 ) -> int:
     access = pinned(task.access, task.key_id)
     task = task._replace(access=access, key_id=b"" if access.key is None else access.key.id)
@@ -147,10 +147,12 @@ def _supervise(
             raise
 
     supervisor = Supervisor(work, lambda held: [*python("dfs.mount.daemon"), task.to_text(held)], held)
-    if (status := supervisor.run(leave)) != UNSENT_STATUS:
+    if not (status := supervisor.run(leave)) or held.is_first:
         return status
-    os.close(held.device)  # programs that still use a detached mount get an error
-    return unsent.keep_sending(task, held)
+    os.close(held.device)  # programs that still use the mount get an error
+    has_given_up = status != UNSENT_STATUS
+    held.is_ending |= has_given_up  # one attempt, so that a service manager can mount again
+    return unsent.keep_sending(task, held) or int(has_given_up)
 
 
 def _wait_for_cluster(client: MountClient, *, is_patient: bool, waiting: Callable[[DfsError], None]) -> None:
@@ -172,7 +174,7 @@ def _wait_for_cluster(client: MountClient, *, is_patient: bool, waiting: Callabl
             return
 
 
-def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[[MountClient], None]) -> None:
+def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[[MountClient, Task], None]) -> None:
     """Run one daemon: the first one, which mounts, or a successor, which takes over."""
     gc.disable()  # restoring the handover state creates no garbage, and collections would dominate its time
     handover, supervisor = HandoverState(held.memory), os.getppid()
@@ -186,9 +188,10 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
 
     with MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls) as client:
         if held.is_first:
-            prepare(client)
+            prepare(client, task)
+            handover.save_cluster_identity((status := client.cluster_status()).identity)
             if task.access.uses_key:
-                options = options_for(client.keys.own(), options, client.cluster_status().level)
+                options = options_for(client.keys.own(), options, status.level)
             fd = mount(mount_point, task.source or f"{task.access.cluster}:{task.path}", options)
         else:
             fd = held.device
@@ -236,7 +239,8 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
         except SystemExit:
             with contextlib.suppress(OSError):
                 detach_own(mount_point, fd, device)
-            server.run(UNMOUNT_WAIT_S)
+            if not server.run(UNMOUNT_WAIT_S) and os.getppid() == supervisor:
+                os._exit(UNSENT_STATUS)  # programs still use the mount, and could change it during the last commits
         _close(filesystem, is_supervised=os.getppid() == supervisor)
         log.info("unmounted", folder=mount_point)  # keep the device open: threads still use its descriptor number
 
@@ -247,10 +251,10 @@ def _close(filesystem: Filesystem, *, is_supervised: bool) -> None:
         signal.signal(number, signal.SIG_IGN)
     closing = threading.Thread(target=filesystem.close, name="dfs-mount-close", daemon=True)
     closing.start()
-    closing.join(CLOSE_S)
-    if is_supervised and filesystem.unsent_paths():
-        os._exit(UNSENT_STATUS)  # the handover state is valid at every moment
-    closing.join()
+    for wait_s in CLOSE_S, None:
+        closing.join(wait_s)
+        if is_supervised and filesystem.unsent_paths():
+            os._exit(UNSENT_STATUS)  # the handover state is valid at every moment
     for path in filesystem.unsent_paths():
         log.error("mount_bytes_lost", path=path, reason="the supervisor has exited")
 

@@ -95,8 +95,8 @@ class Server:
             notify(self._fd, k.resend())  # before any thread reads a request, which would then arrive twice
         self._threads.start()
 
-    def run(self, wait_s: float = math.inf) -> None:
-        """Serve until the unmount, or for at most `wait_s`."""
+    def run(self, wait_s: float = math.inf) -> bool:
+        """Serve until the unmount, or for at most `wait_s`. Return whether the kernel has ended the connection."""
         until_s = time.monotonic() + wait_s
         while not self._has_ended.is_set() and time.monotonic() < until_s:
             self._tick.wait(WATCH_S if self._interrupted else TICK_S)
@@ -106,6 +106,7 @@ class Server:
                 self._filesystem.commit_due()
             except Exception:  # background commits must continue after a bug
                 log.exception("mount_tick_failed")
+        return self._has_ended.is_set()
 
     # --- threads --------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-from dfs.errors import DfsError
+from dfs.errors import Conflict, DfsError
 from dfs.log import configure, get_logger
 from dfs.mount.access_key import pinned
 from dfs.mount.filesystem import Filesystem
@@ -33,6 +33,7 @@ PAUSE_MAX_S: Final = 30.0  # between attempts; it starts at a second and doubles
 POLL_S: Final = 0.05
 RESUME_WAIT_S: Final = 5.0  # how long a new mount waits for the changes of earlier ones
 PATHS_LOGGED: Final = 5
+SENDING: Final = "they are still being sent; see the log of that mount"
 
 log = get_logger(__name__)
 
@@ -47,6 +48,7 @@ class _Retries:
     def __init__(self, task: Task, held: Held, saved: SavedState | None) -> None:
         self._task, self._held, self._saved = task, held, saved
         self._stop_s = time.monotonic() + STOP_S if held.is_ending else math.inf  # when the last attempt is killed
+        self._is_outdated = saved is not None and saved.is_outdated  # an earlier process was killed during an attempt
 
     def run(self) -> int:
         is_saved, pause_s = self._save(), 1.0
@@ -78,6 +80,7 @@ class _Retries:
         try:
             self._saved = self._saved or SavedState.create()
             self._saved.write(self._task.to_text(Held(-1)), self._held.memory)
+            self._saved.set_outdated(is_outdated=self._is_outdated)
         except OSError as error:
             log.error("mount_changes_not_saved", reason=str(error), effect="they are lost if this process is stopped")
             return False
@@ -86,7 +89,7 @@ class _Retries:
     def _attempt(self) -> int:
         """Run one daemon, and return its exit status."""
         if not (pid := os.fork()):
-            _send_once(self._task, self._held.memory, self._saved)
+            _send_once(self._task, self._held.memory, self._saved, is_outdated=self._is_outdated)
         if not self._wait(lambda: bool(os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))):
             os.kill(pid, signal.SIGKILL)  # the handover state is valid at every moment
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
@@ -109,12 +112,16 @@ class _Retries:
         return True
 
 
-def _send_once(task: Task, memory: int, saved: SavedState | None) -> NoReturn:
+def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated: bool) -> NoReturn:
     """Take over the handover state, try to store its changes, and exit."""
     status, options = UNSENT_STATUS, task.options
     try:
-        handover = HandoverState(memory)
+        handover = HandoverState(memory, is_outdated=is_outdated)
         client = MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls)
+        if (mounted := handover.cluster_identity()) and client.cluster_status().identity not in (0, mounted):
+            raise Conflict("the cluster was created anew since these changes were made")
+        if saved is not None and saved.has_state:
+            saved.set_outdated(is_outdated=True)
         filesystem = Filesystem(
             client,
             task.path,
@@ -131,46 +138,56 @@ def _send_once(task: Task, memory: int, saved: SavedState | None) -> NoReturn:
                 saved.clear()  # at once, because the parent may have been killed
             status = 0
             client.close()
+    except DfsError as error:
+        log.warning("mount_changes_waiting", code=error.code, reason=error.message)
     except Exception:
         log.exception("mount_server_failed")
     finally:
         os._exit(status)
 
 
-def resume(task: Task) -> list[Path]:
-    """Have the saved changes of earlier mounts of a cluster sent, and wait briefly. Return the directories left."""
-    own = [directory for directory in saved_directories() if _continue(directory, task)]
+def resume(task: Task) -> dict[Path, str]:
+    """Have the saved changes of earlier mounts sent, and wait briefly. Return the directories left, and why."""
+    reasons = {one: reason for one in saved_directories() if (reason := _continue(one, task)) is not None}
     until_s = time.monotonic() + RESUME_WAIT_S
-    while (own := [one for one in own if one in saved_directories()]) and time.monotonic() < until_s:
+    while any(reasons.get(one) == SENDING for one in saved_directories()) and time.monotonic() < until_s:
         time.sleep(POLL_S)
-    return own
+    return {one: reasons[one] for one in saved_directories() if one in reasons}
 
 
-def _continue(directory: Path, task: Task) -> bool:
-    """Make sure that a process sends the changes in a directory. Return False if they belong to another cluster."""
+def _continue(directory: Path, task: Task) -> str | None:
+    """Have the changes in a directory sent. Return why they are still there; None if their cluster has another name."""
     try:
         with SavedState(directory) as saved:
             access = Task.from_text(saved.task())[0].access
-            if access.cluster != task.access.cluster or set(access.masters).isdisjoint(task.access.masters):
-                return False
+            if access.cluster != task.access.cluster:
+                return None
+            if set(access.masters).isdisjoint(task.access.masters):
+                return f"they are for the masters {', '.join(access.masters)}"
             saved.touch()
-        command = [*python(__name__), str(directory)]
+        command = [*python(__name__), str(directory), task.to_text(Held(-1))]
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)  # noqa: S603 - this program
-        reason = done.stderr.decode(errors="replace").strip()[-500:] if done.returncode else ""
-    except (OSError, ValueError, KeyError, TypeError) as error:
+        if not done.returncode:
+            return SENDING
+        reason = done.stderr.decode(errors="replace").strip()[-500:]
+    except (OSError, DfsError, ValueError, KeyError, TypeError) as error:
         reason = str(error)
-    if reason and directory.exists():
+    if directory.exists():
         log.error("mount_changes_not_resumed", directory=directory, reason=reason)
-    return True
+    return reason
 
 
 def main() -> int:
-    """Load the state in a directory unless another process has it, and send its changes in the background."""
+    """Load the state in a directory unless another process has it, and send its changes in the background.
+
+    The second argument is the task of a new mount. If that has the same credential, its settings are the current ones.
+    """
     try:
         saved = SavedState(Path(sys.argv[1]))
         if not saved.lock():
             return 0
-        task, _ = Task.from_text(saved.task())
+        (task, _), (new, _) = Task.from_text(saved.task()), Task.from_text(sys.argv[2])
+        task = task._replace(access=new.access) if new.key_id == task.key_id else task
         task, held = task._replace(access=pinned(task.access, task.key_id)), Held(saved.memory())
     except (OSError, DfsError) as error:
         sys.exit(str(error))

@@ -11,6 +11,7 @@ from dfs.errors import Overloaded
 from dfs.ids import ChunkHandle, new_session_id
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent, ReplicaReport
+from dfs.paths import at_inode
 from tests.support.sim.cluster import servers
 from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.scenarios import simulated, wait_for_leader, wait_until
@@ -22,11 +23,11 @@ TIMEOUT_S = m.RECALL_TIMEOUT_MS / 1000
 class Mount:
     """Has the delegation of /tree, and has listed /tree/listed. It never returns the delegation."""
 
-    async def start(self, cluster):
+    async def start(self, cluster, *, has_working_set=True):
         self.cluster, self.count = cluster, 0
         for name in "listed", "untouched":
             await cluster.change(m.MakeDirectory, f"/tree/{name}", parents=True)
-        self.grant = await self.send(m.AcquireDirectory, "/tree", DELEGATE, True)
+        self.grant = await self.send(m.AcquireDirectory, "/tree", DELEGATE, True, has_working_set)
         await cluster.ask(m.ListDirectory("/tree/listed", "", 10, under=DELEGATE))
         return self
 
@@ -55,15 +56,45 @@ async def waiting_time(cluster, path):
 @simulated("abc")
 async def test_a_dead_mount_blocks_only_the_directories_that_it_has_used(cluster):
     await Mount().start(cluster)
-    assert await waiting_time(cluster, "/tree/untouched/new") < 2
+    assert await waiting_time(cluster, "/tree/untouched/new") < TIMEOUT_S / 3
     assert [one.state for one in (await cluster.ask(m.ListDelegations())).entries] == ["recalled"]
     with pytest.raises(Overloaded):
         await cluster.ask(m.ListDirectory("/tree/untouched", "", 10, under=DELEGATE))
-    assert await waiting_time(cluster, "/tree/listed/new") > TIMEOUT_S - 2
+    assert await waiting_time(cluster, "/tree/listed/new") > TIMEOUT_S / 2
     assert [one.state for one in (await cluster.ask(m.ListDelegations())).entries] == ["revoked"]
 
 
-@pytest.mark.parametrize("elected_after_s", [0, 1, 2.9, 3.2, 3.5, 5])
+@simulated("abc")
+async def test_a_mount_of_an_earlier_release_blocks_its_whole_subtree(cluster):
+    await Mount().start(cluster, has_working_set=False)
+    assert await waiting_time(cluster, "/tree/untouched/new") >= TIMEOUT_S
+
+
+@simulated("abc")
+async def test_a_mount_that_polls_is_not_narrowed(cluster):
+    await Mount().start(cluster)
+    waiter = cluster.spawn(waiting_time(cluster, "/tree/untouched/new"))
+    for _ in range(8):
+        await cluster.ask(m.FollowRecalls(DELEGATE))
+        await cluster.step(1)
+    assert not waiter.done()
+    await waiter
+
+
+@simulated("abc")
+async def test_the_entries_of_a_listed_directory_stay_blocked(cluster):
+    await Mount().start(cluster)
+    await cluster.ask(m.ListDirectory("/tree", "", 10, under=DELEGATE))
+    await waiting_time(cluster, "/tree/untouched/new")
+    top = cluster.parts.namespace.find("/tree").inode
+    await cluster.ask(m.Stat(at_inode(top)))
+    with pytest.raises(Overloaded):
+        await cluster.ask(m.Stat(at_inode(top, "listed")))
+    with pytest.raises(Overloaded):
+        await cluster.change(m.Delete, "/tree/untouched", recursive=True)
+
+
+@pytest.mark.parametrize("elected_after_s", [0, 1, 2.3, 2.5, 2.7, 5])
 def test_no_leader_frees_a_listed_directory_before_the_timeout(elected_after_s):
     async def scenario(cluster):
         await Mount().start(cluster)

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dfs.errors import Overloaded
-from dfs.feature_level import LEVEL_WORKING_SETS
 from dfs.ids import ID_SIZE
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.files.recalls import Recalls
@@ -28,9 +27,7 @@ from dfs.net.aio.server import RequestContext
 from dfs.paths import ROOT
 
 GRANT_WITHIN_S: Final = 5.0  # a delegate that is not in the state this long after its last request is forgotten
-# Fractions of the recall timeout:
-SILENT_FRACTION: Final = 0.25  # a delegate that has not polled for this long is recalled
-NARROW_FRACTION: Final = 0.05  # one that has not returned its delegations this long after the recall is narrowed
+SILENT_FRACTION: Final = 0.25  # of the recall timeout; a delegate that has not polled for this long is narrowed
 
 
 @dataclass(slots=True)
@@ -105,10 +102,10 @@ class DelegateTracker:
                 del self._tracked[delegate]
         for delegate in dict.fromkeys(delegates.holders.values()):
             tracked = self._tracked.get(delegate)
-            if tracked is None or self._clock.monotonic() - tracked.polled_s > SILENT_FRACTION * timeout_s:
-                self._recalls.recall_directories(delegate, is_awaited=False)
-            is_slow = (self._recalls.recalled_for_s(delegate) or 0.0) > NARROW_FRACTION * timeout_s
-            if tracked and is_slow and self._state.level >= LEVEL_WORKING_SETS and self._may_narrow(delegate):
+            if tracked is not None and self._clock.monotonic() - tracked.polled_s <= SILENT_FRACTION * timeout_s:
+                continue
+            self._recalls.recall_directories(delegate, is_awaited=False)
+            if tracked is not None and self._may_narrow(delegate):
                 tracked.is_frozen = True
                 narrow = NarrowDirectories(delegate, tuple(sorted(tracked.listed)), tracked.address)
                 await self._leadership.propose_or_raise(narrow)

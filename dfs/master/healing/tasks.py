@@ -416,10 +416,8 @@ class Removal:
 
         Raise `Conflict` if it holds the only replica of a chunk, unless `is_forced`, or if it returns during removal.
         """
-        is_queued = self._lock.locked()
         async with self._lock:
-            if is_queued:
-                self._require_dead(server_id)
+            self._require_dead(server_id)
             await self._wait_for_holds(server_id)
             lost = await self.sole_replica_count(server_id)
             if lost and not is_forced:

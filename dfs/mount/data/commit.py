@@ -26,7 +26,16 @@ from msgspec import structs
 
 from dfs import paths
 from dfs.client.read.open_file import DfsFile
-from dfs.errors import AccessDenied, DeadlineExceeded, DfsError, LimitExceeded, NotFound, QuotaExceeded, Retry
+from dfs.errors import (
+    AccessDenied,
+    DeadlineExceeded,
+    DfsError,
+    LimitExceeded,
+    NotFound,
+    QuotaExceeded,
+    Retry,
+    SessionExpired,
+)
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.changes import Changes, History
@@ -324,9 +333,22 @@ class Commit:
 
     def check_lost(self) -> None:
         """Make the file stale if its base is lost. Its changes would otherwise mix with the restored content."""
+        if not self._node.is_in_snapshot and self._outcome().is_stale:
+            self._set_aside(QuotaExceeded, LimitExceeded, AccessDenied, NotFound)
+
+    def set_aside_if_changed(self) -> None:
+        """Put changes that may have been committed already in the trash, unless the file is as they expect it."""
+        if self._layers.is_dirty and not self._is_base_current():
+            self._set_aside()
+
+    def _is_base_current(self) -> bool:
+        base = self._layers.base
+        now = self._client.committer.facts(self._node.path, base).now
+        return now is not None and version_of(now) == version_of(base)
+
+    def _set_aside(self, *final: type[DfsError]) -> None:
+        """Move the changes to the trash, and become stale. They are discarded if that fails with a `final` error."""
         node, layers = self._node, self._layers
-        if node.is_in_snapshot or not self._outcome().is_stale:
-            return
         with self.lock:
             with layers.lock:
                 if (before := self.state) is State.STALE:
@@ -334,7 +356,7 @@ class Commit:
                 self._enter(State.STALE)
             try:
                 log.error("mount_version_lost", path=node.shown_path, saved_as=self._save_changes())
-            except (QuotaExceeded, LimitExceeded, AccessDenied, NotFound) as error:
+            except final as error:
                 log.error("mount_changes_discarded", path=node.shown_path, reason=error.message)
             except BaseException:  # keep the changes; the next use of the file finds the loss again
                 self._enter(before)
@@ -353,14 +375,15 @@ class Commit:
                     ranges.write(offset, memoryview(run))
             if layers.appended:
                 ranges.write(ranges.size, memoryview(bytes(layers.appended.data)))
-        if not ranges.written:
-            return None
+        return self._store_in_trash("lost", ranges) if ranges.written else None
+
+    def _store_in_trash(self, label: str, ranges: DirtyRanges) -> str:
         directories = (one for one in self._node.lineage() if one.kind is Kind.DIRECTORY)
         for directory in (*directories, self._services.nodes.root):
             with suppress(*GONE), changing(None):  # the directory and the writer's locks may be lost too
                 path = paths.join(self._client.lookup(directory.path).path, self._node.name or "unnamed")
                 return self._client.committer.store_in_trash(
-                    path, "lost", layers.base, ranges, self._services.chunk_size
+                    path, label, self._layers.base, ranges, self._services.chunk_size
                 )
         raise NotFound("the mounted directory no longer exists")
 
@@ -477,7 +500,7 @@ class Commit:
     # --- appends --------------------------------------------------------------------------------------------
 
     def _send_appended(self) -> None:
-        """Commit the appended data exactly once. If the outcome cannot be determined, add it to `losses`."""
+        """Commit the appended data exactly once. If the outcome cannot be determined, put a copy in the trash."""
         appended = self._layers.appended
         with self._layers.lock:
             if not appended.sending_size:
@@ -500,8 +523,14 @@ class Commit:
                 self._require_records()
                 status = self._client.committer.append_to(node.path, layers.base, data, layers.mtime_ns)
         except DfsError as error:
+            is_uncertain = error.may_have_happened and not self._calls.is_unanswered and layers.appended.record is None
+            if is_uncertain and error.details.get("cause") == SessionExpired.code and self._is_base_current():
+                is_uncertain = False  # it was not applied, and no longer can be
+            elif is_uncertain:
+                saved_as = self._store_in_trash("uncertain", _ranges_of(data))
+                log.error("mount_append_uncertain", path=node.shown_path, saved_as=saved_as, reason=error.message)
             with layers.lock:
-                self._append_failed(error)
+                self._append_failed(error, is_uncertain=is_uncertain)
             raise
         with layers.lock:
             if is_record:
@@ -518,12 +547,12 @@ class Commit:
         else:
             self._services.nodes.cache_change(node, status, asked_s)
 
-    def _append_failed(self, error: DfsError) -> None:
+    def _append_failed(self, error: DfsError, *, is_uncertain: bool) -> None:
         layers = self._layers
         self._mark_failed(error)
         if self._calls.is_unanswered or layers.appended.record is not None:  # the next commit replays it
             return
-        if error.may_have_happened:
+        if is_uncertain:
             layers.appended.drop_sent()
             self._journal.end_commit(keeps_appends=True)
             layers.account()
@@ -595,6 +624,12 @@ class Commit:
                 layers.mtime_ns, layers.dirty_since_s = 0, 0.0
             self._journal.end_commit()
         self._update(status)
+
+
+def _ranges_of(data: bytes) -> DirtyRanges:
+    ranges = DirtyRanges(0)
+    ranges.write(0, memoryview(data))
+    return ranges
 
 
 def send_attributes(client: MountClient, nodes: Nodes, node: Node, new: NewAttributes) -> FileStatus:

@@ -26,6 +26,7 @@ from dfs.mount.handover.records import dump_memory, load_memory
 
 STATE: Final = "state"
 DRAFT: Final = "state.tmp"
+OUTDATED: Final = "outdated"  # exists while some of the saved changes may have been stored already
 
 
 def saved_directories() -> list[Path]:
@@ -81,6 +82,22 @@ class SavedState:
     def touch(self) -> None:
         os.utime(self._fd)
 
+    @property
+    def has_state(self) -> bool:
+        return os.access(STATE, os.F_OK, dir_fd=self._fd)
+
+    @property
+    def is_outdated(self) -> bool:
+        return os.access(OUTDATED, os.F_OK, dir_fd=self._fd)
+
+    def set_outdated(self, *, is_outdated: bool) -> None:
+        if is_outdated:
+            os.close(os.open(OUTDATED, os.O_WRONLY | os.O_CREAT, 0o600, dir_fd=self._fd))
+        else:
+            with suppress(FileNotFoundError):
+                os.unlink(OUTDATED, dir_fd=self._fd)
+        os.fsync(self._fd)
+
     def write(self, task: str, memory: int) -> None:
         """Replace the state atomically and durably; raise `OSError`."""
         with open(DRAFT, "wb", opener=partial(os.open, mode=0o600, dir_fd=self._fd)) as raw:
@@ -117,6 +134,7 @@ class SavedState:
             with suppress(FileNotFoundError):
                 os.unlink(name, dir_fd=self._fd)
         os.fsync(self._fd)
+        self.set_outdated(is_outdated=False)
 
     def remove(self) -> None:
         """Remove the state and the directory."""

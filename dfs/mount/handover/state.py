@@ -50,6 +50,7 @@ QUEUE_END: Final = 26  # extra: the index of the next deferred change
 DELEGATE: Final = 27  # the ID of the mount's directory delegations
 REJECTIONS: Final = 28  # the deferred changes that the masters have rejected
 DEVICE_NUMBER: Final = 29  # of the mounted file system
+CLUSTER_IDENTITY: Final = 30  # as in `GetClusterStatusReply`
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
 RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them
@@ -308,8 +309,12 @@ class FileJournal:
 class HandoverState:
     """The handover state. Thread-safe. Recovered records are read during startup, and most kinds only once."""
 
-    def __init__(self, fd: int | None = None) -> None:
-        """`fd` is the shared memory that the supervisor holds. Without it, the state ends with this process."""
+    def __init__(self, fd: int | None = None, *, is_outdated: bool = False) -> None:
+        """`fd` is the shared memory that the supervisor holds. Without it, the state ends with this process.
+
+        `is_outdated` means that it is a copy, and that a later daemon may have stored some of its changes.
+        """
+        self.is_outdated = is_outdated
         memory = make_memory() if fd is None else fd
         self.records = Records(memory)
         if fd is None:
@@ -350,6 +355,13 @@ class HandoverState:
             return bytes(record.body).decode()
         self.records.put(DEVICE_NUMBER, 0, 0, current.encode())
         return current
+
+    def cluster_identity(self) -> int:
+        """Return the identity of the cluster that was mounted, or 0."""
+        return next((record.extra for record in self.latest(CLUSTER_IDENTITY)), 0)
+
+    def save_cluster_identity(self, identity: int) -> None:
+        self.records.put(CLUSTER_IDENTITY, 0, identity)
 
     def lock_holder(self) -> bytes | None:
         """Return the lock holder ID of the previous daemon, if it had one."""

@@ -97,7 +97,8 @@ def _write(context: Context, message: m.CommitFile | m.AppendExtents) -> Plan:
     made = rules.without_content_xattrs(rules.changed(_attributes(old), new))
     _require_permitted(context, message, new, made)
     written = replace(old, size=size, stored_size=size * old.replication, version=context.number, extent_count=count)
-    change = m.DeferredChange(action, (old.path,), (_expected(old),), context.time_us, context.number, new)
+    directory = context.view.entry(old.path, old.inode)[0] if action is m.Action.REPLACE_CONTENT else 0
+    change = m.DeferredChange(action, (old.path,), (_expected(old, directory),), context.time_us, context.number, new)
     return _in_place(context, change, _changed(context, written, made, _mtime_ns(context, new)))
 
 

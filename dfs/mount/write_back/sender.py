@@ -25,6 +25,7 @@ from dfs.mount.handover.state import DELEGATE, HandoverState
 from dfs.mount.status import GONE
 from dfs.mount.write_back.batches import Batches
 from dfs.mount.write_back.delegate import Delegate, DelegateNote, lease_s
+from dfs.mount.write_back.pace import QUEUE_SIZE_MIN
 from dfs.mount.write_back.queue import Queue, Queued
 from dfs.mount.write_back.rejections import Rejections
 from dfs.net import messages as m
@@ -62,12 +63,13 @@ class Sender:
         self._is_stopped = False
         for record in handover.latest(DELEGATE):
             self.delegate = Delegate(msgspec.msgpack.decode(record.body, type=DelegateNote), record.slot)
-            self.delegate.is_ending = True
+            self.delegate.is_ending, self.delegate.pace.queue_size_max = True, QUEUE_SIZE_MIN  # the link may be slow
 
     def resume(self) -> None:
         """Finish the work of the previous daemon, if any."""
-        if self.delegate is not None:
-            _start(self._run, self.delegate)
+        if (delegate := self.delegate) is not None:
+            _start(self._run, delegate)
+            _start(self._follow_recalls, delegate)
 
     def close(self, deadline: Deadline) -> None:
         """Send all changes and return the delegations. Retry until the deadline, unless only the return fails."""
@@ -94,7 +96,7 @@ class Sender:
                 self.delegate = Delegate(note, self._handover.replace(None, DELEGATE, 0, note))
             delegate, asked_s = self.delegate, boot_s()
         assert delegate is not None, "assigned above"
-        request = m.AcquireDirectory(NO_CALL, paths.at_inode(inode), delegate.note.id, is_new)
+        request = m.AcquireDirectory(NO_CALL, paths.at_inode(inode), delegate.note.id, is_new, has_working_set=True)
         try:
             with self._handover.calls.unrecorded():
                 grant = self._core.calls.call(lambda call: replace(request, call=call), m.DirectoryGrant, deadline)
@@ -202,7 +204,8 @@ class Sender:
             self.queue.remove(len(done))
             delegate.allow(reply.allowance, self.queue.changes)
             self.failure = None
-            if len(self.queue) >= m.WRITE_BACK_CHANGES_MAX or self.queue.size >= delegate.pace.batch_size_max:
+            has_batch = len(self.queue) >= m.WRITE_BACK_CHANGES_MAX or self.queue.size >= delegate.pace.batch_size_max
+            if has_batch or delegate.is_ending:
                 self._due_s = 0.0
             self.changed.notify_all()
             if len(done) < sent_count:
@@ -223,19 +226,22 @@ class Sender:
             self.changed.notify_all()
 
     def _follow_recalls(self, delegate: Delegate) -> None:
+        """Poll until the delegations are returned. The leader narrows those of a mount that falls silent."""
         poll_s = lease_s() / POLLS_PER_LEASE
         request = m.FollowRecalls(delegate.note.id, math.ceil(poll_s * 1000))
-        while not delegate.is_ending:
+        while self.delegate is delegate and not self._is_stopped:
             asked_s = boot_s()
             try:
                 is_valid = not self._core.ask(request, m.FollowRecallsReply).are_directories_recalled
             except errors.DfsError:
                 is_valid = False
             with self.lock:
-                if is_valid:
+                if is_valid and not delegate.is_ending:
                     delegate.valid_until_s = asked_s + lease_s()
-                elif self.delegate is delegate:
+                    continue
+                if self.delegate is delegate:
                     self.end()
+                self.changed.wait_for(lambda: self.delegate is not delegate, asked_s + poll_s - boot_s())
 
 
 def _start(work: Callable[[Delegate], None], delegate: Delegate) -> None:

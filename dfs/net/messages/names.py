@@ -65,6 +65,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     erasure: ErasureStatus = ErasureStatus()
     rejections: tuple[RejectionStatus, ...] = ()  # of deferred changes, oldest first
     delegation_count: int = 0  # mounts with directory delegations
+    identity: int = 0  # differs between clusters of the same name, and survives a restore; 0 if unknown
 
     @property
     def is_state_missing(self) -> bool:

@@ -40,7 +40,7 @@ class Expected(p.Part, frozen=True, array_like=True, gc=False):
     mode: int = 0
     uid: int = 0
     gid: int = 0
-    directory: int = 0  # the inode of the directory in which the change adds or removes the entry, if it does
+    directory: int = 0  # the inode of the entry's directory, unless the change appends or sets attributes
 
 
 class DeferredChange(p.Part, frozen=True, array_like=True, gc=False):
@@ -82,6 +82,7 @@ class AcquireDirectory(Mutation, frozen=True, array_like=True):
     path: str
     delegate: bytes
     is_new: bool = False
+    has_working_set: bool = False  # it defers changes only in directories that it has listed; ignored before level 5
 
 
 @message(0x07E9)

@@ -9,11 +9,12 @@ import pytest
 
 from dfs import __version__
 from dfs.local.process import ProcessIdentity
+from dfs.mount.handover.saved import OUTDATED
 from dfs.testing.cluster import wait_until
 from tests.compat.commands import ROOT
 from tests.compat.releases import source_of
 from tests.support.mount.counting import lift_time_limits_of_daemons
-from tests.support.mount.fuse_mounts import TIMEOUT_S, servers, why_not_mountable
+from tests.support.mount.fuse_mounts import TIMEOUT_S, python, servers, why_not_mountable
 
 pytestmark = [
     pytest.mark.long,
@@ -67,6 +68,53 @@ def test_a_failed_commit_is_stored_once_after_the_unmount(pair, client, point, e
         pair.dfs("umount", str(point))
     wait_until(lambda: not saved(point), TIMEOUT_S, "the saved changes are sent")
     assert client.read_file(f"/{point.name}/f")[1] == b"old more data\n"
+
+
+def stop(supervisor):
+    supervisor.send(signal.SIGTERM)
+    assert supervisor.wait_exited(TIMEOUT_S)
+
+
+def test_saved_changes_that_may_have_been_stored_are_not_applied_again(pair, client, point):
+    stop(unmount_with_a_failed_commit(pair, client, point))
+    (saved(point)[0].parent / OUTDATED).touch()
+    client.quotas.clear(f"/{point.name}")
+    client.append(b"more data\n", f"/{point.name}/f")  # as the interrupted attempt has done
+    mount(pair, point)
+    pair.dfs("umount", str(point))
+    wait_until(lambda: not saved(point), TIMEOUT_S, "the saved changes are dealt with")
+    assert client.read_file(f"/{point.name}/f")[1] == b"old more data\n"
+    assert any(entry.path.startswith(f"/{point.name}/f.lost-") for entry in client.list_trash())
+
+
+def test_saved_changes_are_not_sent_to_another_cluster_of_the_same_name(pair, client, point, monkeypatch):
+    stop(unmount_with_a_failed_commit(pair, client, point))
+    client.quotas.clear(f"/{point.name}")
+    with monkeypatch.context() as patch:
+        patch.setattr(pair.cluster.masters[0].state.parts.lineage, "content_salt", 1)
+        mount(pair, point)
+        wait_until(lambda: "created anew" in point.with_suffix(".log").read_text(), TIMEOUT_S, "it has refused")
+        assert client.read_file(f"/{point.name}/f")[1] == b"old "
+    pair.dfs("umount", str(point))
+    wait_until(lambda: not saved(point), TIMEOUT_S, "the saved changes are sent")
+
+
+def test_a_mount_that_is_stopped_while_a_program_writes_keeps_every_closed_file(pair, client, point):
+    client.make_directory(f"/{point.name}")
+    mount(pair, point, "close=async")
+    supervisor = ProcessIdentity.of(servers(point)[0])
+    script = f"""
+import contextlib, itertools, os, pathlib
+with contextlib.suppress(OSError):
+    for number in itertools.count():
+        pathlib.Path(str(number)).write_text("data")
+        if number == 20:
+            os.kill({supervisor.pid}, 15)
+print(number)
+"""
+    count = int(python(pair, point, script))
+    assert supervisor.wait_exited(TIMEOUT_S)
+    assert {str(n) for n in range(count)} <= {one.path for one in client.list(f"/{point.name}") if one.size == 4}
 
 
 def test_removing_the_saved_changes_gives_them_up(pair, client, point):

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from dfs import acl, errors
 from dfs.client import ClusterAccess, DfsClient
+from dfs.master.state.clients.rejections import REJECTIONS_MAX, Rejections
 from dfs.master.state.commands import RevokeDirectories, SetOptions
 from dfs.master.state.queries.listings import stat_path
 from dfs.mount.device import STORED
@@ -379,6 +380,36 @@ def test_a_late_change_follows_its_directory_and_does_not_enter_another_of_the_s
     assert (list(other.list("/d")), other.read_file("/old/private")[1]) == ([], b"data")
 
 
+@pytest.mark.guarantee("A revoked mount overwrites nothing")
+def test_a_late_replacement_spares_a_file_that_was_set_aside(here, other):
+    other.put(b"old", "/f")
+    here.put("f", b"mine")
+    here.cut_off()
+    other.rename("/f", "/f.bak")
+    here.reconnect()
+    assert errno_of(here, k.FsyncDirectory(0)) == errno.EIO
+    assert contents(other) == {"f.bak": b"old"}
+
+
+@pytest.mark.guarantee("A revoked mount overwrites nothing")
+def test_a_token_that_another_client_has_taken_and_put_back_is_rejected(here, other):
+    other.put(b"", "/token")
+    here.ask(k.Rename("token", k.ROOT, "token.mine", 0))
+    here.cut_off()
+    other.rename("/token", "/token.theirs")
+    other.rename("/token.theirs", "/token")
+    here.reconnect()
+    assert errno_of(here, k.FsyncDirectory(0)) == errno.EIO
+    assert [*contents(other)] == ["token"]
+
+
+def test_one_key_cannot_displace_the_rejections_of_another():
+    table = Rejections()
+    for key, number in (b"a", 0), *((b"b", number) for number in range(2 * REJECTIONS_MAX)):
+        table.record(16 * key + number.to_bytes(16), "/path", 0)
+    assert (len(table), next(iter(table))[:1]) == (REJECTIONS_MAX, b"a")
+
+
 @both_credentials
 def test_a_late_append_follows_that_of_another_client(here, other):
     other.put(b"old ", "/log")
@@ -655,3 +686,25 @@ def test_the_commands_show_a_delegation_and_where_rejected_data_is(here, admin, 
     assert f"in the trash (1 file, such as '{entry.path}')" in dfs("status").decode()
     other.undelete(entry.path)
     assert "rejected" not in dfs("status").decode()
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+def test_an_append_outlives_its_session(cluster, other, monkeypatch, has_changed):
+    mount = Server(cluster)
+    other.put(b"old ", "/log")
+    handle = int.from_bytes(mount.ask(k.Open(APPEND), mount.node("log"))[:8], "little")
+    mount.write(handle, b"mine")
+    if has_changed:
+        other.append(b"theirs", "/log")
+    send, expired = mount.client.tap.send, m.ErrorReply.of(errors.SessionExpired("expired"))
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            mount.client.tap,
+            "send",
+            lambda one, until: (expired, True) if type(one) is m.AppendExtents else send(one, until),
+        )
+        errno_of(mount, k.Flush(handle))
+    mount.filesystem.close()
+    mount.end()
+    saved = [other.read_file(other.undelete(entry.path).path)[1] for entry in list(other.list_trash())]
+    assert (contents(other)["log"], saved) == ((b"old theirs", [b"mine"]) if has_changed else (b"old mine", []))

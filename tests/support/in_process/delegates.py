@@ -22,7 +22,7 @@ class Delegate(User):
         return replace(built, call=replace(built.call, under=self.id)) if isinstance(built, m.Mutation) else built
 
     def acquire(self, path):
-        self.grant = self.do(m.AcquireDirectory, path, self.id, self.grant is None)
+        self.grant = self.do(m.AcquireDirectory, path, self.id, self.grant is None, has_working_set=True)
         self.numbers = iter(range(*self.grant.allowance.numbers[0]))
         return self
 

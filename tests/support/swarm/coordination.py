@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import random
+import select
 import stat
 import subprocess
 import sys
@@ -37,6 +38,7 @@ UNSENT_WAIT_S = 3.0
 SHORT_TIMEOUT_S = 2.0  # of a mount that is going to stall
 STALL_S = 2 * SHORT_TIMEOUT_S + 1
 RECALL_S = 10.0  # on a slow link, as in production
+UNTOUCHED_WAIT_S = 30.0  # less than the recall timeout of a swarm run
 LINK_RATES = (2_000_000, 3_000_000)  # bits per second; the copies of one mount take longer than `RECALL_S`
 SPARE, UNTOUCHED = "spare", "untouched/file"
 AFTER_A_STALL = {"ETIMEDOUT", "EIO", "ESTALE", "ENOENT"}  # the last one for an entry that was rejected
@@ -59,6 +61,7 @@ def perform(cluster: ClusterUnderTest, admin: DfsClient, configuration: c.Config
                 problems = one.run()
             except (AssertionError, DfsError, OSError) as error:
                 problems = [f"{type(error).__name__}: {error}"]
+        operation.detail = f"{one.done_count} turns acknowledged"
         if problems:
             operation.error, operation.message = Error.WRONG, "; ".join(problems[:3])
         operation.ended_s = time.monotonic()
@@ -83,6 +86,10 @@ class _Round:
         environ = patches.environment(base, thresholds, configuration.delays, base.with_name(FAST_FORWARD))
         self._environ = f"PYTHONPATH={environ['PYTHONPATH']}", f"XDG_STATE_HOME={base}"
 
+    @property
+    def done_count(self) -> int:
+        return sum("is_done" in turn for turn in self._turns)
+
     def run(self) -> list[str]:
         files = protocols.INITIAL | {SPARE: bytes(protocols.FILE_SIZE), UNTOUCHED: b"data"}
         self._admin.make_directory(f"{self._path}/{Path(UNTOUCHED).parent}", parents=True)
@@ -91,8 +98,8 @@ class _Round:
         self._probe = MountProbe(self._first.point)
         for mount in self._first, self._second:
             mount.wait_started(wait_s=WAIT_S)
-        self._stack.enter_context(probes.short_recalls(self._base.parent, ROOT, RECALL_S))
         checked = getattr(self, f"_{self._drawn.fault.replace(' ', '_')}")() or self._path
+        assert self.done_count, f"no turn was acknowledged: {self._turns}"
         allowed = ERRORS.get(self._drawn.fault, AFTER_A_STALL)
         self._problems += [
             f"unexpected error: {turn}" for turn in self._turns if turn.get("error", "") not in {"", *allowed}
@@ -107,7 +114,7 @@ class _Round:
 
     def _slow_link(self) -> str:
         """A snapshot has everything that was closed before it."""
-        with self._probe.slowed(self._rng.choice(LINK_RATES)):
+        with self._probe.slowed(self._rng.choice(LINK_RATES)), probes.short_recalls(self._base.parent, ROOT, RECALL_S):
             self._start(self._first, *([] if self._drawn.protocol == protocols.COPY else [self._second]))
             self._finish()
             self._admin.snapshots.create(self._path, "after")
@@ -211,8 +218,10 @@ class _Round:
         wait_until(is_over, WAIT_S, "the participants have ended")
 
     def _await_unsent(self) -> None:
-        """Wait for a random moment of the protocol at which the first mount has unsent changes, if it defers any."""
-        threading.Event().wait(self._rng.uniform(0, 0.4))
+        """Wait for a moment after the first turn at which the first mount has unsent changes, if it defers any."""
+        outputs = [process.stdout for process in self._participants]
+        assert select.select(outputs, [], [], WAIT_S)[0], "no participant has completed a turn"
+        threading.Event().wait(self._rng.uniform(0, 0.1))
         with contextlib.suppress(DeadlineExceeded):
             wait_s = UNSENT_WAIT_S if self._drawn.modes[0] == "async" else 0
             wait_until(self._probe.unsent.exists, wait_s, "the mount has unsent changes", interval_s=0.002)
@@ -224,7 +233,7 @@ class _Round:
 
     def _read_untouched(self) -> None:
         try:
-            with self._cluster.client(timeout_s=RECALL_S * 0.8) as client:
+            with self._cluster.client(timeout_s=UNTOUCHED_WAIT_S) as client:
                 client.read_file(f"{self._path}/{UNTOUCHED}")
         except DfsError as error:
             self._problems.append(f"a directory that the silent mount has not used is unavailable: {error}")

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
 import msgspec
 
+from dfs.ids import ID_SIZE
 from dfs.master.state.table import UNCHANGED, Table, hex_field
 
-REJECTIONS_MAX: Final = 50  # rows; the oldest is dropped
+REJECTIONS_MAX: Final = 50  # rows; beyond this, the credential with the most rows loses its oldest
 TRASH_IDS_MAX: Final = 4096  # per row: twice the length of a mount's queue
 
 
@@ -30,7 +32,8 @@ class Rejections(dict[bytes, Rejection]):
     def record(self, delegate: bytes, path: str, now_ms: int) -> Rejection:
         """Count a rejected change, and return the row in which to record where its data is."""
         if delegate not in self and len(self) >= REJECTIONS_MAX:
-            del self[next(iter(self))]
+            counts = Counter(one[:-ID_SIZE] for one in (*self, delegate))
+            del self[max(self, key=lambda one: counts[one[:-ID_SIZE]])]
         rejection = self.setdefault(delegate, Rejection(delegate, path))
         rejection.time_ms, rejection.change_count = now_ms, rejection.change_count + 1
         return rejection

@@ -58,7 +58,7 @@ class WorkingSet:
 
 
 class WorkingSets(dict[bytes, WorkingSet]):
-    """By delegate ID. A delegate from before `LEVEL_WORKING_SETS` has none."""
+    """By delegate ID. A delegate from before `LEVEL_WORKING_SETS`, or of an earlier release, has none."""
 
     def __init__(self) -> None:
         super().__init__()

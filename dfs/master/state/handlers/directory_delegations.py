@@ -11,7 +11,7 @@ from dfs.master.state.clients.delegates import Delegate
 from dfs.master.state.clients.working_sets import DIRECTORIES_MAX, WorkingSet
 from dfs.master.state.commands import NarrowDirectories, RevokeDirectories
 from dfs.master.state.operations import identities
-from dfs.master.state.operations.declarations import leader_command, mutation
+from dfs.master.state.operations.declarations import Since, leader_command, mutation
 from dfs.master.state.operations.lookups import no_follow
 from dfs.master.state.operations.rights import ANY, APPEND, LIST, READ, WRITE, Need, Rights, on_path
 from dfs.master.state.parts import NODES_MAX, StateParts
@@ -58,7 +58,7 @@ def valid_delegate(parts: StateParts, delegate: bytes) -> Delegate:
 
 @mutation(
     m.AcquireDirectory,
-    since=LEVEL_WRITE_BACK,
+    since=Since(LEVEL_WRITE_BACK, drops={"has_working_set": LEVEL_WORKING_SETS}),
     paths={"path": no_follow(is_shallow=True)},
     rights=on_path(READ | LIST | APPEND | WRITE, confine=identities.own_delegate),
     seals=False,
@@ -76,7 +76,7 @@ def acquire(parts: StateParts, command: m.AcquireDirectory) -> m.DirectoryGrant:
     if command.is_new and command.delegate not in parts.delegates:
         parts.delegates.require_room(command.delegate)
         parts.delegates.add(delegate := Delegate(command.delegate, parts.replication, parts.now_us))
-        if parts.level >= LEVEL_WORKING_SETS:
+        if command.has_working_set:
             parts.delegates.working_sets[delegate.id] = WorkingSet()
     elif len((delegate := valid_delegate(parts, command.delegate)).directories) >= m.DELEGATED_DIRECTORIES_MAX:
         raise Conflict(f"a mount can have at most {m.DELEGATED_DIRECTORIES_MAX} directory delegations")

@@ -14,8 +14,11 @@ from dfs.net import messages as m
 
 
 def relocated(parts: StateParts, change: m.DeferredChange) -> m.DeferredChange:
-    """Return a change with the current paths of its entries, which another client's rename may have moved."""
-    is_in_place = change.is_write or change.action is m.Action.SET_ATTRIBUTES
+    """Return a change with the current paths of its entries, which another client's rename may have moved.
+
+    A replacement follows only its directory: a file may have been renamed in order to keep its content.
+    """
+    is_in_place = change.action in (m.Action.APPEND, m.Action.SET_ATTRIBUTES)
 
     def current(path: str, expected: m.Expected) -> str:
         inode = expected.inode if is_in_place else expected.directory
@@ -37,22 +40,24 @@ def is_merged(parts: StateParts, change: m.DeferredChange) -> bool:
 def appended_paths(parts: StateParts, command: m.WriteBack) -> list[str]:
     """Return the files whose tails must be sealed before the late appends of a batch can follow their records."""
     delegate, key = parts.delegates.get(command.delegate), parts.keys.get(command.delegate[:-ID_SIZE])
-    if not command.sessions or delegate is None or delegate.directories:
+    if not command.sessions or delegate is None or delegate.directories or delegate.rejected_from is not None:
         return []
-    appends = (change for change in command.changes if change.action is m.Action.APPEND and change.paths)
+    unapplied = command.changes[max(0, delegate.count - command.start) :]
+    appends = (change for change in unapplied if change.action is m.Action.APPEND and change.paths)
     found = (path for change in appends for path in relocated(parts, change).paths)
     return [path for path in found if path.startswith(paths.ROOT) and (key is None or paths.is_below(path, key.root))]
 
 
 def is_as_expected(parts: StateParts, delegate: bytes, path: str, expected: m.Expected, *, is_merged: bool) -> bool:
-    """Return whether an entry is as the mount saw it. A vacant name must also have been vacant all the time."""
+    """Return whether an entry is as the mount saw it. No other client may have removed its name meanwhile."""
     node, directory = effects.find(parts, path), effects.find(parts, paths.parent(path))
     inode = expected.directory and (0 if directory is None else directory.inode)
     if (working := parts.delegates.working_sets.get(delegate)) is not None:
         for one in directory, node:  # before this change gives them a new version
             if isinstance(one, Directory):
                 parts.delegates.working_sets.examine(delegate, one.inode, one.ctime_us)
-        if node is None and directory is not None and working.was_used(directory.inode, paths.basename(path)):
+        entry = inode, paths.basename(path)
+        if entry in working.removed or (node is None and working.was_used(*entry)):
             return False
     if node is None:
         return expected == m.Expected(directory=inode)

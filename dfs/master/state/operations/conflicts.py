@@ -32,13 +32,15 @@ def recall_for(parts: StateParts, sent: m.Message, resolved: m.Message, key: m.K
 
 
 def _is_blocked(parts: StateParts, request: m.Message, subtree: str, path: str) -> bool:
-    """Return whether a path in a subtree must wait for the holder. Once that has stopped responding, other mounts get
-    the status of its directories, because their kernels check each directory on the way to an unaffected one."""
-    is_lookup = isinstance(request, m.Stat) and request.path.startswith(INODE_MARK)
-    is_narrowed = parts.delegates.is_narrowed(parts.delegates.holders[subtree])
-    if is_lookup and is_narrowed and isinstance(node_below(parts.namespace.root, components(path)), Directory):
-        return False
-    return parts.may_be_unsent(subtree, path)
+    """Return whether a path in a subtree must wait for the holder."""
+    if not parts.delegates.is_narrowed(parts.delegates.holders[subtree]):
+        return True
+    if isinstance(request, m.Stat) and request.path.startswith(INODE_MARK):
+        node = node_below(parts.namespace.root, components(path))
+        if isinstance(node, Directory) and node.directory_count:
+            return False  # the kernel of another mount checks each directory on the way to an unaffected one
+    changes_parent = isinstance(request, m.Delete | m.RemoveDirectory | m.Rename | m.Exchange) and path != subtree
+    return parts.may_be_unsent(subtree, parent(path) if changes_parent else path)
 
 
 def _visible_below(delegates: DelegateTable, request: m.Message, path: str, *, is_shallow: bool) -> list[str]:

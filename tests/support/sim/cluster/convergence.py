@@ -40,6 +40,8 @@ async def converge(cluster: SimCluster, events: list[asyncio.Task[None]]) -> Non
                 server.verify(handle)  # as the scrubber does
         if cluster.parts.history.rollback or cluster.parts.kept_copies.newer:
             cluster.spawn(cluster.ask(m.AcceptRollback()))
+        if cluster.master.newer.is_searching and write_counts.count(cluster.write_count) == 10 * IDLE_S:
+            cluster.spawn(_remove_destroyed(cluster))  # otherwise the leader waits an hour for their backups
         write_counts.append(cluster.write_count)
         return (
             "the servers still write"
@@ -48,6 +50,13 @@ async def converge(cluster: SimCluster, events: list[asyncio.Task[None]]) -> Non
         )
 
     await cluster.settle(unfinished)
+
+
+async def _remove_destroyed(cluster: SimCluster) -> None:
+    for server in cluster.servers:
+        if server.is_destroyed and server.server_id in cluster.parts.servers:
+            with contextlib.suppress(DfsError):  # the leader may have removed it meanwhile
+                await cluster.ask(m.RemoveServer(id_text(server.server_id), is_forced=True))
 
 
 def _start_all(cluster: SimCluster) -> None:
@@ -113,10 +122,7 @@ def _problems(cluster: SimCluster) -> Iterator[object]:
 async def delete_everything(cluster: SimCluster, snapshots: Iterable[str]) -> None:
     """Delete all files and strays. No chunk may remain on any disk, unless it may belong to a lost namespace."""
     cluster.trace("DELETE EVERYTHING")
-    for server in cluster.servers:
-        if server.is_destroyed and server.server_id in cluster.parts.servers:
-            with contextlib.suppress(DfsError):  # the leader may have removed it meanwhile
-                await cluster.ask(m.RemoveServer(id_text(server.server_id), is_forced=True))
+    await _remove_destroyed(cluster)
     if cluster.parts.writers.is_imported and cluster.parts.is_untouched:
         await cluster.change(m.MakeDirectory, "/used")  # `delete-strays` refuses a state that never had a file
     for _ in range(12):
