@@ -113,7 +113,7 @@ def serve(
 
     The daemon calls `ready` when the mount is usable, and `waiting` once if it starts to wait for the cluster. The
     supervisor calls `leave` after it has forked the first daemon. SIGINT and SIGTERM unmount and commit dirty data.
-    `warn` gets a message for each earlier mount whose changes are still unsent.
+    `warn` gets a message for each earlier mount whose changes are not stored.
     """
     _check_hidden_files(task)
     configure("mount", str(task.mount_point), "info", task.log_file)
@@ -122,8 +122,8 @@ def serve(
 
     def prepare(client: MountClient, task: Task) -> None:
         _wait_for_cluster(client, is_patient=task.options.is_patient, waiting=waiting)
-        for directory, reason in unsent.resume(task).items():
-            warn(f"{str(directory)!r} has unsent changes of an earlier mount: {reason}")
+        for warning in unsent.resume(task):
+            warn(warning)
 
     return _supervise(task, new_held(), ready, leave, prepare)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import select
 import sys
 import threading
 import time
@@ -70,7 +71,10 @@ def notify(fd: int, parts: list[bytes | bytearray | memoryview]) -> None:
         os.writev(fd, parts)
     except OSError as error:
         if error.errno not in (errno.ENOENT, *_ENDED):  # ENOENT: the kernel has nothing cached
-            raise
+            poll = select.poll()
+            poll.register(fd, select.POLLERR)
+            if not poll.poll(0):  # after the unmount, some kernels return EINVAL
+                raise
 
 
 class Server:

@@ -7,22 +7,23 @@ is stopped, the next mount of the cluster starts this module as a program to con
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
 from dfs.errors import Conflict, DfsError
-from dfs.log import configure, get_logger
+from dfs.log import LineFormatter, configure, get_logger
 from dfs.mount.access_key import pinned
 from dfs.mount.filesystem import Filesystem
-from dfs.mount.handover.saved import SavedState, saved_directories
+from dfs.mount.handover.saved import SavedState, reports, saved_directories
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.supervisor import SIGNALS, STOP_SIGNALS, UNSENT_STATUS, Held, python
@@ -33,7 +34,11 @@ PAUSE_MAX_S: Final = 30.0  # between attempts; it starts at a second and doubles
 POLL_S: Final = 0.05
 RESUME_WAIT_S: Final = 5.0  # how long a new mount waits for the changes of earlier ones
 PATHS_LOGGED: Final = 5
-SENDING: Final = "they are still being sent; see the log of that mount"
+SENDING: Final = "they are still being sent"
+_REPORTED: Final = frozenset(  # the log events for a change that is not applied
+    f"mount_{name}"
+    for name in ("append_uncertain", "change_rejected", "changes_discarded", "changes_superseded", "version_lost")
+)
 
 log = get_logger(__name__)
 
@@ -112,6 +117,19 @@ class _Retries:
         return True
 
 
+class _Report(logging.Handler):
+    """Copies some log events to the saved directory, because no program is left that could get an error."""
+
+    def __init__(self, saved: SavedState, task: Task) -> None:
+        super().__init__()
+        self._saved = saved
+        self.setFormatter(LineFormatter("mount", str(task.mount_point)))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.msg in _REPORTED:
+            self._saved.report(self.format(record))
+
+
 def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated: bool) -> NoReturn:
     """Take over the handover state, try to store its changes, and exit."""
     status, options = UNSENT_STATUS, task.options
@@ -122,6 +140,7 @@ def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated
             raise Conflict("the cluster was created anew since these changes were made")
         if saved is not None and saved.has_state:
             saved.set_outdated(is_outdated=True)
+            logging.getLogger("dfs").addHandler(_Report(saved, task))
         filesystem = Filesystem(
             client,
             task.path,
@@ -146,20 +165,27 @@ def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated
         os._exit(status)
 
 
-def resume(task: Task) -> dict[Path, str]:
-    """Have the saved changes of earlier mounts sent, and wait briefly. Return the directories left, and why."""
+def resume(task: Task) -> Iterator[str]:
+    """Have the saved changes of earlier mounts sent, and wait briefly. Yield warnings about those not stored."""
     reasons = {one: reason for one in saved_directories() if (reason := _continue(one, task)) is not None}
+    sending = {one for one, reason in reasons.items() if reason.startswith(SENDING)}
     until_s = time.monotonic() + RESUME_WAIT_S
-    while any(reasons.get(one) == SENDING for one in saved_directories()) and time.monotonic() < until_s:
+    while sending.intersection(saved_directories()) and time.monotonic() < until_s:
         time.sleep(POLL_S)
-    return {one: reasons[one] for one in saved_directories() if one in reasons}
+    for directory in filter(reasons.__contains__, saved_directories()):
+        yield f"{str(directory)!r} has unsent changes of an earlier mount: {reasons[directory]}"
+    for report in reports():
+        yield (
+            f"some changes of an earlier mount were not applied; {str(report)!r} lists them. Check the trash for their "
+            "data, and then remove that file"
+        )
 
 
 def _continue(directory: Path, task: Task) -> str | None:
     """Have the changes in a directory sent. Return why they are still there; None if their cluster has another name."""
     try:
         with SavedState(directory) as saved:
-            access = Task.from_text(saved.task())[0].access
+            access = (earlier := Task.from_text(saved.task())[0]).access
             if access.cluster != task.access.cluster:
                 return None
             if set(access.masters).isdisjoint(task.access.masters):
@@ -168,13 +194,17 @@ def _continue(directory: Path, task: Task) -> str | None:
         command = [*python(__name__), str(directory), task.to_text(Held(-1))]
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)  # noqa: S603 - this program
         if not done.returncode:
-            return SENDING
+            return f"{SENDING}; see {str(_log_file(earlier, directory))!r}"
         reason = done.stderr.decode(errors="replace").strip()[-500:]
     except (OSError, DfsError, ValueError, KeyError, TypeError) as error:
         reason = str(error)
     if directory.exists():
         log.error("mount_changes_not_resumed", directory=directory, reason=reason)
     return reason
+
+
+def _log_file(task: Task, directory: Path) -> Path:
+    return task.log_file or directory.parent / "sender.log"
 
 
 def main() -> int:
@@ -199,7 +229,7 @@ def main() -> int:
         for number in range(3):
             os.dup2(nothing.fileno(), number)
     with suppress(OSError):
-        configure("mount", str(task.mount_point), "info", task.log_file or saved.directory.parent / "sender.log")
+        configure("mount", str(task.mount_point), "info", _log_file(task, saved.directory))
     return keep_sending(task, held, saved)
 
 

@@ -26,12 +26,17 @@ from dfs.mount.handover.records import dump_memory, load_memory
 
 STATE: Final = "state"
 DRAFT: Final = "state.tmp"
+REPORT: Final = "not-applied.log"  # lists the changes that went to the trash; it stays until the user removes it
 OUTDATED: Final = "outdated"  # exists while some of the saved changes may have been stored already
 
 
 def saved_directories() -> list[Path]:
     """Return the directories of this user that have a state, oldest first."""
     return sorted(file.parent for file in _base().glob(f"*/{STATE}"))
+
+
+def reports() -> list[Path]:
+    return sorted(_base().glob(f"*/{REPORT}"))
 
 
 def _base() -> Path:
@@ -100,14 +105,23 @@ class SavedState:
 
     def write(self, task: str, memory: int) -> None:
         """Replace the state atomically and durably; raise `OSError`."""
-        with open(DRAFT, "wb", opener=partial(os.open, mode=0o600, dir_fd=self._fd)) as raw:
-            with io.BufferedWriter(gzip.GzipFile(fileobj=raw, mode="wb", compresslevel=0)) as file:
-                file.write(f"{task}\n".encode())
-                dump_memory(memory, file)
-            raw.flush()
-            os.fsync(raw.fileno())
+        try:
+            with open(DRAFT, "wb", opener=partial(os.open, mode=0o600, dir_fd=self._fd)) as raw:
+                with io.BufferedWriter(gzip.GzipFile(fileobj=raw, mode="wb", compresslevel=0)) as file:
+                    file.write(f"{task}\n".encode())
+                    dump_memory(memory, file)
+                raw.flush()
+                os.fsync(raw.fileno())
+        except OSError:
+            with suppress(OSError):
+                os.unlink(DRAFT, dir_fd=self._fd)
+            raise
         os.rename(DRAFT, STATE, src_dir_fd=self._fd, dst_dir_fd=self._fd)
         os.fsync(self._fd)
+
+    def report(self, line: str) -> None:
+        with suppress(OSError), open(REPORT, "ab", opener=partial(os.open, mode=0o600, dir_fd=self._fd)) as file:
+            file.write(f"{line}\n".encode(errors="backslashreplace"))
 
     def task(self) -> str:
         """Return the task of the mount; raise `StorageCorrupt` or `OSError`."""
@@ -137,7 +151,7 @@ class SavedState:
         self.set_outdated(is_outdated=False)
 
     def remove(self) -> None:
-        """Remove the state and the directory."""
+        """Remove the state and, unless it has a report, the directory."""
         self.clear()
         with suppress(OSError):
             os.rmdir(f"../{self.directory.name}", dir_fd=self._fd)

@@ -35,6 +35,10 @@ RETURN_AFTER_S: Final = 1.0  # without a change, the delegations are returned
 RETRY_S: Final = 1.0  # after a failure, unless a program is waiting
 BUSY_PAUSE_S: Final = 0.1  # after the masters have put off a part of a batch
 POLLS_PER_LEASE: Final = 5
+_REASONS: Final = {  # of a rejection, by its error code
+    "": "it may depend on an earlier change that was rejected",
+    errors.Conflict.code: "another client has changed the same entry",
+}
 
 log = get_logger(__name__)
 
@@ -257,7 +261,7 @@ def _rejection_code(reply: m.WriteBackReply, position: int) -> str | None:
 
 def _log_rejection(change: m.DeferredChange, code: str) -> None:
     names = dict(zip(("path", "target"), change.paths, strict=False))
-    reason = "the masters could not apply it" if code else "it may depend on an earlier change that was rejected"
+    reason = _REASONS.get(code, "the masters could not apply it")
     action = change.action.name.lower()
     log.error("mount_change_rejected", action=action, **names, code=code or errors.Conflict.code, reason=reason)
 

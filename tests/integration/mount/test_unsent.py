@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 
 import pytest
 
 from dfs import __version__
 from dfs.local.process import ProcessIdentity
+from dfs.mount import device
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.saved import OUTDATED
+from dfs.mount.server import notify
 from dfs.testing.cluster import wait_until
 from tests.compat.commands import ROOT
 from tests.compat.releases import source_of
@@ -84,6 +88,7 @@ def test_saved_changes_that_may_have_been_stored_are_not_applied_again(pair, cli
     pair.dfs("umount", str(point))
     wait_until(lambda: not saved(point), TIMEOUT_S, "the saved changes are dealt with")
     assert client.read_file(f"/{point.name}/f")[1] == b"old more data\n"
+    assert "were not applied" in pair.shell(f"{sys.executable} -P -m dfs mount {point} 2>&1; umount {point}")
     assert any(entry.path.startswith(f"/{point.name}/f.lost-") for entry in client.list_trash())
 
 
@@ -142,3 +147,12 @@ def test_a_mount_of_release_0_4_is_upgraded_with_its_deferred_changes(
     assert f"version={__version__}" in point.with_suffix(".log").read_text()
     found = {one.path: client.read_file(f"/{point.name}/d/{one.path}")[1] for one in client.list(f"/{point.name}/d")}
     assert found == {str(n) if n > 1 else "one": b"%d\nmore\n" % n for n in range(1, 21)}
+
+
+def test_a_notification_after_the_unmount_is_ignored(tmp_path):
+    with os.fdopen(device.mount(tmp_path, "ended"), "wb", buffering=0) as connection:
+        notification = k.invalidate_inode(k.ROOT, with_pages=False)
+        with pytest.raises(OSError, match="Invalid argument"):
+            notify(connection.fileno(), [b"malformed"])
+        device.detach(tmp_path)
+        notify(connection.fileno(), notification)
