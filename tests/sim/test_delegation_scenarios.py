@@ -71,14 +71,15 @@ async def test_a_mount_of_an_earlier_release_blocks_its_whole_subtree(cluster):
 
 
 @simulated("abc")
-async def test_a_mount_that_polls_is_not_narrowed(cluster):
-    await Mount().start(cluster)
+async def test_a_mount_that_polls_is_narrowed_only_just_before_its_revocation(cluster):
+    mount = await Mount().start(cluster)
     waiter = cluster.spawn(waiting_time(cluster, "/tree/untouched/new"))
-    for _ in range(8):
+    while not waiter.done():
         await cluster.ask(m.FollowRecalls(DELEGATE))
         await cluster.step(1)
-    assert not waiter.done()
-    await waiter
+    assert TIMEOUT_S / 2 < waiter.result() < TIMEOUT_S
+    await waiting_time(cluster, "/tree/listed/unrelated")
+    assert (await mount.write_back("mine")).rejected == ()
 
 
 @simulated("abc")

@@ -601,7 +601,6 @@ class Calls:
                     "the client's session expired while the call was retried: it may or may not have been applied; "
                     "check before retrying",
                     may_have_happened="yes",
-                    cause=SessionExpired.code,
                 )
         if was_resent and isinstance(answer, m.ErrorReply) and answer.code == AuthenticationFailed.code:
             raise _refused_resend(answer.text)

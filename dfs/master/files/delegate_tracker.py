@@ -27,7 +27,9 @@ from dfs.net.aio.server import RequestContext
 from dfs.paths import ROOT
 
 GRANT_WITHIN_S: Final = 5.0  # a delegate that is not in the state this long after its last request is forgotten
-SILENT_FRACTION: Final = 0.25  # of the recall timeout; a delegate that has not polled for this long is narrowed
+# Fractions of the recall timeout at which a delegate is narrowed:
+SILENT_FRACTION: Final = 0.25  # since its last poll
+REMAINING_FRACTION: Final = 0.4  # until its revocation, after which its listed directories must be watched
 
 
 @dataclass(slots=True)
@@ -102,7 +104,9 @@ class DelegateTracker:
                 del self._tracked[delegate]
         for delegate in dict.fromkeys(delegates.holders.values()):
             tracked = self._tracked.get(delegate)
-            if tracked is not None and self._clock.monotonic() - tracked.polled_s <= SILENT_FRACTION * timeout_s:
+            is_silent = tracked is None or self._clock.monotonic() - tracked.polled_s > SILENT_FRACTION * timeout_s
+            remaining_s = self._recalls.remaining_s(delegate)
+            if not is_silent and (remaining_s is None or remaining_s > REMAINING_FRACTION * timeout_s):
                 continue
             self._recalls.recall_directories(delegate, is_awaited=False)
             if tracked is not None and self._may_narrow(delegate):
@@ -124,7 +128,7 @@ class DelegateTracker:
             parts.delegates.working_sets.get(delegate.id) or WorkingSet(),
             parts.keys.get(delegate.id[:-ID_SIZE]),
         )
-        is_recalled = self._recalls.recalled_for_s(delegate.id) is not None
+        is_recalled = self._recalls.remaining_s(delegate.id) is not None
         return m.DelegationStatus(
             delegate.id[-ID_SIZE:],
             "revoked" if not delegate.directories else "recalled" if is_recalled else "active",

@@ -8,6 +8,7 @@ timeout affects only availability: a revoked mount is fenced by the replicated s
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -66,7 +67,6 @@ class _LockRecall(_Recall):
 class _DirectoryRecall:
     """The timeout runs from when a request first waits for the delegate, and starts again with each new batch."""
 
-    began_s: float
     count: int  # of the delegate's changes that have arrived
     awaited: _Recall | None = None
     extended_s: float = 0.0  # the waiting time before the last batch
@@ -77,11 +77,12 @@ class _DirectoryRecall:
         self.count = count
 
     @property
-    def is_overdue(self) -> bool:
+    def remaining_s(self) -> float:
+        """The time until the revocation, unless a batch arrives."""
         if self.awaited is None:
-            return False
-        total_ms = 1000 * (self.extended_s + self.awaited.waited_s)
-        return self.awaited.is_overdue or total_ms >= m.RECALL_EXTENSION_MAX * m.RECALL_TIMEOUT_MS
+            return math.inf
+        timeout_s = m.RECALL_TIMEOUT_MS / 1000
+        return min(timeout_s, m.RECALL_EXTENSION_MAX * timeout_s - self.extended_s) - self.awaited.waited_s
 
 
 class Recalls:
@@ -132,15 +133,15 @@ class Recalls:
         """Start to recall all directories of a delegate. It can be revoked only once a request `is_awaited`."""
         now_s = self._clock.monotonic()
         if (recall := self._of_directories.get(delegate)) is None:
-            recall = self._of_directories[delegate] = _DirectoryRecall(now_s, self._count_of(delegate))
+            recall = self._of_directories[delegate] = _DirectoryRecall(self._count_of(delegate))
             self._wake()
         if is_awaited and recall.awaited is None:
             recall.awaited = _Recall(now_s, 0.0)
 
-    def recalled_for_s(self, delegate: bytes) -> float | None:
-        """Return how long ago the directories of a delegate were recalled, or None if they were not."""
+    def remaining_s(self, delegate: bytes) -> float | None:
+        """Return the time until the directories of a delegate are revoked, or None if they are not recalled."""
         recall = self._of_directories.get(delegate)
-        return None if recall is None else self._clock.monotonic() - recall.began_s
+        return None if recall is None else recall.remaining_s
 
     def _count_of(self, delegate: bytes) -> int:
         known = self._state.parts.delegates.get(delegate)
@@ -159,7 +160,7 @@ class Recalls:
                 recall.awaited.advance(self._clock.monotonic())
             if (known := self._state.parts.delegates.get(delegate)) is None or not known.directories:
                 self._of_directories.pop(delegate, None)
-            elif recall.is_overdue:
+            elif recall.remaining_s <= 0:
                 log.warning("delegations_revoked", delegate=id_text(delegate), directories=known.directories)
                 await self._leadership.propose_or_raise(RevokeDirectories(delegate))
 

@@ -34,7 +34,6 @@ from dfs.errors import (
     NotFound,
     QuotaExceeded,
     Retry,
-    SessionExpired,
 )
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
@@ -52,7 +51,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.committer import Committed
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
-from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, version_of
+from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
 from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes
 
 COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
@@ -114,6 +113,8 @@ class Commit:
         self.state = State.NORMAL
         self.history = History()
         self._tail_serial = 0  # of the tail that has received the last record
+        self._uncertain: Version | None = None  # as in `FileState`
+        self._is_outdated = False  # the inherited changes may be committed already; see `HandoverState`
 
     # --- state ----------------------------------------------------------------------------------------------
 
@@ -124,9 +125,8 @@ class Commit:
         retry = layers.appended.record, tried_size, emptied, is_cut_refused
         pack = None if self._member is None else (self._member.pack.key, self._member.position)
         guards = self.state is State.LATE, is_guarded, self.scope.sessions.ids
-        return FileState(
-            layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, self._tail_serial
-        )
+        appends = self._tail_serial, self._uncertain
+        return FileState(layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, *appends)
 
     def resume(self, record: FileState, packs: dict[int, Pack]) -> None:
         """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""
@@ -135,7 +135,8 @@ class Commit:
             self._member = packs.setdefault(key, Pack(self._client.committer.replay, self._calls, key)).join(index)
         self.history = History(record.tried_size, record.emptied, record.is_cut_refused, record.is_guarded)
         self._enter(State.LATE if record.is_late else State.NORMAL)
-        self._tail_serial = record.tail_serial
+        self._tail_serial, self._uncertain = record.tail_serial, record.uncertain
+        self._is_outdated = self._services.handover.is_outdated
 
     def resume_stale(self) -> None:
         """Become stale, for a handle that was so under the previous daemon."""
@@ -223,7 +224,7 @@ class Commit:
         if (member := self._member) is not None:
             self._member = None
             member.pack.leave(member.position)
-        self.history = History()
+        self.history, self._uncertain = History(), None
         self._layers.clear()
         self._mark_succeeded()
 
@@ -244,6 +245,10 @@ class Commit:
 
     def _run(self) -> None:
         layers, self.is_first = self._layers, False
+        if self._is_outdated and layers.is_dirty and not self._has_version(version_of(layers.base)):
+            self._set_aside()
+            return
+        self._is_outdated = False
         if self._is_over_quota:
             self._check_room()
         self._commit_frozen()
@@ -336,15 +341,9 @@ class Commit:
         if not self._node.is_in_snapshot and self._outcome().is_stale:
             self._set_aside(QuotaExceeded, LimitExceeded, AccessDenied, NotFound)
 
-    def set_aside_if_changed(self) -> None:
-        """Put changes that may have been committed already in the trash, unless the file is as they expect it."""
-        if self._layers.is_dirty and not self._is_base_current():
-            self._set_aside()
-
-    def _is_base_current(self) -> bool:
-        base = self._layers.base
-        now = self._client.committer.facts(self._node.path, base).now
-        return now is not None and version_of(now) == version_of(base)
+    def _has_version(self, version: Version) -> bool:
+        now = self._client.committer.facts(self._node.path, self._layers.base).now
+        return now is not None and version_of(now) == version
 
     def _set_aside(self, *final: type[DfsError]) -> None:
         """Move the changes to the trash, and become stale. They are discarded if that fails with a `final` error."""
@@ -510,6 +509,10 @@ class Commit:
                 self._journal.begin_commit()
                 appended.sending_size = len(appended)
             data = bytes(appended.data[: appended.sending_size])
+        if self._uncertain is not None:
+            self._settle_append(data, self._uncertain)
+            self._send_appended()
+            return
         with self._calls.recording(self._journal.commit_key), changing(self.scope):
             self._append_once(data)
 
@@ -523,14 +526,8 @@ class Commit:
                 self._require_records()
                 status = self._client.committer.append_to(node.path, layers.base, data, layers.mtime_ns)
         except DfsError as error:
-            is_uncertain = error.may_have_happened and not self._calls.is_unanswered and layers.appended.record is None
-            if is_uncertain and error.details.get("cause") == SessionExpired.code and self._is_base_current():
-                is_uncertain = False  # it was not applied, and no longer can be
-            elif is_uncertain:
-                saved_as = self._store_in_trash("uncertain", _ranges_of(data))
-                log.error("mount_append_uncertain", path=node.shown_path, saved_as=saved_as, reason=error.message)
             with layers.lock:
-                self._append_failed(error, is_uncertain=is_uncertain)
+                self._append_failed(error)
             raise
         with layers.lock:
             if is_record:
@@ -547,19 +544,40 @@ class Commit:
         else:
             self._services.nodes.cache_change(node, status, asked_s)
 
-    def _append_failed(self, error: DfsError, *, is_uncertain: bool) -> None:
+    def _append_failed(self, error: DfsError) -> None:
         layers = self._layers
         self._mark_failed(error)
         if self._calls.is_unanswered or layers.appended.record is not None:  # the next commit replays it
             return
-        if is_uncertain:
-            layers.appended.drop_sent()
-            self._journal.end_commit(keeps_appends=True)
-            layers.account()
-            self.losses = (*self.losses, error)
+        if error.may_have_happened:
+            self._uncertain = version_of(layers.base)
+            self._journal.save_state()
         else:
             layers.appended.sending_size = 0
             self._journal.abort_commit()
+
+    def _settle_append(self, data: bytes, before: Version) -> None:
+        """Let an uncertain append be sent again if the file is unchanged. Otherwise put its data in the trash."""
+        layers, path = self._layers, self._node.shown_path
+        try:
+            saved_as = None if self._has_version(before) else self._store_in_trash("uncertain", _ranges_of(data))
+        except DfsError as error:
+            with layers.lock:
+                self._mark_failed(error)
+            raise
+        with layers.lock:
+            self._uncertain = None
+            self._calls.forget([self._journal.commit_key])
+            if saved_as is None:
+                layers.appended.sending_size = 0
+                self._journal.abort_commit()
+                self._journal.save_state()
+                return
+            layers.appended.drop_sent()
+            self._journal.end_commit(keeps_appends=True)
+            layers.account()
+            self.losses = (*self.losses, DfsError(f"an append to {path!r} may be missing; its data is in the trash"))
+        log.error("mount_append_uncertain", path=path, saved_as=saved_as)
 
     def _append_record(self, data: bytes) -> FileStatus:
         """Append a record to the open tail, unless an earlier attempt has done so."""

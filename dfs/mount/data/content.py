@@ -213,9 +213,6 @@ class Content:
         """Whether a restore of the masters or a rejected change has made this content unusable."""
         return self._commit.state is State.STALE
 
-    def set_aside_if_changed(self) -> None:
-        self._commit.set_aside_if_changed()
-
     def check_lost(self) -> None:
         """Ask the masters whether the base is lost, and become stale if it is."""
         if not self.is_stale:

@@ -180,9 +180,6 @@ class OpenFiles:
         for content in closing:
             content.user_count = 1
             self._nodes.hold(content.node)
-        for content in tuple(self._contents.values()) if self._handover.is_outdated else ():
-            content.set_aside_if_changed()
-        for content in closing:
             self._background.submit(self._put_held, content)
 
     def _resume(

@@ -157,6 +157,7 @@ class FileState(msgspec.Struct, array_like=True):
     is_guarded: bool = False
     writers: tuple[int, ...] | None = None  # their sessions; earlier releases did not record them
     tail_serial: int = 0
+    uncertain: tuple[int, int] | None = None  # the version before an append whose outcome the masters cannot tell
 
 
 class RecoveredFile(NamedTuple):

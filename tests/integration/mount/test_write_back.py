@@ -12,6 +12,7 @@ import os
 import random
 import struct
 from collections import Counter
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from dfs.master.state.commands import RevokeDirectories, SetOptions
 from dfs.master.state.queries.listings import stat_path
 from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
+from dfs.mount.handover.state import HandoverState
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, Kind
 from dfs.paths import at_inode
@@ -688,23 +690,47 @@ def test_the_commands_show_a_delegation_and_where_rejected_data_is(here, admin, 
     assert "rejected" not in dfs("status").decode()
 
 
-@pytest.mark.parametrize("has_changed", [False, True])
-def test_an_append_outlives_its_session(cluster, other, monkeypatch, has_changed):
+@pytest.mark.parametrize("has_crashed", [False, True])
+@pytest.mark.parametrize("fate", ["applied", "lost", "overtaken"])
+def test_an_append_outlives_its_session_and_is_not_repeated(cluster, other, monkeypatch, fate, has_crashed):
+    def expire(message, deadline):
+        if type(message) is not m.AppendExtents:
+            return send(message, deadline)
+        if fate == "applied":
+            send(message, deadline)
+        return m.ErrorReply.of(errors.SessionExpired("expired")), True
+
     mount = Server(cluster)
     other.put(b"old ", "/log")
     handle = int.from_bytes(mount.ask(k.Open(APPEND), mount.node("log"))[:8], "little")
     mount.write(handle, b"mine")
-    if has_changed:
+    if fate == "overtaken":
         other.append(b"theirs", "/log")
-    send, expired = mount.client.tap.send, m.ErrorReply.of(errors.SessionExpired("expired"))
+    send = mount.client.tap.send
     with monkeypatch.context() as patch:
-        patch.setattr(
-            mount.client.tap,
-            "send",
-            lambda one, until: (expired, True) if type(one) is m.AppendExtents else send(one, until),
-        )
+        patch.setattr(mount.client.tap, "send", expire)
+        patch.setattr(mount.client.committer, "facts", lambda *_: fail(None))
         errno_of(mount, k.Flush(handle))
+        errno_of(mount, k.Flush(handle))
+    mount = mount.successor() if has_crashed else mount
     mount.filesystem.close()
     mount.end()
     saved = [other.read_file(other.undelete(entry.path).path)[1] for entry in list(other.list_trash())]
-    assert (contents(other)["log"], saved) == ((b"old theirs", [b"mine"]) if has_changed else (b"old mine", []))
+    assert contents(other)["log"] == (b"old theirs" if fate == "overtaken" else b"old mine")
+    assert saved == ([] if fate == "lost" else [b"mine"])
+
+
+def test_an_outdated_file_that_cannot_be_set_aside_does_not_block_the_others(cluster, other, monkeypatch):
+    for path in "/full/log", "/log":
+        other.put(b"old ", path, parents=True)
+    first = Server(cluster)
+    for node in resolve(first, "full/log"), first.node("log"):
+        first.write(int.from_bytes(first.ask(k.Open(APPEND), node)[:8], "little"), b"mine")
+    other.append(b"mine", "/full/log")
+    other.quotas.set("/full", stored_size=24)
+    monkeypatch.setattr("tests.support.mount.daemon.HandoverState", partial(HandoverState, is_outdated=True))
+    second = first.successor()
+    second.filesystem.close()
+    assert second.filesystem.unsent_paths() == ["/full/log"]
+    second.end()
+    assert other.read_file("/log")[1] == other.read_file("/full/log")[1] == b"old mine"
