@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.support.chaos import mounts
 from tests.support.swarm import seeds
@@ -20,8 +21,8 @@ pytestmark = pytest.mark.timeout(900)
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_features_work_together(seed: int, tmp_path: Path) -> None:
-    """Without root or FUSE, the seed runs without its mounts."""
-    configuration = draw(seed, can_mount=mounts.is_permitted())
+    """Without root or FUSE, the seed runs without its mounts. test_coordination.py has the rounds."""
+    configuration = replace(draw(seed, can_mount=mounts.is_permitted()), rounds=())
     result = seeds.run(configuration, tmp_path / "kept")
     if result.failures:
         pytest.fail(seeds.describe_failure(configuration, result, tmp_path / "kept"), pytrace=False)

@@ -62,8 +62,11 @@ class DelegateTracker:
                 Interceptor((m.ListDirectory,), _is_load, self._record_listing),
             ],
             tasks=[self],
-            on_leadership=self._tracked.clear,
+            on_leadership=self.reset,
         )
+
+    def reset(self) -> None:
+        self._tracked.clear()
 
     async def _begin(self, message: m.AcquireDirectory, context: RequestContext, serve: Handler) -> m.Message:
         """Track a new delegate. `DelegationPolicy` has passed a read barrier, so a repeated request finds it."""

@@ -34,7 +34,7 @@ def test_observers_are_called_in_a_fixed_order() -> None:
     assert owners("on_inode_change") == ["RecentChanges", "AccessControl"]
     assert owners("on_leadership") == [
         *("Mutations", "healing_component", "TrustAssessor", "BackupCoordinator", "OpenWrites", "Recalls"),
-        *("LockQueues", "ErasureCoordinator", "KeyLimits"),
+        *("DelegateTracker", "LockQueues", "ErasureCoordinator", "KeyLimits"),
     ]
 
 

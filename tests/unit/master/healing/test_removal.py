@@ -21,11 +21,18 @@ async def start() -> tuple[MasterTrio, list[FakeChunkServer]]:
     return trio, servers
 
 
+def removal_of_live_servers(trio):
+    """Disable the check that the server is dead, so that a test reaches the other guards."""
+    removal = trio.leader.administration.removal
+    removal._require_dead = lambda _server_id: None
+    return removal
+
+
 def test_concurrent_removals_do_not_drop_both_replicas_of_a_chunk() -> None:
     async def test() -> None:
         trio, servers = await start()
         handles = await trio.store("/two", 3 * MIB, replication=2)
-        state, removal = trio.leader.state, trio.leader.administration.removal
+        state, removal = trio.leader.state, removal_of_live_servers(trio)
         removals = (removal.forget(server.server_id, is_forced=False) for server in servers)
         found = await asyncio.gather(*removals, return_exceptions=True)
         assert [item for item in found if not isinstance(item, Conflict)] == [(3, 0)], "one of them was refused"
@@ -38,7 +45,7 @@ def test_a_replica_that_became_the_last_during_a_removal_stays(monkeypatch: pyte
     async def test() -> None:
         trio, (one, two) = await start()
         handles = await trio.store("/two", 3 * MIB, replication=2)
-        state, removal = trio.leader.state, trio.leader.administration.removal
+        state, removal = trio.leader.state, removal_of_live_servers(trio)
         counted = await removal.sole_replica_count(one.server_id)
         await two.beat(removed=handles[:1])  # between the count and the first command
         monkeypatch.setattr(removal, "sole_replica_count", lambda _server_id: asyncio.sleep(0, counted))
@@ -72,7 +79,7 @@ def test_forced_removal_discards_only_tails_that_no_server_can_seal() -> None:
     async def test() -> None:
         trio, (one, two) = await start()
         await begin_tail(trio, (one.server_id, two.server_id))
-        state, removal = trio.leader.state, trio.leader.administration.removal
+        state, removal = trio.leader.state, removal_of_live_servers(trio)
         with pytest.raises(Conflict, match="1 open tail"):
             await removal.forget(one.server_id, is_forced=False)
         with pytest.raises(Conflict, match="1 open tail"):  # the other server is alive and can seal all records
