@@ -131,6 +131,7 @@ async def test_a_seal_leaves_out_a_server_whose_disk_hangs_after_the_fence(clust
     cluster.after_request = hang
     sealing = cluster.spawn(cluster.ask(m.EndTail("/log")))
     await cluster.step(7)
+    assert cluster.chunks.view(handle) is not None
     assert server.server_id not in cluster.chunks.view(handle).servers
     assert sorted((await sealing).servers) == ["c1", "c2", "c3"], "the reply names the chain"
 
@@ -581,7 +582,7 @@ async def test_a_server_that_returns_while_its_removal_waits_for_a_backup_stays(
         await removal
 
 
-@detects(Removal.forget, "if is_queued", "if False")
+@detects(Removal.forget, "self._require_dead(server_id)", "pass")
 @simulated("abcd")
 async def test_a_server_that_returns_while_its_removal_waits_for_another_stays(cluster):
     await cluster.put("/file", [MIB])

@@ -217,8 +217,11 @@ def test_each_handle_reports_an_append_with_an_unknown_outcome(here: Machine, mo
     monkeypatch.setattr(here.client.committer, "append_to", fail)
     for handle in handles:
         here.write(handle, b"line\n")
+    with pytest.raises(errors.DeadlineExceeded):
+        here.ask(k.Fsync(handles[0]))
+    here.client.append(b"theirs\n", "/lines")  # now the file does not show whether the append was applied
     for handle in handles:
-        with pytest.raises(errors.DeadlineExceeded):
+        with pytest.raises(errors.DfsError, match="its data is in the trash"):
             here.ask(k.Fsync(handle))
     for handle in handles:
         here.close(handle)  # the error is reported only once
