@@ -249,7 +249,8 @@ class Events:
         text = (done.stdout + done.stderr).decode()
         kept, is_unsure = sum(map(int, re.findall(r"keeping (\d+) stray", text))), "other servers may have more" in text
         assert not done.returncode or kept or is_unsure, f"dfs admin delete-strays: {text}"
-        pinned = sum(path.exists() for path in self._exported_tails)
+        exported = {path.name for path in self._exported_tails}  # a drain moves them to another disk
+        pinned = sum(path.name in exported for path in self._tails())
         if kept > pinned:
             self._cluster.run_cli("admin", "backup", timeout_s=WAIT_S)
         return kept <= pinned and not is_unsure
