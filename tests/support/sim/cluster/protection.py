@@ -77,7 +77,9 @@ class Protection:
         return found
 
     def _registered_holders(self, handle: ChunkHandle) -> list[SimServer]:
-        return [it for it in self.presumed_holders(handle) if it.server_id in self._cluster.chunks.view(handle).servers]
+        """A leader may or may not know yet that a server was wiped, so it need not count on that one."""
+        listed = self._cluster.chunks.view(handle).servers
+        return [it for it in self.presumed_holders(handle) if it.server_id in listed and not it.is_destroyed]
 
     def tolerance(self, chunks: ChunkMap, handle: ChunkHandle, holders_of: Holders) -> Tolerance:
         members, parity = members_of(chunks, handle), getattr(chunks.group_of(handle), "parity", ())
