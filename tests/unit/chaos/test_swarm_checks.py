@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from dfs.chaos.verdict import ExecutedFault, RunLog
-from tests.support.swarm import checks, history, patches, seeds
+from tests.support.swarm import checks, history, patches, protocols, seeds
 from tests.support.swarm.actor import expect
 from tests.support.swarm.checks import AGREEMENT, BYTES, ERRORS, LISTINGS, LOCKS, POLICIES, Violation
 from tests.support.swarm.configuration import (
@@ -59,6 +59,33 @@ def broken(*operations, faults=(), **configuration):
 @pytest.mark.parametrize("via", ["s3", "mount1"])
 def test_read_has_the_last_committed_content(via, content, expected):
     assert broken(CREATED, put(2, b"final"), at(3, "read", via, content=content)) == expected
+
+
+@pytest.mark.parametrize(
+    ("via", "lasts_s", "expected"), [("library", 0.5, [BYTES]), ("library", 6, []), ("mount1", 0.5, [])]
+)
+def test_another_client_sees_an_empty_file_after_o_trunc_only_if_the_put_is_slow(via, lasts_s, expected):
+    contents = [(1, b""), (1, b"final")]
+    rewrite = at(2, "put", "mount1", lasts_s=lasts_s, contents=contents, commits=(1,), truncates=True)
+    assert broken(CREATED, rewrite, at(2.1, "read", via, content=b"")) == expected
+
+
+@pytest.mark.parametrize(
+    ("second", "counter", "expected"),
+    [
+        ({}, b"2", ""),
+        ({"begun_s": 1.5}, b"2", "held twice"),
+        ({"job": 0}, b"2", "ran twice"),
+        ({"value": "0"}, b"2", "update was missed"),
+        ({}, b"1", "the counter is"),
+        ({"job": 2}, b"2", "marker is lost"),
+    ],
+)
+def test_the_turns_of_a_lock_exclude_each_other(second, counter, expected):
+    turns = [{"begun_s": 1 + 2 * n, "ended_s": 2 + 2 * n, "value": str(n), "job": n, "is_done": True} for n in (0, 1)]
+    files = {"counter": counter, "job-0": b"", "job-1": b""}
+    found = list(protocols.violations("mkdir lock", [turns[0], turns[1] | second], files))
+    assert [expected in text for text in found] == [True] * bool(expected)
 
 
 @pytest.mark.parametrize(
