@@ -258,9 +258,7 @@ class ChangeFeed:
             yield directory.id, k.invalidate_inode(directory.id, with_pages=True)  # its cached listing
             if not name:  # any of its entries may change without a further report
                 yield from self._everything_in(directory, time.monotonic() - TRACKED_VALID_S - REPEAT_S)
-            elif self._nodes.has_dentry(
-                directory, name
-            ):  # only if necessary, because this waits for the directory lock
+            elif self._nodes.has_dentry(directory, name):  # only if necessary: it waits for the directory lock
                 yield directory.id, k.invalidate_entry(directory.id, name)
             if name == SNAPSHOTS and (snapshots := directory.children.get(name)) is not None:
                 yield from self._snapshots_changed(snapshots)

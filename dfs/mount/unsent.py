@@ -137,7 +137,7 @@ def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated
         handover = HandoverState(memory, is_outdated=is_outdated)
         client = MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls)
         if (mounted := handover.cluster_identity()) and client.cluster_status().identity not in (0, mounted):
-            raise Conflict("the cluster was created anew since these changes were made")
+            raise Conflict("the cluster was recreated since these changes were made")
         if saved is not None and saved.has_state:
             saved.set_outdated(is_outdated=True)
             logging.getLogger("dfs").addHandler(_Report(saved, task))

@@ -98,7 +98,7 @@ def test_saved_changes_are_not_sent_to_another_cluster_of_the_same_name(pair, cl
     with monkeypatch.context() as patch:
         patch.setattr(pair.cluster.masters[0].state.parts.lineage, "content_salt", 1)
         mount(pair, point)
-        wait_until(lambda: "created anew" in point.with_suffix(".log").read_text(), TIMEOUT_S, "it has refused")
+        wait_until(lambda: "recreated" in point.with_suffix(".log").read_text(), TIMEOUT_S, "it has refused")
         assert client.read_file(f"/{point.name}/f")[1] == b"old "
     pair.dfs("umount", str(point))
     wait_until(lambda: not saved(point), TIMEOUT_S, "the saved changes are sent")

@@ -84,7 +84,7 @@ def write_back(parts: StateParts, command: m.WriteBack, execute: Execute | None 
             continue
         try:
             if not _apply_or_reject(parts, delegate, working, command.call, step, execute):
-                _record_rejection(parts, delegate, command.call, step.change, step.extents, execute)
+                _record_rejection(parts, delegate, command.call, step, execute)
         except Overloaded:  # the mount sends the rest again
             break
         delegate.count += 1
@@ -250,36 +250,23 @@ def _require_unchanged(
             raise Conflict(f"{paths.shown(path)} was changed by another client")
 
 
-def _record_rejection(
-    parts: StateParts,
-    delegate: Delegate,
-    call: CallId,
-    change: m.DeferredChange,
-    extents: list[Packable],
-    execute: Execute,
-) -> None:
+def _record_rejection(parts: StateParts, delegate: Delegate, call: CallId, step: _Step, execute: Execute) -> None:
     """Save the data of a rejected change, and record where it is. Raise only `Overloaded`."""
-    path, trash_id = _save(parts, delegate, call, change, extents, execute) if extents else ("", 0)
+    path, trash_id = _save(parts, delegate, call, step, execute) if step.extents else ("", 0)
     if parts.level >= LEVEL_WORKING_SETS:
-        rejection = parts.rejections.record(delegate.id, change.paths[0][: paths.PATH_SIZE_MAX], parts.clock_ms)
+        rejection = parts.rejections.record(delegate.id, step.change.paths[0][: paths.PATH_SIZE_MAX], parts.clock_ms)
         if trash_id and len(rejection.trash_ids) < TRASH_IDS_MAX:
             rejection.trash_ids.append(trash_id)
         elif path and not trash_id:
             rejection.live_count, rejection.live_path = rejection.live_count + 1, path
 
 
-def _save(
-    parts: StateParts,
-    delegate: Delegate,
-    call: CallId,
-    change: m.DeferredChange,
-    extents: list[Packable],
-    execute: Execute,
-) -> tuple[str, int]:
+def _save(parts: StateParts, delegate: Delegate, call: CallId, step: _Step, execute: Execute) -> tuple[str, int]:
     """Keep the data of a rejected change in a file that only its owner can read; return its path and its trash ID.
 
     The file goes to the trash. If that is disabled, it gets a live name if the quotas allow it.
     """
+    change, extents = step.change, step.extents
     key, seen = parts.keys.get(delegate.id[:-ID_SIZE]), change.expected[0]
     root = paths.ROOT if key is None else key.root
     path = _saved_path(parts, root, change)
