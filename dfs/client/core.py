@@ -20,6 +20,7 @@ from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.download import Download
 from dfs.client.read.local_replicas import LocalReplicas
 from dfs.client.read.open_file import DfsFile
+from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.connections import READ_RULES, ChannelPool, ClusterAccess, ForkGuard, ReadRules
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.rpc.master_addresses import address_file
@@ -57,6 +58,7 @@ class Core(Caller):
         stale_s: float = 0.0,
         reads: ReadRules = READ_RULES,
         interceptors: Sequence[Interceptor] = (),
+        identity: ClusterIdentity | None = None,
     ) -> None:
         self.access, self.timeout_s, self.replication = access, timeout_s, replication
         self.stale_ms = math.ceil(stale_s * 1000)  # the maximum age of the metadata that `look` may return
@@ -65,7 +67,9 @@ class Core(Caller):
         self.pool = ChannelPool(self.key, key_file=access.key_file)
         self._local = LocalReplicas(self.key, is_used=reads.local and not access.uses_key, timeout_s=timeout_s)
         remembered = address_file(access.cluster, access.masters)
-        self.masters = Masters(access.cluster, access.masters, self.pool, file=remembered, interceptors=interceptors)
+        self.masters = Masters(
+            access.cluster, access.masters, self.pool, file=remembered, interceptors=interceptors, identity=identity
+        )
         self.calls = Calls(self.masters, interceptors)
         super().__init__(self.masters, self.calls, timeout_s)
         health = ServerHealth()

@@ -186,17 +186,16 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
             raise OSError(errno.EOPNOTSUPP, "the supervisor has exited")
         os.kill(supervisor, RESTART_SIGNAL)
 
-    with MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls) as client:
+    with MountClient(
+        task.access, timeout_s=options.timeout_s, journal=handover.calls, identity=handover.cluster_identity()
+    ) as client:
         if held.is_first:
             prepare(client, task)
-            handover.save_cluster_identity((status := client.cluster_status()).identity)
             if task.access.uses_key:
-                options = options_for(client.keys.own(), options, status.level)
+                options = options_for(client.keys.own(), options, client.cluster_status().level)
             fd = mount(mount_point, task.source or f"{task.access.cluster}:{task.path}", options)
         else:
             fd = held.device
-            if not handover.cluster_identity():  # an earlier release has mounted
-                threading.Thread(target=_record_identity, args=(client, handover), daemon=True).start()
         device = handover.device_number(device_at(mount_point))
         locks = k.LOCKS if options.has_locks else k.NOTHING
         try:
@@ -245,12 +244,6 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
                 os._exit(UNSENT_STATUS)  # programs still use the mount, and could change it during the last commits
         _close(filesystem, is_supervised=os.getppid() == supervisor)
         log.info("unmounted", folder=mount_point)  # keep the device open: threads still use its descriptor number
-
-
-def _record_identity(client: MountClient, handover: HandoverState) -> None:
-    with contextlib.suppress(DfsError):
-        if identity := client.cluster_status().identity:
-            handover.save_cluster_identity(identity)
 
 
 def _close(filesystem: Filesystem, *, is_supervised: bool) -> None:

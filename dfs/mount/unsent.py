@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-from dfs.errors import Conflict, DfsError
+from dfs.errors import DfsError
 from dfs.log import LineFormatter, configure, get_logger
 from dfs.mount.access_key import pinned
 from dfs.mount.filesystem import Filesystem
@@ -135,9 +135,9 @@ def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated
     status, options = UNSENT_STATUS, task.options
     try:
         handover = HandoverState(memory, is_outdated=is_outdated)
-        client = MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls)
-        if (mounted := handover.cluster_identity()) and client.cluster_status().identity not in (0, mounted):
-            raise Conflict("the cluster was recreated since these changes were made")
+        identity = handover.cluster_identity()
+        client = MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls, identity=identity)
+        client.cluster_status()  # if the masters cannot be used, the saved state remains current
         if saved is not None and saved.has_state:
             saved.set_outdated(is_outdated=True)
             logging.getLogger("dfs").addHandler(_Report(saved, task))

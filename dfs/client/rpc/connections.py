@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,6 +43,8 @@ IDLE_AGE_MAX_S = 60.0  # an older idle connection may have been dropped silently
 FRESH_S = 0.25  # a connection used this recently is not checked; the request itself detects a dead peer
 CLOSE_REASON_S = 0.2  # for reading a server's last message, whose first bytes have arrived
 
+Verify = Callable[[Channel, Deadline], None]
+
 
 class KeyRefused(AuthenticationFailed, TokenInvalid):
     """A chunk server refused a revoked or rotated access key.
@@ -67,9 +69,11 @@ class ChannelPool:
         self._owner = ForkGuard()
 
     @contextmanager
-    def channel(self, address: str, deadline: Deadline, *, bulk: bool = False) -> Iterator[Channel]:
+    def channel(
+        self, address: str, deadline: Deadline, *, bulk: bool = False, verify: Verify | None = None
+    ) -> Iterator[Channel]:
         """Borrow a connection for a `with` block. It returns to the pool on success and is closed on an error."""
-        with self.lent(address, self.take(address, deadline, bulk=bulk), bulk=bulk) as channel:
+        with self.lent(address, self.take(address, deadline, bulk=bulk, verify=verify), bulk=bulk) as channel:
             yield channel
 
     @contextmanager
@@ -85,19 +89,33 @@ class ChannelPool:
             raise
         self.give(address, channel, bulk=bulk)
 
-    def call(self, address: str, message: Message, deadline: Deadline, *, bulk: bool = False) -> Message:
+    def call(
+        self, address: str, message: Message, deadline: Deadline, *, bulk: bool = False, verify: Verify | None = None
+    ) -> Message:
         """Send a request as `exchange` does. Resend it if the server evicts the idle connection at that moment."""
         while True:
             try:
-                with self.channel(address, deadline, bulk=bulk) as channel:
+                with self.channel(address, deadline, bulk=bulk, verify=verify) as channel:
                     return exchange(channel, message, deadline)
             except DfsError as error:
                 if IDLE_CLOSED not in error.details:
                     raise
 
-    def take(self, address: str, deadline: Deadline, *, bulk: bool = False) -> Channel:
-        """Borrow a connection for exclusive use. Return it with `give`, or close it after an error."""
-        return self.take_idle(address, bulk=bulk) or self._connect(address, deadline, bulk)
+    def take(self, address: str, deadline: Deadline, *, bulk: bool = False, verify: Verify | None = None) -> Channel:
+        """Borrow a connection for exclusive use. Return it with `give`, or close it after an error.
+
+        A new connection is passed to `verify`, which raises if it must not be used.
+        """
+        if (channel := self.take_idle(address, bulk=bulk)) is not None:
+            return channel
+        channel = self._connect(address, deadline, bulk)
+        try:
+            if verify is not None:
+                verify(channel, deadline)
+        except BaseException:
+            channel.close()
+            raise
+        return channel
 
     def _connect(self, address: str, deadline: Deadline, bulk: bool) -> Channel:
         while True:

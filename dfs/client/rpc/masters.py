@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from dfs.client.plan import MasterRound, attempt_timeout_s, backoff_s
+from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.connections import ChannelPool, ForkGuard, exchange, next_request_id, receive_answer, send_call
 from dfs.client.rpc.handshake_queue import HandshakeQueue
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send, chain
@@ -136,8 +137,10 @@ class Masters:
         unreachable_grace_s: float = UNREACHABLE_GRACE_S,
         file: Path | None = None,
         interceptors: Sequence[Interceptor] = (),
+        identity: ClusterIdentity | None = None,
     ) -> None:
         """With a `file`, track changes of the masters' addresses and remember them there."""
+        self._identity, self._verify = identity, None if identity is None else identity.verify
         # None without interceptors: the reference cycle would keep the sockets of an unclosed client open.
         self._intercepted: Ask | None = None
         if interceptors:
@@ -179,6 +182,8 @@ class Masters:
             if isinstance(reply, m.GetMasterStatusReply):
                 self.known.learn(reply.masters, is_leader=reply.master.role == "leader")
                 self._has_refreshed = True
+                if self._identity is not None:  # a cluster gets it with a feature level, which needs no restart
+                    self._identity.learn(reply)
 
     def close(self) -> None:
         """Check the masters' addresses at least once, so that short-lived clients also follow changes."""
@@ -188,7 +193,7 @@ class Masters:
     def ask(self, address: str, message: m.Message, reply: type[T], deadline: Deadline) -> T:
         """Send one request to the master at `address`, whether or not it is the leader."""
         self._owner.check()
-        return expect(self._pool.call(address, message, deadline), reply)
+        return expect(self._pool.call(address, message, deadline, verify=self._verify), reply)
 
     def call(self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T:
         """Return the leader's reply. With `is_patient=False`, raise "retry later" errors instead of retrying.
@@ -391,7 +396,7 @@ class Masters:
     def _take_channel(self, address: str, timeout_s: float, deadline: Deadline) -> Channel:
         """Wait for a turn to connect; return a connection that is idle by then, or else a new one."""
         with self._handshakes.setdefault(address, HandshakeQueue(address)).turn(timeout_s, deadline) as until:
-            return self._pool.take(address, until)
+            return self._pool.take(address, until, verify=self._verify)
 
     # --- waiting for an unresponsive master --------------------------------------------------------------
 

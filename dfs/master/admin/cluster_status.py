@@ -90,7 +90,6 @@ class ClusterStatusReporter:
             erasure=self._erasure.status(),
             rejections=tuple(current_rejections(state.parts, now_ms)),
             delegation_count=len(set(state.parts.delegates.holders.values())),
-            identity=state.parts.lineage.content_salt,
         )
 
     def depends_on(self, server_id: ServerId) -> bool:

@@ -55,7 +55,8 @@ class MasterStatusReporter:
 
     @request(m.GetMasterStatus, paths={}, rights=EVERY_KEY, is_audited=False, is_counted=False)
     async def _get_status(self, _message: m.GetMasterStatus, _context: RequestContext) -> m.Message:
-        return m.GetMasterStatusReply(self.current(), self._config.name, self._leadership.member_list())
+        identity = self._state.parts.lineage.content_salt
+        return m.GetMasterStatusReply(self.current(), self._config.name, self._leadership.member_list(), identity)
 
     @request(m.SummarizeState, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def _summarize(self, _message: m.SummarizeState, _context: RequestContext) -> m.Message:

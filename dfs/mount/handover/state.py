@@ -9,12 +9,14 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
 
 from dfs.checksum import Buffer
+from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.ids import new_session_id
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.changes.dirty_ranges import RUN_OVERHEAD, DirtyRanges
@@ -357,12 +359,10 @@ class HandoverState:
         self.records.put(DEVICE_NUMBER, 0, 0, current.encode())
         return current
 
-    def cluster_identity(self) -> int:
-        """Return the identity of the cluster that was mounted, or 0."""
-        return next((record.extra for record in self.latest(CLUSTER_IDENTITY)), 0)
-
-    def save_cluster_identity(self, identity: int) -> None:
-        self.records.put(CLUSTER_IDENTITY, 0, identity)
+    def cluster_identity(self) -> ClusterIdentity:
+        """Return the identity of the cluster that was mounted. If none is recorded, it is once a master reports it."""
+        known = next((record.extra for record in self.latest(CLUSTER_IDENTITY)), 0)
+        return ClusterIdentity(known, partial(self.records.put, CLUSTER_IDENTITY, 0))
 
     def lock_holder(self) -> bytes | None:
         """Return the lock holder ID of the previous daemon, if it had one."""

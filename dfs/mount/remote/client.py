@@ -19,6 +19,7 @@ from dfs.client.namespace import NamespaceCalls
 from dfs.client.quotas import Quotas
 from dfs.client.read.download import is_hole
 from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
+from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.servers import room
 from dfs.client.write.upload import NO_CALL
@@ -107,6 +108,7 @@ class MountClient:
         timeout_s: float,
         journal: CallJournal | None = None,
         interceptors: Sequence[Interceptor] = (),
+        identity: ClusterIdentity | None = None,
     ) -> None:
         self.access, self._journal = access, journal
         self.adapter = PathAdapter(journal, timeout_s, self._rescue)
@@ -134,7 +136,7 @@ class MountClient:
             # It unwraps the reply, so the journal records the same one in every release.
             VersionRequests(self.versions.observe),
         )
-        core = self.core = Core(access, timeout_s=timeout_s, interceptors=in_order)
+        core = self.core = Core(access, timeout_s=timeout_s, interceptors=in_order, identity=identity)
         self.lock_holder = LockHolder(core.masters, core.calls, timeout_s)
         self.delegations: DelegationCalls = DelegationCalls(
             core.masters, core.calls, timeout_s, self.lock_holder, journal

@@ -40,6 +40,7 @@ class GetMasterStatusReply(Message, frozen=True, array_like=True):
     master: p.MasterStatus
     cluster: str
     masters: MemberList | None = None  # as far as this master knows; None from older masters
+    identity: int | None = None  # differs between clusters and survives a restore; 0 below level 4, None if older
 
 
 @message(0x0102)
@@ -65,7 +66,6 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     erasure: ErasureStatus = ErasureStatus()
     rejections: tuple[RejectionStatus, ...] = ()  # of deferred changes, oldest first
     delegation_count: int = 0  # mounts with directory delegations
-    identity: int = 0  # differs between clusters of the same name, and survives a restore; 0 if unknown
 
     @property
     def is_state_missing(self) -> bool:
