@@ -373,6 +373,8 @@ class Masters:
             return None
         except InvalidArgument:  # the message could not be encoded, so nothing was sent
             raise
+        except (NotLeader, NoQuorum) as error:  # the answer to the check of a new connection
+            return m.ErrorReply.of(error)
         except Overloaded as error:  # the master closed the connection without executing the request
             history.last_results[address] = _brief(error)
             if IDLE_CLOSED not in error.details:

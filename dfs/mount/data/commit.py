@@ -45,6 +45,7 @@ from dfs.mount.data.appenders import Appenders, LogFile
 from dfs.mount.data.layers import NOTHING_NEW, Layers
 from dfs.mount.data.memory import Memory
 from dfs.mount.data.reader import Reader
+from dfs.mount.handover.calls import COMMIT
 from dfs.mount.handover.state import FileState, HandoverState
 from dfs.mount.legacy.packs import Member, Pack
 from dfs.mount.remote.client import MountClient
@@ -557,10 +558,14 @@ class Commit:
             self._journal.abort_commit()
 
     def _settle_append(self, data: bytes, before: Version) -> None:
-        """Let an uncertain append be sent again if the file is unchanged. Otherwise put its data in the trash."""
+        """Let an uncertain append be sent again if the file is unchanged. Otherwise put its data in the trash.
+
+        The masters have refused the call's session or key, so they cannot apply the earlier attempt any more.
+        """
         layers, path = self._layers, self._node.shown_path
+        label = f"uncertain-{self._journal.commit_key & ~COMMIT}"  # a key that cannot delete leaves earlier copies
         try:
-            saved_as = None if self._has_version(before) else self._store_in_trash("uncertain", _ranges_of(data))
+            saved_as = None if self._has_version(before) else self._store_in_trash(label, _ranges_of(data))
         except DfsError as error:
             with layers.lock:
                 self._mark_failed(error)
@@ -576,7 +581,8 @@ class Commit:
             layers.appended.drop_sent()
             self._journal.end_commit(keeps_appends=True)
             layers.account()
-            self.losses = (*self.losses, DfsError(f"an append to {path!r} may be missing; its data is in the trash"))
+            text = f"an append to {path!r} may be missing; its data is in the trash as {saved_as!r}"
+            self.losses = (*self.losses, DfsError(text))
         log.error("mount_append_uncertain", path=path, saved_as=saved_as)
 
     def _append_record(self, data: bytes) -> FileStatus:

@@ -26,10 +26,11 @@ from dfs.net.parts import FileStatus
 
 # Record kinds
 CALL: Final = 1  # key: the operation
-REPLY: Final = 2  # key: the slot of the call
+REPLY: Final = 2  # key: the slot of the call; extra: the type code, and RESENT
 BEGUN: Final = 13  # key: the operation; extra: how many daemons have started it
 DEFERRED: Final = 24  # a call and its local reply; key: the operation; extra: its index in the write-back queue
 COMMIT: Final = 1 << 63  # in the key of an operation: it is a commit, not a FUSE request
+RESENT: Final = 1 << 32  # this error answered a resend, so an earlier attempt may have been applied
 _PATH_FIELDS: Final = ("path", "source", "target")
 _MATCHED_FIELDS: Final = ("offset", "size", "name", "is_same_content")
 
@@ -42,10 +43,10 @@ log = get_logger(__name__)
 class _Call:
     """A recorded call, its reply if one arrived, and the slots of their records."""
 
-    __slots__ = ("message", "reply", "slots")
+    __slots__ = ("message", "reply", "slots", "was_resent")
 
-    def __init__(self, message: m.Message, reply: m.Message | None, slots: list[int]) -> None:
-        self.message, self.reply, self.slots = message, reply, slots
+    def __init__(self, message: m.Message, reply: m.Message | None, slots: list[int], was_resent: bool = False) -> None:
+        self.message, self.reply, self.slots, self.was_resent = message, reply, slots, was_resent
 
 
 class _Operation:
@@ -64,8 +65,8 @@ class _Operation:
         self._outer = self._journal.begin(self)
         return self._journal.count_attempt(self) if self._is_resent else 0
 
-    def __exit__(self, *_error: object) -> None:
-        self._journal.end(self, self._outer)
+    def __exit__(self, kind: object, *_error: object) -> None:
+        self._journal.end(self, self._outer, has_failed=kind is not None)
 
     def take(self, message: m.Message) -> _Call | None:
         """Return the first pending call that `message` repeats."""
@@ -129,9 +130,10 @@ class CallJournal(Interceptor):
             reply, slots = replies.pop(record.slot, None), [record.slot]
             if reply is not None and reply.number < record.number:  # of an earlier call in the same slot
                 reply = None
-            answer = None if reply is None else m.decode(reply.extra, reply.body)
+            answer = None if reply is None else m.decode(reply.extra & ~RESENT, reply.body)
             slots += [] if reply is None else [reply.slot]
-            self._pending[record.key].append(_Call(m.decode(record.extra, record.body), answer, slots))
+            was_resent = reply is not None and bool(reply.extra & RESENT)
+            self._pending[record.key].append(_Call(m.decode(record.extra, record.body), answer, slots, was_resent))
 
     @property
     def keys(self) -> set[int]:
@@ -176,9 +178,9 @@ class CallJournal(Interceptor):
         self._records.drop([] if begun is None else [begun.slot])
         return count
 
-    def end(self, operation: _Operation, outer: _Operation | None) -> None:
+    def end(self, operation: _Operation, outer: _Operation | None, *, has_failed: bool) -> None:
         """Drop the records of a finished operation. Keep those of a commit with an unanswered call for a replay."""
-        is_unanswered, self._local.operation = self.is_unanswered, outer
+        is_unanswered, self._local.operation = has_failed and self.is_unanswered, outer
         if operation.is_retained or (operation.key & COMMIT and is_unanswered):
             self._pending[operation.key] = operation.sent + operation.pending
         else:
@@ -186,9 +188,14 @@ class CallJournal(Interceptor):
 
     @property
     def is_unanswered(self) -> bool:
-        """Whether a call of the current operation has an unknown outcome."""
-        operation = self._current
-        return operation is not None and any(call.reply is None for call in operation.sent)
+        """Whether the current operation, which has failed, does not know the outcome of one of its calls.
+
+        That includes a recorded call that its replay has not reached, unless the masters refused an earlier step.
+        """
+        if (operation := self._current) is None:
+            return False
+        is_refused = bool(operation.sent) and isinstance(operation.sent[-1].reply, m.ErrorReply)
+        return any(call.reply is None for call in operation.sent) or (bool(operation.pending) and not is_refused)
 
     @property
     def last_status(self) -> FileStatus | None:
@@ -236,9 +243,11 @@ class CallJournal(Interceptor):
                 is_resent = call.reply is None
                 if is_resent:
                     log.info("mount_call_again", call=type(message).__name__)
-                reply = self._send(send, operation, call, deadline)[0] if call.reply is None else call.reply
+                reply = (
+                    self._send(send, operation, call, deadline, is_resent=True)[0] if call.reply is None else call.reply
+                )
                 if not isinstance(reply, m.ErrorReply) or _paths(call.message) == _paths(message):
-                    return reply, is_resent  # a failure at another path says nothing about this one
+                    return reply, is_resent or call.was_resent  # a failure at another path says nothing about this one
             call = operation.add(message, self._records.put(CALL, operation.key, message.type_code, m.encode(message)))
             try:
                 return self._send(send, operation, call, deadline)
@@ -249,9 +258,12 @@ class CallJournal(Interceptor):
 
         return journaled
 
-    def _send(self, send: Send, operation: _Operation, call: _Call, deadline: Deadline) -> tuple[m.Message, bool]:
+    def _send(
+        self, send: Send, operation: _Operation, call: _Call, deadline: Deadline, *, is_resent: bool = False
+    ) -> tuple[m.Message, bool]:
         reply, was_resent = send(call.message, deadline)
-        slot = self._records.put(REPLY, call.slots[0], reply.type_code, m.encode(reply))
+        call.was_resent = (is_resent or was_resent) and isinstance(reply, m.ErrorReply)
+        slot = self._records.put(REPLY, call.slots[0], reply.type_code | RESENT * call.was_resent, m.encode(reply))
         call.reply, call.slots = reply, [*call.slots, slot]
         operation.slots.append(slot)
         return reply, was_resent

@@ -52,7 +52,7 @@ QUEUE_END: Final = 26  # extra: the index of the next deferred change
 DELEGATE: Final = 27  # the ID of the mount's directory delegations
 REJECTIONS: Final = 28  # the deferred changes that the masters have rejected
 DEVICE_NUMBER: Final = 29  # of the mounted file system
-CLUSTER_IDENTITY: Final = 30  # as in `GetClusterStatusReply`
+CLUSTER_IDENTITY: Final = 30  # as in `GetMasterStatusReply`
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
 RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them
@@ -360,7 +360,7 @@ class HandoverState:
         return current
 
     def cluster_identity(self) -> ClusterIdentity:
-        """Return the identity of the cluster that was mounted. If none is recorded, it is once a master reports it."""
+        """Return the identity of the mounted cluster, which records itself once it is known. Call this once."""
         known = next((record.extra for record in self.latest(CLUSTER_IDENTITY)), 0)
         return ClusterIdentity(known, partial(self.records.put, CLUSTER_IDENTITY, 0))
 
