@@ -25,6 +25,7 @@ MISSING_ROOT = "missing_root"  # a key of the `details` of `NotFound`: the root 
 SERVERS_FULL = "servers_full"  # a key of `details`; "yes" if a write would succeed if the chunk servers had room
 IDLE_CLOSED = "idle_closed"  # a key of `details`; the server evicted the connection without executing the request
 RESTORING = "restoring"  # a key of the `details` of `Overloaded`; "yes" if a snapshot restore is in the way
+IN_PROGRESS = "in_progress"  # a key of the `details` of `Overloaded`; "started" or "joined" a task of the leader
 UNSEALED_FILE = "unsealed_file"  # a key of the `details` of `NotEnoughServers`: the file whose tail cannot be sealed
 MAY_HAVE_HAPPENED = "may_have_happened"  # a key of `details`; "yes" if the change may have been applied
 
@@ -155,7 +156,7 @@ class QuotaExceeded(DfsError, OSError):
 
 
 class ReadOnly(DfsError, PermissionError):
-    """The call would modify a snapshot, which is read-only."""
+    """The call would modify a snapshot, or a cluster that is read-only until its administrator has made a decision."""
 
     code = "read_only"
     number = errno.EROFS

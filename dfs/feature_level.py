@@ -62,3 +62,6 @@ LEVEL_MIRRORS: Final = 4  # a directory receives the snapshots of another cluste
 LEVEL_ERASURE: Final = 4  # erasure policies and groups (docs/internals/erasure.md)
 LEVEL_SUMMARIES: Final = 4  # a master that supports this level answers `SummarizeState`, whatever the cluster's level
 LEVEL_WORKING_SETS: Final = 5  # narrowed delegations, and conflicts per change (dfs.master.state.clients.working_sets)
+LEVEL_CODED_COPIES: Final = 5  # the compactor's copy of coded data joins an erasure group before any file uses it
+LEVEL_EMPTY_STARTS: Final = 5  # an administrator can accept that the masters started empty beside existing data
+LEVEL_ENABLED_KEYS: Final = 5  # a disabled key can be enabled with its old secret

@@ -10,7 +10,10 @@ from dfs.net.parts import LocatedChunk, NewChunk, NewExtent, ServerInfo
 
 
 class CopyOrder(msgspec.Struct, frozen=True, array_like=True):
-    """Concatenate `ranges` of `chunks`, whose replicas index `servers`, and store the result on `chain` as `handle`."""
+    """Concatenate `ranges` of `chunks`, whose replicas index `servers`, and store the result on `chain` as `handle`.
+
+    With `is_salvage`, the blocks that cannot be read are left out.
+    """
 
     ranges: tuple[NewExtent, ...]
     chunks: tuple[LocatedChunk, ...]
@@ -18,6 +21,7 @@ class CopyOrder(msgspec.Struct, frozen=True, array_like=True):
     handle: ChunkHandle
     token: bytes
     chain: tuple[ServerInfo, ...]
+    is_salvage: bool = False
 
 
 class CopyResult(msgspec.Struct, frozen=True, array_like=True):
@@ -27,3 +31,4 @@ class CopyResult(msgspec.Struct, frozen=True, array_like=True):
     error: ErrorReply | None = None
     unreadable: ChunkHandle | None = None
     failed: tuple[ServerInfo, ...] = ()
+    ranges: tuple[NewExtent, ...] = ()  # what the chunk consists of, if that is less than was ordered

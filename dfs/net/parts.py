@@ -124,6 +124,7 @@ class LocatedExtent(Part, frozen=True, array_like=True, gc=False):
     token: bytes  # READ token
     replicas: tuple[int, ...]  # indexes into `servers` of the reply, live ones first
     content: bytes = b""  # the data of an inline chunk
+    decoders: tuple[int, ...] = ()  # like `replicas`: servers that decode the chunk if the reader asks them to
 
 
 class AllocatedChunk(Part, frozen=True, array_like=True, gc=False):
@@ -222,6 +223,7 @@ class LocatedChunk(Part, frozen=True, array_like=True, gc=False):
     token: bytes  # READ token
     replicas: tuple[int, ...]  # indexes into `servers` of the reply, live ones first
     content: bytes = b""  # the data of an inline chunk
+    decoders: tuple[int, ...] = ()  # like `replicas`: servers that decode the chunk if the reader asks them to
 
 
 class LocatedFile(Part, frozen=True, array_like=True, gc=False):
@@ -305,6 +307,7 @@ class DiskReport(Part, frozen=True, array_like=True):
     left_count: int = 0  # replicas that a draining disk still holds
     left_size: int = 0
     is_blocked: bool = False  # a draining disk cannot move something to the other disks; `reason` says why
+    reserved_size: int = 0  # free bytes that `free` omits because of disk_reserve
 
     @property
     def is_leaving(self) -> bool:
@@ -458,6 +461,22 @@ class HealingStatus(Part, frozen=True, array_like=True):
     salvage_count: int = 0  # those of them without an intact live replica; `SpaceStatus.missing` includes them
 
 
+class ProtectionStatus(Part, frozen=True, array_like=True):
+    """How the data compares with its promised protection (dfs.protection), beyond the counts in `SpaceStatus`.
+
+    The losses are those that all data with redundancy survives now, up to its promise; None if there is no such data.
+    """
+
+    server_losses: int | None = None
+    rack_losses: int | None = None
+    single_rack_count: int = 0  # replicated chunks that have all their replicas, but only in one of several racks
+    weak_tail_count: int = 0  # open tails whose chain is too short, or in one of several racks
+    single_copy_count: int = 0  # chunks whose files ask for one replica, although the cluster's default is higher
+    single_copy_size: int = 0
+    is_current: bool = True  # false if an erasure group may have lost protection since it was assessed
+    unchecked_servers: tuple[str, ...] = ()  # may have lost replicas in a restart or an election, and are reporting
+
+
 class PlannedMove(Part, frozen=True, array_like=True):
     """Bytes that rebalancing will move from one server to another. Both are given by name."""
 
@@ -489,6 +508,8 @@ class ServerStatus(Part, frozen=True, array_like=True):
     level: int = 1  # the highest feature level that the daemon supports
     clock_ahead_ms: int = 0  # how far its clock is ahead of the cluster's; negative if behind
     probe_failure: str = ""  # why the leader cannot reach it despite its heartbeats: connection or large_packets
+    codec_error: str = ""  # why it cannot encode or decode erasure groups
+    surplus_size: int = 0  # of its replicas that have left the chunk map, and await deletion
 
 
 class SpaceStatus(Part, frozen=True, array_like=True):

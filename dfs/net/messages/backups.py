@@ -159,6 +159,8 @@ class DeleteBackup(Message, frozen=True, array_like=True):
 class TakeBackup(Message, frozen=True, array_like=True):
     """Ask the leader for a backup that includes every change acknowledged so far, and wait until it is durable."""
 
+    run: bytes = b""  # random, and the same in every repetition; makes the request a task (dfs.master.admin.tasks)
+
 
 @message(0x0729)
 class TakeBackupReply(Message, frozen=True, array_like=True):
@@ -207,3 +209,4 @@ class RemoveBackup(Message, frozen=True, array_like=True):
 
     backup_id: str
     is_forced: bool = False  # even if it may be the last copy of a namespace that the masters lost
+    run: bytes = b""  # as in TakeBackup

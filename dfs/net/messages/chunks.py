@@ -69,6 +69,7 @@ class ReadChunk(Message, frozen=True, array_like=True):
     offset: int
     length: int
     is_copy: bool = False
+    must_decode: bool = False  # the reader cannot use the home of this member of an erasure group
 
 
 @message(0x0405)
@@ -149,6 +150,7 @@ class ReadRanges(Message, frozen=True, array_like=True):
     token: bytes
     offsets: tuple[int, ...]
     lengths: tuple[int, ...]
+    must_decode: bool = False  # as in ReadChunk
 
 
 @message(0x0429)

@@ -30,6 +30,7 @@ class DrainDisk(Message, frozen=True, array_like=True):
     path: str
     is_plan: bool = False
     is_cancel: bool = False
+    run: bytes = b""  # as in TakeBackup
 
 
 @message(0x0A61)
@@ -62,6 +63,7 @@ class DeleteStrays(Message, frozen=True, array_like=True):
     began_ms: int = 0
     is_plan: bool = False
     is_forced: bool = False
+    run: bytes = b""  # as in TakeBackup
 
 
 class LostTail(Part, frozen=True, array_like=True, gc=False):

@@ -53,11 +53,12 @@ class ErasureStatus(Part, frozen=True, array_like=True):
     held_size: int = 0  # replicas of deleted members, which their groups still need
     stored_size: int = 0  # all replicas of all members, including the above
     saved_size: int = 0  # the size that replication would need, minus `stored_size`; negative before the trim
-    degraded_count: int = 0  # groups in which a member has no live replica on a server of its own
+    degraded_count: int = 0  # groups that survive fewer server losses than their code promises
     misplaced_count: int = 0  # other groups that would not survive the loss of a rack, in a cluster with several
     pending_size: int = 0  # due for conversion
     problem: str = ""  # why conversion makes no progress
     is_assessed: bool = True  # false while a new leader has not scanned the groups, and the figures omit them
+    homeless_count: int = 0  # groups with a member for which no server is free, and which is replicated instead
 
 
 @message(0x0D00)

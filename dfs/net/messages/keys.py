@@ -15,6 +15,7 @@ from dfs.net.parts import Part
 __all__ = [
     "KEYS_PAGE_MAX",
     "CreateKey",
+    "EnableKey",
     "GetKey",
     "KeyRecord",
     "KeyReply",
@@ -45,7 +46,7 @@ class KeyRights(enum.IntFlag):
 class KeyState(enum.IntEnum):
     ACTIVE = 1
     REVOKED = 2  # permanent
-    DISABLED = 3  # by an import or a restore from backup, until the key is rotated
+    DISABLED = 3  # by an import or a restore from backup, until the key is enabled or rotated
 
 
 class KeyRecord(Part, frozen=True, array_like=True, gc=False):
@@ -127,3 +128,10 @@ class ListKeysReply(Message, frozen=True, array_like=True):
     keys: tuple[KeyRecord, ...]
     has_more: bool
     now_ms: int = 0  # the time by which the masters expire keys; 0 from older masters
+
+
+@message(0x0777)
+class EnableKey(Mutation, frozen=True, array_like=True):
+    """Enable a disabled key with its present secret. An active key stays as it is. Reply: KeyReply."""
+
+    name: str

@@ -66,16 +66,20 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     erasure: ErasureStatus = ErasureStatus()
     rejections: tuple[RejectionStatus, ...] = ()  # of deferred changes, oldest first
     delegation_count: int = 0  # mounts with directory delegations
+    protection: p.ProtectionStatus = p.ProtectionStatus()
+    has_foreign_mark: bool = False  # no file was ever created, but a chunk server has served masters that had some
+    is_start_accepted: bool = False  # an administrator has decided to keep this state, or it has a long history
 
     @property
     def is_state_missing(self) -> bool:
         """Whether the masters seem to have lost their metadata.
 
         This is assumed if the chunk servers hold more unknown replicas than there are chunks in the metadata, or if
-        they hold a metadata backup although the masters have never stored a file.
+        they hold a metadata backup or a history mark although the masters have never stored a file.
         """
         has_only_foreign_backup = self.backup.state == "empty" and self.backup.foreign is not None
-        return not self.is_imported and (has_only_foreign_backup or self.stray_count > self.space.chunk_count)
+        is_suspect = has_only_foreign_backup or self.has_foreign_mark or self.stray_count > self.space.chunk_count
+        return is_suspect and not (self.is_imported or self.is_start_accepted)
 
 
 @message(0x0105)

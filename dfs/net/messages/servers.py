@@ -74,6 +74,7 @@ class Heartbeat(Message, frozen=True, array_like=True):
     mark: HistoryMark | None = None  # the last mark that any leader sent to this server
     evicting: tuple[ChunkHandle, ...] = ()  # on a draining disk, and to be moved to other servers; at most EVICTING_MAX
     traffic: p.ClientTraffic = p.ClientTraffic()  # since the daemon started
+    codec_error: str = ""  # why the server cannot encode or decode; checked only if the cluster uses erasure coding
 
 
 @message(0x0303)
@@ -96,6 +97,7 @@ class HeartbeatReply(Message, frozen=True, array_like=True):
     mark: HistoryMark | None = None  # for the server to store and to present in later heartbeats
     masters: tuple[str, ...] = ()  # the client addresses of all masters, once the membership has changed
     has_groups: bool = False  # erasure coding is in use, so the server may be asked for chunks that it must decode
+    activated: tuple[tuple[bytes, int, int], ...] = ()  # keys that were recently enabled: ID, generation, time in ms
 
 
 @message(0x0304)
@@ -132,6 +134,7 @@ class DecommissionServer(Message, frozen=True, array_like=True):
     name: str
     is_plan: bool = False
     is_cancel: bool = False
+    run: bytes = b""  # as in TakeBackup
 
 
 @message(0x0121)
@@ -150,6 +153,7 @@ class SetMaintenance(Message, frozen=True, array_like=True):
 
     name: str
     duration_s: float
+    run: bytes = b""  # as in TakeBackup
 
 
 @message(0x0123)
@@ -168,6 +172,7 @@ class RemoveServer(Message, frozen=True, array_like=True):
 
     name: str
     is_forced: bool = False
+    run: bytes = b""  # as in TakeBackup
 
 
 @message(0x0125)
@@ -187,6 +192,7 @@ class BalanceServers(Message, frozen=True, array_like=True):
 
     action: str
     threshold: float = 0.1
+    run: bytes = b""  # as in TakeBackup
 
 
 @message(0x0127)
