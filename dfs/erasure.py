@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -66,3 +67,16 @@ def losses_tolerated(domains: Iterable[Hashable], needed: int) -> int:
             break
         left, losses = left - count, losses + 1
     return losses
+
+
+def coded_capacity(code: Code, racks: Iterable[Collection[int]]) -> int:
+    """Return how many bytes of data fit on servers of these sizes, given for each rack, if all of it is coded."""
+    sizes = list(racks)
+    rack_max = code.parity_count if len(sizes) > 1 else code.width
+
+    def overflows(member_size: int) -> bool:
+        """Every group has at most one member on a server, so none holds more than the size of one member of each."""
+        held = [min(rack_max * member_size, sum([min(size, member_size) for size in rack])) for rack in sizes]
+        return sum(held) < code.width * member_size
+
+    return code.data_count * (bisect_left(range(sum(map(sum, sizes)) + 2), True, key=overflows) - 1)

@@ -7,6 +7,7 @@ packages.
 Each round reads the same ranges of the coded and the replicated files in turns, over TCP and from the page cache.
 
 Memory is that of a generated chunk map, per data chunk and including its share of the parity chunks and the group.
+Each group is on a random copyset.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from dfs.config import MIB
 from dfs.erasure import Code
 from dfs.errors import DfsError
 from dfs.ids import ChunkHandle
+from dfs.master.healing.copysets import copysets
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.views import Group
 from dfs.testing.cluster import ClusterUnderTest, wait_until
@@ -69,7 +71,8 @@ def add_replicated(load: Load, chunks: ChunkMap) -> None:
 
 
 def add_coded(load: Load, chunks: ChunkMap) -> None:
-    homes = load.rng.sample(load.servers, CODE.width)
+    sets = copysets(tuple((it, "") for it in load.servers), CODE.width, CODE.width) or [frozenset(load.servers)]
+    homes = load.rng.sample(sorted(load.rng.choice(sets)), CODE.width)
     members = [load.chunk(load.rng.randrange(MIB, LENGTH_MAX)) for _ in homes]
     for index, (it, home) in enumerate(zip(members, homes, strict=True)):
         is_data = index < CODE.data_count
@@ -88,6 +91,8 @@ def measure_memory(count: int, server_count: int) -> Figures:
         size = tracemalloc.get_traced_memory()[0]
         tracemalloc.stop()
         yield f"master_bytes_per_{label}_chunk", size / (group_count * CODE.data_count)
+    yield "master_bytes_per_member", size / (group_count * CODE.width)
+    yield "shapes", len(load.state.parts.chunks.groups.shapes())
 
 
 def disk_usage(cluster: ClusterUnderTest) -> int:

@@ -207,6 +207,7 @@ def test_mirror_benchmark_times_and_checks_both_tools(tmp_path: Path) -> None:
 def test_coded_chunk_takes_at_most_500_bytes_of_master_memory() -> None:
     figures = dict(erasure.measure_memory(20_000, 6))
     assert 0 < figures["master_bytes_per_replicated_chunk"] < figures["master_bytes_per_coded_chunk"] <= 500
+    assert figures["shapes"] == 15
 
 
 @contextmanager

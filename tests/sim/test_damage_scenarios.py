@@ -55,6 +55,7 @@ async def test_damaged_replica_is_kept_until_the_chunk_is_repaired(cluster):
 
 @simulated("abc")
 async def test_chunk_with_only_damaged_replicas_stays_readable_and_is_rebuilt_from_all(cluster):
+    cluster.paused.add("compaction")  # it would save the data in a new chunk
     (handle,) = await cluster.put("/f", [MIB])
     with failing_copies() as copy:
         for server, block in zip(cluster.servers, BLOCKS, strict=True):

@@ -22,6 +22,7 @@ from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.orders import Deletions
 from dfs.master.deletion.rule import is_redundant
 from dfs.master.erasure.builder import GroupBuilder
+from dfs.master.healing.group_encoder import GroupEncoder
 from dfs.master.healing.group_health import GroupHealth, can_leave, why_indispensable
 from dfs.master.healing.group_repair import GroupRepairTask
 from dfs.master.healing.reports import Reports
@@ -231,7 +232,7 @@ async def test_the_group_of_deleted_files_stays_for_the_grace_period(cluster):
 # --- conversion
 
 
-@detects(GroupBuilder._build, "await self._ask(", "slice(")
+@detects(GroupEncoder.build, "await self._ask(", "slice(")
 @simulated("abcd")
 async def test_wrong_parity_forms_no_group_and_is_deleted(cluster):
     cluster.wrong_parity_rate = 1
@@ -258,7 +259,7 @@ async def test_no_group_is_formed_if_a_home_died_during_the_job(cluster):
 
 
 @detects(GroupBuilder.run, "self._check_departures(job)", "pass")
-@detects(can_leave, "len(racks) >= needed", "True")
+@detects(can_leave, "return not needed or", "return True or")
 @simulated("abcd")
 async def test_no_group_is_dissolved_if_a_replica_died_since_the_plan(cluster):
     group = await convert(cluster)
@@ -297,7 +298,7 @@ async def test_no_group_is_dissolved_while_a_replica_is_silent(cluster):
     assert cluster.chunks.groups
 
 
-@detects(can_leave, "min(2,", "min(1,")
+@detects(can_leave, "len(server_set.rack_sizes)", "1")
 @simulated("aabbcc")
 async def test_no_member_leaves_with_all_its_replicas_in_one_rack(cluster):
     group = await convert(cluster, "2+1", replication=2)
@@ -327,8 +328,8 @@ async def test_the_copy_of_a_member_gets_the_replicas_of_its_file(cluster):
     assert list(map(len, chains)) == [3]
 
 
-@detects(Mover._replicas_needed, "view.replication", "view.goal")
-@detects(Mover._replicas_needed, " or view.group", "")
+@detects(Mover._needed, "view.replication", "view.goal")
+@detects(Mover._needed, " or view.group", "")
 @simulated("abcd")
 async def test_the_copy_of_a_member_gets_all_replicas_on_a_full_cluster(cluster):
     await convert(cluster)
@@ -339,7 +340,7 @@ async def test_the_copy_of_a_member_gets_all_replicas_on_a_full_cluster(cluster)
     await cluster.settle(lambda: not cluster.commands["RelocateExtents"])
 
 
-@detects(Mover._commit, "self.live_servers().intersection(chunk.servers)", "chunk.servers")
+@detects(Mover._commit, "holders & self.live_servers()", "holders")
 @simulated("abcde")
 async def test_compaction_does_not_commit_a_copy_whose_server_has_died(cluster):
     stopped = []

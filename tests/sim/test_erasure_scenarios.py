@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
 from dfs.health.checks.erasure import check_erasure
 from dfs.health.codes import Code
+from dfs.health.observation import Observation
 from dfs.health.selections import CHAOS_AWAITS
 from dfs.master.erasure.coordinator import ErasureCoordinator
 from dfs.master.healing import server_tasks
@@ -93,7 +93,7 @@ async def test_nothing_is_deleted_while_too_many_servers_are_down(cluster):
 @simulated("abcd")
 async def test_a_new_leader_does_not_report_health_before_it_has_assessed_the_groups(cluster):
     def codes():
-        seen = SimpleNamespace(cluster=SimpleNamespace(erasure=cluster.master.erasure.status()))
+        seen = Observation(cluster=cluster.master.cluster_status.current())
         return {finding.code for finding in check_erasure(seen)}
 
     await put_cold(cluster)

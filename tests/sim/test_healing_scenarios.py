@@ -13,8 +13,8 @@ import pytest
 from dfs.errors import Conflict
 from dfs.master.admin.administration import ServerAdministration
 from dfs.master.deletion.orders import Deletions
-from dfs.master.erasure.builder import GroupBuilder
 from dfs.master.healing import server_set
+from dfs.master.healing.group_encoder import GroupEncoder
 from dfs.master.healing.group_health import GroupHealth
 from dfs.master.healing.group_repair import GroupRepairTask
 from dfs.master.healing.reports import Reports
@@ -152,6 +152,7 @@ async def test_damaged_replicas_are_kept_until_their_chunk_is_repaired(cluster):
 @detects(Deletions._keeper, "decision is not Decision.VERIFY_OTHER", "True")
 @simulated("ab")
 async def test_surplus_replica_is_kept_if_the_remaining_one_is_corrupt(cluster):
+    cluster.paused.add("compaction")  # it would save the data in a new chunk
     (handle,) = await cluster.put("/file", [MIB], 2)
     for server, block in zip(cluster.servers, BLOCKS, strict=False):
         server.corrupt(handle, block)
@@ -283,7 +284,7 @@ def test_kill_during_a_conversion_loses_nothing(step, role):
 for _step, _role, *_mutation in (
     ("TrimReplicas", "leader", Reports._additions, "verdict is Verdict.LIST and not session", "False and not session"),
     ("VerifyGroup", "target", GroupRepairTask._heal, "self._trim(group, health, changes)", "pass"),
-    ("FetchReplica", "source", GroupBuilder._bring, "if home not in chunk.servers:", "if False:"),
+    ("FetchReplica", "source", GroupEncoder._bring, "if home not in chunk.servers:", "if False:"),
 ):
     detects(*_mutation)(partial(test_kill_during_a_conversion_loses_nothing, _step, _role))
 

@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from dfs import paths
-from dfs.errors import DfsError, InvalidArgument, NotADirectory, Overloaded, ReadOnly, Unsupported
+from dfs.errors import DfsError, InvalidArgument, NotADirectory, NotEnoughServers, Overloaded, ReadOnly, Unsupported
 from dfs.feature_level import LEVEL_COMPACTION
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import get_logger
@@ -233,14 +233,18 @@ class Compactor:
         hour = state.clock_ms // HOLDS_RECHECK_MS if state.parts.holds else 0
         files = self._fingerprint(), coverage_fingerprint(state.parts, self._clock.wall_ms())
         seen = files, self._mover.live_servers(), self._mover.is_full(), len(self._unreadable), hour
-        if now_s < self._due_s or seen == self._settled:
+        damaged = self._mover.partly_lost()
+        if now_s < self._due_s or (seen, damaged) == self._settled:
             return
-        config, run = self._config, Run()
+        run = Run()
         async with self._lock:
-            is_left = await self._pass(
-                lambda planner: planner.everything(config.compaction_min_gain) if config.compaction else [], run
-            )
-        self._settled = None if is_left or run.size or run.chunk_count else seen
+            is_left = await self._pass(self._plan_background, run)
+        self._settled = None if is_left or run.size or run.chunk_count else (seen, damaged)
+
+    def _plan_background(self, planner: Planner) -> list[Job]:
+        """Saving data is repair, so it goes first, and does not depend on the `compaction` setting."""
+        jobs = planner.salvage()
+        return jobs + planner.everything(self._config.compaction_min_gain) if self._config.compaction else jobs
 
     async def _pass(self, select: Select, run: Run) -> bool:
         """Survey, plan and run the jobs; return whether work was left for another pass."""
@@ -286,7 +290,7 @@ class Compactor:
 
         def produce() -> Iterator[bytes]:
             small = Coverage(parts, self._clock.wall_ms()).small_chunks(options.pack_size_min) if is_background else {}
-            survey = Survey(parts, small)
+            survey = Survey(parts, small, self._mover.partly_lost())
             planner = Planner(survey, options)
             jobs = select(planner)
             size = sum([job.size for job in jobs])
@@ -333,6 +337,12 @@ class Compactor:
                     self._unreadable[failure.handle] = began_s + UNREADABLE_S
                 is_complete = False
                 continue
+            except NotEnoughServers as error:
+                if not job.is_salvage:
+                    raise
+                log.warning("salvage_blocked", reason=error.message)  # the other jobs may free the space
+                is_complete = False
+                continue
             if not changed and copied.affects(job):
                 is_complete = False
                 continue
@@ -341,7 +351,7 @@ class Compactor:
             run.moved.update(holder.inode for holder in changed if not holder.snapshot_path)
             self._left_size, self._copied_size = self._left_size - job.size, self._copied_size + size
             self._chunk_count += bool(changed)
-            if is_background and self._config.compaction_rate:
+            if is_background and self._config.compaction_rate and not job.is_salvage:
                 await self._pause(began_s + size / self._config.compaction_rate)
         return is_complete
 

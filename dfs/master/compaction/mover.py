@@ -1,30 +1,42 @@
-"""Carry out one compaction job on the leader: place the new chunk, have the worker copy it, and commit it."""
+"""Carry out one compaction job on the leader: place the new chunk, have the worker copy it, and commit it.
+
+The copy must survive the promised losses that its sources survive. If those are coded, and their files ask for too few
+replicas for that, the copy gets an erasure group of its own before any file is repointed to it.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
-from typing import Final
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
+from dfs.erasure import Code
 from dfs.errors import DeadlineExceeded, DfsError, NotEnoughServers
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.children import Child
 from dfs.master.compaction.plan import Job
 from dfs.master.files.chunk_locator import ChunkLocator, ServerTable, server_info
+from dfs.master.healing.group_encoder import Allowance, GroupEncoder
+from dfs.master.healing.orders import Healing
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, room_of, why_ineligible
+from dfs.master.state.cluster.topology import rack_sizes
+from dfs.master.state.commands import FormGroups
 from dfs.master.state.handlers.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
+from dfs.master.state.queries.groups import code_to_keep
 from dfs.master.state.views import ChunkView, RegisteredServer
 from dfs.net.copy_orders import CopyOrder, CopyResult
 from dfs.net.messages import ErrorReply
 from dfs.net.parts import LocatedChunk, NewChunk, NewExtent
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.protection import Losses, promised_losses, replica_losses
 
 COPY_TIMEOUT_S: Final = 240.0  # shorter than the time after which an uncommitted chunk is abandoned
-REPLICAS_MIN: Final = 2  # of a new chunk, if the old one has that many on servers that are live or may return
 TRIES_MAX: Final = 3  # replication chains for one job
 LOCATED_PER_SLICE: Final = 256  # chunks located before yielding to the event loop
 
@@ -37,14 +49,33 @@ class Unreadable(Exception):
         self.handle, self.error = handle, error
 
 
+class _Target(NamedTuple):
+    """Where a copy goes. With a `code`, the first server is its home, and the last ones store the parity."""
+
+    servers: Sequence[RegisteredServer]
+    replica_count: int
+    code: Code | None
+    rights: Rights
+
+
 class Mover:
     """Runs jobs. An interrupted job leaves at most an uncommitted chunk, which is collected like any other."""
 
     def __init__(
-        self, state: MasterState, view: ClusterView, locator: ChunkLocator, leadership: Leadership, key: ClusterKey
+        self,
+        state: MasterState,
+        view: ClusterView,
+        locator: ChunkLocator,
+        leadership: Leadership,
+        key: ClusterKey,
+        healing: Healing,
+        encoder: GroupEncoder,
     ) -> None:
         self._state, self._view, self._locator, self._leadership, self._key = state, view, locator, leadership, key
-        self._clock = leadership.clock
+        self._healing, self._encoder, self._clock = healing, encoder, leadership.clock
+
+    def partly_lost(self) -> frozenset[ChunkHandle]:
+        return self._healing.partly_lost
 
     def live_servers(self) -> frozenset[ServerId]:
         server_ids = [server.server_id for server in self._state.parts.servers.all()]
@@ -66,11 +97,16 @@ class Mover:
         failed: set[ServerId] = set()
         for tries_left in reversed(range(TRIES_MAX)):
             sources = tuple(source for source in job.sources if self._is_used(source.handle))
-            if not sources or self._awaits_regrouping(sources):
+            if not sources or (self._awaits_regrouping(sources) and not job.is_salvage):
                 break
-            result = await self._copy(worker, await self._order(sources, failed))
-            if result.chunk is not None:
-                return result.chunk.length, await self._commit(result.chunk, sources, job, is_outdated, is_background)
+            target = self._place(sources, failed, job)
+            order = await self._order(sources, target, is_salvage=job.is_salvage)
+            result = await self._copy(worker, order)
+            if (chunk := result.chunk) is not None:
+                copied = (ChunkRange(order.chunks[it.chunk].handle, it.offset, it.length) for it in result.ranges)
+                skips_held = is_background and not job.is_salvage  # an old reader matters less than the data
+                command = RelocateExtents(chunk, target.code is None, tuple(copied) or sources, (), skips_held)
+                return chunk.length, await self._commit(command, target, job, is_outdated)
             assert result.error is not None, "the worker returned neither a chunk nor an error"
             if result.unreadable is not None and result.unreadable in self._state.parts.chunks:
                 raise Unreadable(result.unreadable, result.error.error())
@@ -91,9 +127,8 @@ class Mover:
         unused_size = sum([len(row.servers) * row.size for row in chunks.coded_sets() if not row.goal])
         return unused_size > chunks.groups.parity_size
 
-    async def _order(self, sources: Sequence[ChunkRange], failed: set[ServerId]) -> CopyOrder:
+    async def _order(self, sources: Sequence[ChunkRange], target: _Target, *, is_salvage: bool) -> CopyOrder:
         handles = dict.fromkeys(source.handle for source in sources)
-        chain, rights = self._place(self._views(sources), failed)
         table = ServerTable(self._state, self._view, self._clock.monotonic())
         expires_ms = self._clock.wall_ms() + round(2000 * COPY_TIMEOUT_S)
         numbers: dict[ChunkHandle, int] = {}
@@ -104,47 +139,66 @@ class Mover:
             if not len(chunks) % LOCATED_PER_SLICE:
                 await asyncio.sleep(0)
         ranges = tuple(NewExtent(numbers[source.handle], source.offset, source.length) for source in sources)
-        handle, servers = self._locator.new_handle(), tuple(server_info(server, is_alive=True) for server in chain)
-        token = sign_token(self._key, handle, rights | Rights.BACKGROUND, expires_ms)
-        return CopyOrder(ranges, tuple(chunks), table.infos(), handle, token, servers)
+        chain = tuple(server_info(server, is_alive=True) for server in target.servers[: target.replica_count])
+        handle = self._locator.new_handle()
+        token = sign_token(self._key, handle, target.rights | Rights.BACKGROUND, expires_ms)
+        return CopyOrder(ranges, tuple(chunks), table.infos(), handle, token, chain, is_salvage)
 
-    def _views(self, sources: Sequence[ChunkRange]) -> list[ChunkView]:
-        handles = dict.fromkeys(source.handle for source in sources)
-        return list(filter(None, map(self._state.parts.chunks.view, handles)))
+    def _views(self, sources: Sequence[ChunkRange]) -> dict[ChunkHandle, ChunkView]:
+        views = {source.handle: self._state.parts.chunks.view(source.handle) for source in sources}
+        return {handle: view for handle, view in views.items() if view is not None and view.replication}
 
-    def _replicas_needed(self, sources: Sequence[ChunkView]) -> int:
-        """Return the minimum number of replicas for a copy of these chunks.
+    def _code(self, sources: Sequence[ChunkRange], job: Job) -> Code | None:
+        """Return the code that a copy needs. A salvage cannot wait for servers, and settles for a replica on each."""
+        views = self._views(sources)
+        if job.is_salvage and all(view.replication >= len(self.live_servers()) for view in views.values()):
+            return None
+        return code_to_keep(self._state.parts, views)
 
-        That is as many as any of them has on live servers. A server that is down may return, so data that has several
-        replicas is never reduced to one. The copy of an inline or a coded chunk gets all replicas of its files.
+    def _needed(self, sources: Sequence[ChunkRange], code: Code | None) -> Losses:
+        """Return the losses that a copy of these ranges must survive: what they do now, up to their promise.
+
+        A server that is down may return, so data that has several replicas is never reduced to one. Inline, coded and
+        damaged chunks count as if they were on all servers.
         """
-        live, everywhere, needed = self.live_servers(), list(self._state.parts.servers), 1
-        for view in sources:
-            servers = everywhere if view.is_inline or view.group else view.servers
-            count = max(len(live.intersection(servers)), min(REPLICAS_MIN, len(servers)))
-            needed = max(needed, min(view.replication, count))
+        parts, live, views = self._state.parts, self.live_servers(), self._views(sources)
+        rack_count = len(rack_sizes(parts.servers.all()))
+        needed = promised_losses(1, code.parity_count if code else 0, rack_count)
+        for view in views.values():
+            servers = parts.servers if view.is_inline or view.group or not view.servers else view.servers
+            survived = self._losses(live.intersection(servers)).at_least(Losses(min(1, len(servers) - 1), 0))
+            needed = needed.at_least(survived.at_most(promised_losses(view.replication, 0, rack_count)))
         return needed
 
-    def _place(self, sources: Sequence[ChunkView], failed: set[ServerId]) -> tuple[Sequence[RegisteredServer], Rights]:
+    def _losses(self, server_ids: Iterable[ServerId]) -> Losses:
+        return replica_losses(list(filter(None, map(self._state.parts.servers.get, server_ids))))
+
+    def _place(self, sources: Sequence[ChunkRange], failed: set[ServerId], job: Job) -> _Target:
         """Choose the servers of a new chunk, for the current replication factor of its data.
 
         If too few servers have room, those of the old chunk are preferred, and may write into their disk reserve.
         """
-        replication, needed = max(view.replication for view in sources), self._replicas_needed(sources)
-        try:
-            if len(chain := self._locator.chain(replication, failed)) >= needed:
-                return chain, Rights.WRITE
-        except NotEnoughServers:
-            pass
-        servers = self._writable(failed)
-        if len(servers) < needed:
+        views, code = self._views(sources), self._code(sources, job)
+        replication, needed = max(view.replication for view in views.values()), self._needed(sources, code)
+        count = max(replication, code.parity_count + 1 if code else 0)
+        replica_count = 1 if code and code.covers(replication) else replication
+        if code is not None:
+            failed = failed.union(filter(self._view.codec_error, self._state.parts.servers))
+        with contextlib.suppress(NotEnoughServers):
+            if replica_losses(chain := self._locator.chain(count, failed)).covers(needed):
+                return _Target(chain, replica_count, code, Rights.WRITE)
+        servers, largest = self._writable(failed), max(views.values(), key=lambda view: view.length)
+        if not replica_losses(servers).covers(needed):
+            racks = f" in {needed.racks + 1} racks" if needed.racks else ""
             raise NotEnoughServers(
-                f"compaction needs {needed} chunk servers with space for a copy of the data, but {len(servers)} have it"
+                f"compaction needs {needed.servers + 1} chunk servers{racks} with space for a copy of the data, but "
+                f"{len(servers)} have it"
             )
-        largest = max(sources, key=lambda view: view.length)
         servers.sort(key=lambda server: (server.server_id not in largest.servers, -self._room(server)))
         servers.sort(key=lambda server: self._view.is_unreachable(server.server_id))
-        return servers[:replication], Rights.WRITE | Rights.RESERVE
+        if replica_losses(servers[:count]).racks < needed.racks:
+            servers[count - 1] = next(server for server in servers if server.rack != servers[0].rack)
+        return _Target(servers[:count], replica_count, code, Rights.WRITE | Rights.RESERVE)
 
     def _writable(self, failed: Collection[ServerId]) -> list[RegisteredServer]:
         """Return the servers that could store a chunk if they had the space."""
@@ -168,21 +222,36 @@ class Mover:
             raise DeadlineExceeded(f"compaction could not copy a chunk within {COPY_TIMEOUT_S:g} s") from None
 
     async def _commit(
-        self,
-        chunk: NewChunk,
-        sources: tuple[ChunkRange, ...],
-        job: Job,
-        is_outdated: Callable[[], bool],
-        is_background: bool,
+        self, command: RelocateExtents, target: _Target, job: Job, is_outdated: Callable[[], bool]
     ) -> list[SurveyedHolder]:
+        """Repoint the job's files as `command` says. If the copy is too weak by now, a later pass tries again."""
         changed: list[SurveyedHolder] = []
-        if len(self.live_servers().intersection(chunk.servers)) < self._replicas_needed(self._views(sources)):
-            return changed  # the old chunks gained replicas, or the new one lost servers; a later pass tries again
-        if is_outdated():
+        holders = set(command.chunk.servers)
+        if target.code is not None and not is_outdated():
+            holders |= await self._encode(command.chunk, target.code, target)
+        code = self._code(command.sources, job)
+        if code is not None and code.parity_count > (target.code.parity_count if target.code else 0):
             return changed
-        for holders in job.batches:
-            changed += await self._relocate(RelocateExtents(chunk, not changed, sources, holders, is_background))
+        needed = self._needed(command.sources, code)
+        if is_outdated() or not self._losses(holders & self.live_servers()).covers(needed):
+            return changed
+        for batch in job.batches:
+            changed += await self._relocate(replace(command, is_new=command.is_new and not changed, holders=batch))
         return changed
+
+    async def _encode(self, chunk: NewChunk, code: Code, target: _Target) -> set[ServerId]:
+        """Commit a new chunk as the only data member of an erasure group, and return the homes."""
+        homes = tuple([it.server_id for it in (target.servers[0], *target.servers[-code.parity_count :])])
+        handles = [self._locator.new_handle() for _ in range(code.parity_count)]
+        allowance = Allowance(chunk.length, homes if target.rights & Rights.RESERVE else ())
+        data = {chunk.handle: ChunkView(chunk.length, chunk.crc, 1, chunk.servers, 0)}
+        try:
+            group, parity = await self._encoder.build(code, data, handles, homes, allowance)
+            await self._leadership.propose_or_raise(FormGroups((group,), (chunk, *parity), ()))
+        except DfsError:
+            await self._encoder.abandon([chunk.handle, *handles])
+            raise
+        return set(homes)
 
     async def _relocate(self, command: RelocateExtents) -> list[SurveyedHolder]:
         reply = await self._leadership.propose_or_raise(command)

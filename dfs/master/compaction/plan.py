@@ -15,7 +15,9 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
+from dfs.feature_level import LEVEL_CODED_COPIES
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.compaction.coverage import MEMBER_SIZE_MIN
 from dfs.master.compaction.survey import Area, Range, Survey, Use, covered, union
@@ -24,6 +26,7 @@ from dfs.master.state.content.extents import HOLE, Packable
 from dfs.master.state.file_extents import EXTENTS_TOTAL_MAX, extents_in
 from dfs.master.state.handlers.relocation import WORK_MAX, ChunkRange, SurveyedHolder
 from dfs.master.state.queries.files import is_held
+from dfs.master.state.queries.groups import code_to_keep
 from dfs.master.state.tree.namespace import files_below
 from dfs.master.state.tree.nodes import File, Node
 
@@ -59,6 +62,7 @@ class Job(msgspec.Struct, frozen=True, array_like=True):
 
     sources: tuple[ChunkRange, ...]
     batches: tuple[tuple[SurveyedHolder, ...], ...]
+    is_salvage: bool = False  # the sources are partly lost, and only their readable blocks are copied
 
     @property
     def size(self) -> int:
@@ -98,6 +102,19 @@ class Planner:
                 rewrites += self._appended_runs(number, file)
         is_worth = sum([rewrite.benefit for rewrite in rewrites]) >= benefit_min
         return self._jobs([*(rewrites if is_worth else ()), *self._small_packs()])
+
+    def salvage(self) -> list[Job]:
+        """Plan to move the readable bytes of each partly lost chunk, so that it keeps only the lost ones."""
+        rewrites = [
+            Rewrite(self._used_ranges(handle), 0, is_merge=True)
+            for handle in sorted(self._survey.damaged)
+            if handle not in self._options.unreadable and self._can_keep_code(handle)
+        ]
+        return [replace(job, is_salvage=True) for job in self._jobs(rewrites)]
+
+    def _used_ranges(self, handle: ChunkHandle) -> list[Packable]:
+        used = union([(use.offset, use.offset + use.length) for use in self._uses(handle)])
+        return [(handle, start, stop - start) for start, stop in used]
 
     def repack(self, tree: Node) -> list[Job]:
         """Plan to reclaim the dead bytes of the chunks that the files of a tree use."""
@@ -207,8 +224,7 @@ class Planner:
         pools: dict[tuple[str, int], list[Packable]] = defaultdict(list)
         for handle, path in self._survey.small.items() if size_max >= 2 * size_min else ():
             if (chunk := self._chunks.view(handle)) is not None and self._is_readable(handle):
-                used = union([(use.offset, use.offset + use.length) for use in self._uses(handle)])
-                pools[path, chunk.replication] += [(handle, start, stop - start) for start, stop in used]
+                pools[path, chunk.replication] += self._used_ranges(handle)
         for (path, _), sources in pools.items():
             width, total = self._survey.parts.erasure_policies[path].code.data_count, _size(sources)
             count = width * -(-total // (width * min(PACK_SIZE, size_max - size_min)))
@@ -223,7 +239,11 @@ class Planner:
         chunk = self._chunks.view(handle)
         if chunk is None or handle in self._options.unreadable or self._is_held(handle):
             return False
-        return chunk.is_inline or not self._options.live.isdisjoint(chunk.servers)
+        return (chunk.is_inline or not self._options.live.isdisjoint(chunk.servers)) and self._can_keep_code(handle)
+
+    def _can_keep_code(self, handle: ChunkHandle) -> bool:
+        parts = self._survey.parts
+        return parts.level >= LEVEL_CODED_COPIES or code_to_keep(parts, (handle,)) is None
 
     def _find_hold(self, handle: ChunkHandle) -> bool:
         """Whether a held file uses a chunk. Moving the other users would only duplicate their data."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 from array import array
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple, TypeAlias
 
 from dfs import paths
@@ -80,10 +80,14 @@ class Survey:
     """The uses of every chunk, except for chunks that are the whole content of their only file.
 
     Files are numbered in the order of their areas, so the first use of a chunk belongs to its most important file.
-    `small` has the chunks to pack for erasure coding, with the paths of their policies. Their uses are always recorded.
+    `small` has the chunks to pack for erasure coding, with the paths of their policies. `damaged` has the partly
+    lost chunks. The uses of both are always recorded.
     """
 
-    def __init__(self, parts: StateParts, small: Mapping[ChunkHandle, str] | None = None) -> None:
+    def __init__(
+        self, parts: StateParts, small: Mapping[ChunkHandle, str] | None = None, damaged: Collection[ChunkHandle] = ()
+    ) -> None:
+        self.damaged = damaged
         self.parts, self.chunks, self.small = parts, parts.chunks, small or {}
         self.files: list[File] = []
         self.snapshot_paths: dict[int, str] = {}
@@ -139,7 +143,8 @@ class Survey:
         """Record the uses of a file; return whether it got a number."""
         if len(file.extents) == ID_SIZE:
             chunk = self.chunks.view(ChunkHandle(file.extents))
-            if chunk is not None and chunk.reference_count == 1 and file.extents not in self.small:
+            is_needed = file.extents in self.small or file.extents in self.damaged
+            if chunk is not None and chunk.reference_count == 1 and not is_needed:
                 self._stored[area] += chunk.length * len(chunk.servers)
                 return False
         elif not file.extents:

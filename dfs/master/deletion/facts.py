@@ -14,6 +14,7 @@ from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state.queries.groups import is_protecting
 from dfs.master.state.views import ChunkView
 from dfs.net.parts import ReplicaReport
+from dfs.protection import RACKS_PROMISED, group_losses
 
 
 class FactFinder:
@@ -44,6 +45,7 @@ class FactFinder:
             reliable_count=sum(self._is_reliable(it, counts_late) for it in others),
             goal=0 if chunk is None else chunk.goal,
             membership=self._membership(chunk, counts_late),
+            adds_rack=form is Form.REPLICA and self._adds_rack(server_id, replica.handle, counts_late),
             has_consent=False,
             may_hold_records=form is Form.TAIL,
         )
@@ -83,6 +85,31 @@ class FactFinder:
             return False
         liveness = self._view.liveness(server_id, self._clock.monotonic())
         return liveness is Liveness.ALIVE or (counts_late and liveness is Liveness.LATE)
+
+    def _adds_rack(self, server_id: ServerId, handle: ChunkHandle, counts_late: bool) -> bool:
+        """The other replicas may have been lost and replaced, or their servers moved, since this one was trimmed."""
+        parts = self._state.parts
+        chunk, server = parts.chunks.view(handle), parts.servers.get(server_id)
+        if (
+            chunk is None
+            or server is None
+            or server.is_leaving
+            or chunk.is_inline
+            or not (chunk.group or chunk.goal > 1)
+        ):
+            return False
+        views = {handle: chunk} if chunk.group is None else parts.chunks.member_views(chunk.group)
+        places = {
+            member: [
+                it for it in map(parts.servers.get, view.servers) if it and self._is_reliable(it.server_id, counts_late)
+            ]
+            for member, view in views.items()
+        }
+        count = chunk.group.code.parity_count if chunk.group else 0
+        if group_losses(list(places.values()), count).racks >= RACKS_PROMISED:
+            return False
+        places[handle].append(server)
+        return group_losses(list(places.values()), count).racks >= RACKS_PROMISED
 
     def _membership(self, chunk: ChunkView | None, counts_late: bool) -> Membership:
         if chunk is None or chunk.group is None:

@@ -27,7 +27,12 @@ class GarbagePlan:
 
 def shortfall(capacity: int, free: int, room: int, chunk_size: int) -> int:
     """Return the bytes by which a server is below its low watermark. `room` is the free space of its emptiest disk."""
-    return max(0, min(WATERMARK_MAX, int(WATERMARK_SHARE * capacity)) - free, WATERMARK_CHUNKS * chunk_size - room)
+    return max(0, -headroom(capacity, free, room, chunk_size))
+
+
+def headroom(capacity: int, free: int, room: int, chunk_size: int) -> int:
+    """Return the bytes that a server can take before it reaches its low watermark; negative if it is below."""
+    return min(free - min(WATERMARK_MAX, int(WATERMARK_SHARE * capacity)), room - WATERMARK_CHUNKS * chunk_size)
 
 
 def shortened_grace_ms(grace_ms: int, capacity: int, free: int, room: int, chunk_size: int) -> int:

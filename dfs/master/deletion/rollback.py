@@ -41,9 +41,10 @@ class RollbackGuard:
     def reset(self) -> None:
         self._found: m.RollbackStatus | None = None  # detected, but not in the replicated state yet
         self._checked: set[ServerId] = set()
+        self._heard: set[ServerId] = set()  # the same, with those that are not registered
         self._is_caught_up = False  # this leader has applied all entries from earlier terms
         self._has_checked_all = False
-        self._has_seen_mark = False
+        self.has_seen_mark = False
         self._begin_epoch()
 
     def _begin_epoch(self) -> None:
@@ -64,7 +65,12 @@ class RollbackGuard:
     @property
     def are_servers_new(self) -> bool:
         """Whether chunk servers have reported to this leader, and none has a mark from any state."""
-        return bool(self._checked) and not self._has_seen_mark
+        return bool(self._checked) and not self.has_seen_mark
+
+    @property
+    def heard_count(self) -> int:
+        """The number of chunk servers whose mark this leader has checked."""
+        return len(self._heard)
 
     def record_change(self, command: m.Message | None) -> None:
         if not isinstance(command, AddMark):
@@ -72,7 +78,7 @@ class RollbackGuard:
 
     async def check(self, server_id: ServerId, mark: m.HistoryMark | None) -> None:
         """Check the mark in a heartbeat. Raise like `Leadership.barrier` if this master is no longer the leader."""
-        self._has_seen_mark |= mark is not None
+        self.has_seen_mark |= mark is not None
         is_known = mark is None or mark in self._state.parts.history or self.rollback is not None
         if mark is not None and not is_known and (self._is_lost(mark) or not self._is_caught_up):
             # A deposed leader, or a new one that is still applying its log, also lacks the mark.
@@ -84,6 +90,7 @@ class RollbackGuard:
                 self._found = m.RollbackStatus(name, mark.time_ms, self._state.parts.clock_at(self._clock.wall_ms()))
                 log.error("masters_rolled_back", server=name, lost_ms=mark.time_ms, action="see `dfs status`")
                 await self._record()
+        self._heard.add(server_id)
         if self._state.parts.servers.get(server_id) is not None:
             self._checked.add(server_id)
 

@@ -2,38 +2,29 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
-from typing import Final, TypeVar
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 
-from dfs.clock import Deadline
-from dfs.errors import Conflict, DfsError, NotEnoughServers, ProtocolError
+from dfs.errors import Conflict, DfsError, NotEnoughServers
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
-from dfs.master.connections import Connections
 from dfs.master.erasure.placement import Placement
-from dfs.master.erasure.plan import Job, PlannedGroup
+from dfs.master.erasure.plan import Job
 from dfs.master.files.chunk_locator import ChunkLocator
-from dfs.master.healing.group_health import can_leave
-from dfs.master.healing.group_layout import GroupLocations
+from dfs.master.healing.group_encoder import Allowance, GroupEncoder
+from dfs.master.healing.group_health import GroupHealth, can_leave
 from dfs.master.healing.monitor import ReplicationMonitor
-from dfs.master.healing.reports import Reports
-from dfs.master.healing.server_set import ServerSet, ServerSnapshot
+from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness, why_ineligible
-from dfs.master.state.commands import FenceWriters, FormGroups, NewGroup, ReplicaChange
+from dfs.master.state.commands import FormGroups
 from dfs.master.state.queries.groups import replicas_to_leave
 from dfs.master.state.views import ChunkView
-from dfs.net import messages as m
-from dfs.net.parts import CopyReplica, GroupLayout, GroupMember, NewChunk, ReplicaReport
-from dfs.net.security.auth import Rights, sign_token
+from dfs.protection import group_losses, promised_losses, replica_losses
 
-CALL_TIMEOUT_S: Final = 20.0  # of a request to a chunk server, plus the time to read its group
-READ_RATE_MIN: Final = 5 * 1024 * 1024  # bytes per second
-
-ResultT = TypeVar("ResultT")
 log = get_logger(__name__)
 
 
@@ -44,43 +35,47 @@ class GroupBuilder:
         self,
         state: MasterState,
         view: ClusterView,
-        reports: Reports,
         monitor: ReplicationMonitor,
         locator: ChunkLocator,
         leadership: Leadership,
-        connections: Connections,
+        encoder: GroupEncoder,
         rng: random.Random,
     ) -> None:
-        self._state, self._view, self._reports, self._monitor = state, view, reports, monitor
-        self._locator, self._leadership, self._connections, self._rng = locator, leadership, connections, rng
+        self._state, self._view, self._monitor, self._locator = state, view, monitor, locator
+        self._leadership, self._encoder, self._rng = leadership, encoder, rng
         self._healing, self._clock = monitor.healing, monitor.clock
-        self._addresses: dict[ServerId, str] = {}  # this and the following belong to the current job
-        self._reserves: set[ServerId] = set()
-        self._timeout_s = CALL_TIMEOUT_S
 
     def usable_servers(self, server_set: ServerSet) -> list[ServerSnapshot]:
         """Return the servers that can be homes, if they have the space."""
         parts, now_s = self._state.parts, self._clock.monotonic()
         now_ms = parts.clock_at(self._clock.wall_ms())
         able = (it.server_id for it in parts.servers.all() if not why_ineligible(it, self._view, now_s, now_ms, 0))
-        return [it for it in server_set.members_of(able) if it.is_confirmed and it.is_reachable]
+        return [it for it in server_set.members_of(able) if it.is_confirmed and it.is_reachable and it.has_codec]
 
     async def run(self, job: Job) -> int | None:
         """Return the number of data bytes that were coded, or None if the job is outdated or must wait."""
         server_set = self._monitor.server_set()
         if (involved := self._involved(job, server_set)) is None:
             return None
-        homes = self._place(job, involved, server_set)
+        if (placed := self._place(job, involved, server_set)) is None:
+            return None
+        homes, allowance = placed
         parity = [[self._locator.new_handle() for _ in range(group.code.parity_count)] for group in job.groups]
         self._healing.converting = set(involved)
         try:
-            built = [await self._build(*one, involved) for one in zip(job.groups, parity, homes, strict=True)]
+            built = [
+                await self._encoder.build(
+                    group.code, {it: involved[it] for it in group.data}, handles, servers, allowance
+                )
+                for group, handles, servers in zip(job.groups, parity, homes, strict=True)
+            ]
             groups, chunks = tuple([it for it, _ in built]), tuple([it for _, stored in built for it in stored])
             self._check_homes(home for group in groups for home in group.homes)
             self._check_departures(job)
+            self._check_protection(job, homes)
             await self._leadership.propose_or_raise(FormGroups(groups, chunks, job.replaced))
         except DfsError:
-            await self._abandon([handle for handles in parity for handle in handles])
+            await self._encoder.abandon([handle for handles in parity for handle in handles])
             if self._involved(job, server_set) is None:
                 return None
             raise
@@ -107,18 +102,40 @@ class GroupBuilder:
 
     def _place(
         self, job: Job, involved: Mapping[ChunkHandle, ChunkView], server_set: ServerSet
-    ) -> list[tuple[ServerId, ...]]:
-        servers, placed = self.usable_servers(server_set), []
-        placement = Placement(servers, server_set.rack_sizes, involved.values(), self._rng.random)
+    ) -> tuple[list[tuple[ServerId, ...]], Allowance] | None:
+        """Return the homes of each group, or None if the job must wait for the space that earlier ones will free.
+
+        Unless the job replaces groups to free space, it leaves the room below the low watermarks to the users.
+        """
+        servers, placed, waiting = self.usable_servers(server_set), [], set[ServerId]()
+        if not _frees_space(job, involved):
+            surplus = self._surplus_sizes()
+            waiting = {it.server_id for it in servers if surplus[it.server_id] > it.room}
+            servers = [self._unpromised(it).above_watermark() for it in servers]
+        staying = [it for it in server_set if it.is_staying and it.availability is not Availability.LOST]
+        placement = Placement(servers, server_set.rack_sizes, involved.values(), self._rng.random, staying, waiting)
         for group in job.groups:
             deleting = [self._healing.trims.servers_of(handle) for handle in group.data]
             if (homes := placement.homes(group.code, [involved[it] for it in group.data], deleting)) is None:
+                if waiting:
+                    return None
                 raise NotEnoughServers(f"too few running chunk servers have room for a member of a {group.code} group")
             placed.append(homes)
-        self._addresses = {server.server_id: server.address for server in self._state.parts.servers.all()}
-        self._reserves = {server.server_id for server in servers if placement.may_use_reserve(server.server_id)}
-        self._timeout_s = CALL_TIMEOUT_S + sum([chunk.length for chunk in involved.values()]) / READ_RATE_MIN
-        return placed
+        reserves = {server.server_id for server in servers if placement.may_use_reserve(server.server_id)}
+        return placed, Allowance(sum([chunk.length for chunk in involved.values()]), reserves)
+
+    def _unpromised(self, server: ServerSnapshot) -> ServerSnapshot:
+        """Subtract what was written to a server since its last heartbeat."""
+        seen = self._view.get(server.server_id)
+        return server if seen is None else replace(server, room=server.room - seen.promised_size)
+
+    def _surplus_sizes(self) -> Counter[ServerId]:
+        """Return about how many bytes each server will free without further conversion."""
+        sizes = Counter({it: self._healing.trims.size_on(it) for it in self._state.parts.servers})
+        for row in self._state.parts.chunks.coded_sets():
+            if len(row.servers) > 1:
+                sizes.update(dict.fromkeys(row.servers, row.size - row.size // len(row.servers)))
+        return sizes
 
     def _check_homes(self, homes: Iterable[ServerId]) -> None:
         """A new group that is degraded from the start could be weaker than the one that it replaces."""
@@ -135,72 +152,24 @@ class GroupBuilder:
                 if not (handle in regrouped or can_leave(alive, replicas_to_leave(parts, chunk), server_set)):
                     raise Conflict(f"chunk {id_text(handle)} has too few live replicas to leave its erasure group")
 
-    async def _build(
-        self,
-        group: PlannedGroup,
-        handles: Sequence[ChunkHandle],
-        homes: tuple[ServerId, ...],
-        chunks: Mapping[ChunkHandle, ChunkView],
-    ) -> tuple[NewGroup, list[NewChunk]]:
-        """Every step reads the members from their homes, because only those replicas will remain."""
-        code, data_homes, parity_homes = group.code, homes[: len(group.data)], homes[len(group.data) :]
-        data = await _all(self._bring(it, chunks[it], home) for it, home in zip(group.data, data_homes, strict=True))
-        layout = GroupLayout(code.data_count, data, tuple(map(GroupMember, handles)))
-        parity = await _all(self._encode(it, home, layout) for it, home in zip(handles, parity_homes, strict=True))
-        verifier = self._rng.choice(data_homes)
-        await self._ask(
-            verifier, m.VerifyGroup(handles[0], parity[0].token, GroupLayout(code.data_count, data, parity))
-        )
-        stored = [
-            NewChunk(it.handle, it.length, it.crc, (home,)) for it, home in zip(parity, parity_homes, strict=True)
-        ]
-        return NewGroup(str(code), (*group.data, *handles), homes, verifier), stored
-
-    async def _bring(self, handle: ChunkHandle, chunk: ChunkView, home: ServerId) -> GroupMember:
-        """Copy a data member to its home, unless it is there."""
-        if home not in chunk.servers:
-            locations = GroupLocations(self._state.parts, self._view, self._clock.monotonic())
-            old = locations.member(handle, chunk, self._reports.read_token(handle))
-            sources, group = old.sources + old.fallbacks, self._reports.layout_of(handle)
-            order = CopyReplica(handle, chunk.length, chunk.crc, sources, old.token, group=group)
-            self._reports.begin_fetch(home, handle)
-            stored = await self._store(home, m.FetchReplica(handle, self._write_token(handle, home), order))
-            await self._reports.correct(home, [ReplicaChange(handle, True, stored.length, stored.crc)])
-        return self._member(ReplicaReport(handle, chunk.length, chunk.crc), home)
-
-    async def _encode(self, handle: ChunkHandle, home: ServerId, layout: GroupLayout) -> GroupMember:
-        stored = await self._store(home, m.EncodeParity(handle, self._write_token(handle, home), layout))
-        return self._member(stored, home)
-
-    def _member(self, replica: ReplicaReport, home: ServerId) -> GroupMember:
-        token = self._reports.read_token(replica.handle)
-        return GroupMember(replica.handle, replica.length, replica.crc, token, (self._addresses[home],))
-
-    def _write_token(self, handle: ChunkHandle, home: ServerId) -> bytes:
-        rights = Rights.WRITE | Rights.RESERVE if home in self._reserves else Rights.WRITE
-        return sign_token(self._connections.key, handle, rights, self._clock.wall_ms() + round(2000 * self._timeout_s))
-
-    async def _store(self, server_id: ServerId, request: m.FetchReplica | m.EncodeParity) -> ReplicaReport:
-        reply = await self._ask(server_id, request)
-        if not isinstance(reply, m.ReplicaStored) or reply.replica.handle != request.handle:
-            raise ProtocolError(f"{self._addresses[server_id]} did not store chunk {id_text(request.handle)}")
-        return reply.replica
-
-    async def _ask(self, server_id: ServerId, request: m.Message) -> m.Message:
-        self._leadership.require()
-        return await self._connections.call(self._addresses[server_id], request, Deadline.after(self._timeout_s))
-
-    async def _abandon(self, parity: Iterable[ChunkHandle]) -> None:
-        """Have uncommitted parity deleted now. If the job's command is in the log, it is applied first."""
-        if writers := tuple(filter(None, map(self._state.parts.writers.writer_of, parity))):
-            await self._leadership.propose_or_raise(FenceWriters(writers))
+    def _check_protection(self, job: Job, homes: Sequence[Sequence[ServerId]]) -> None:
+        """If the racks cannot hold a group, the extra replicas of the old parity may be what protects its data."""
+        chunks, server_set = self._state.parts.chunks, self._monitor.server_set()
+        for group, servers in zip(job.groups, homes, strict=True):
+            views, count = list(filter(None, map(chunks.view, group.data))), group.code.parity_count
+            live = [[it for it in server_set.members_of(view.servers) if it.availability.is_live] for view in views]
+            together = group_losses([*live, *([server_set[it]] for it in servers[-count:])], count)
+            for handle, view, own in zip(group.data, views, live, strict=False):
+                before = replica_losses(own)
+                if (old := view.group) is not None:
+                    before = GroupHealth(old.code, chunks.slots(old), server_set).losses_of(old.members.index(handle))
+                promise = promised_losses(view.replication, count if old else 0, len(server_set.rack_sizes))
+                if not together.at_least(replica_losses(own)).covers(before.at_most(promise)):
+                    raise Conflict(f"chunk {id_text(handle)} would survive fewer losses in a new {group.code} group")
 
 
-async def _all(steps: Iterable[Awaitable[ResultT]]) -> tuple[ResultT, ...]:
-    """Run steps concurrently, and raise the first error only after all of them have ended."""
-    results = []
-    for result in await asyncio.gather(*steps, return_exceptions=True):
-        if isinstance(result, BaseException):
-            raise result
-        results.append(result)
-    return tuple(results)
+def _frees_space(job: Job, involved: Mapping[ChunkHandle, ChunkView]) -> bool:
+    """Whether a job replaces groups whose parity and deleted members are at least as large as its own parity."""
+    freed = sum([chunk.length for chunk in involved.values() if not chunk.replication])
+    parity = (group.code.parity_count * max([involved[it].length for it in group.data]) for group in job.groups)
+    return bool(job.replaced) and freed >= sum(parity)

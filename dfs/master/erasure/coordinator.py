@@ -145,10 +145,12 @@ class ErasureCoordinator:
             return "a newer copy of the metadata may exist; start any stopped nodes, and see `dfs admin recover`"
         if reason := why_unplaceable(code, self._state.parts.servers.all()):
             return reason
-        sizes = Counter([it.rack for it in server_set if it.is_staying and it.availability.is_live]).values()
+        running = [it for it in server_set if it.is_staying and it.availability.is_live]
+        sizes = Counter([it.rack for it in running if it.has_codec]).values()
         rack_max = rack_limit(server_set.rack_sizes, code.parity_count, code.width)
         if sum([min(size, rack_max) for size in sizes]) < code.width:
-            return f"too few chunk servers are running to place a {code} group"
+            codec = "" if all(it.has_codec for it in running) else " with a working codec"
+            return f"too few chunk servers are running{codec} to place a {code} group"
         return ""
 
     # --- passes

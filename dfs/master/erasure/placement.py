@@ -1,20 +1,22 @@
-"""Choose the homes of a new erasure group, so that as few data members as possible are copied. Pure."""
+"""Choose the homes of a new erasure group among a copyset, so that few data members are copied. Pure."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
 from dfs.erasure import Code
 from dfs.ids import ServerId
+from dfs.master.healing.copysets import copysets
 from dfs.master.healing.placement import Candidate, choose_server
 from dfs.master.healing.server_set import ServerSnapshot
 from dfs.master.state.cluster.topology import rack_limit
 from dfs.master.state.views import ChunkView
 
 TRIES_MAX: Final = 200  # assignments of data members to their replicas; the first nearly always fits
+SETS_TRIED_MAX: Final = 8  # copysets, before any servers are used
 FREED_SHARE_MIN: Final = 0.75  # of a chunk that is written into a disk reserve, which the job must free on that server
 
 
@@ -22,6 +24,7 @@ class Placement:
     """Places the groups of one job on `servers`. `involved` are its data chunks and the members of replaced groups.
 
     A full server takes a chunk only if the job frees about as much there, so that its disk reserve is not used up.
+    The servers in `waiting` do not even then. The copysets are made of `staying`, which includes those that are down.
     """
 
     def __init__(
@@ -30,7 +33,10 @@ class Placement:
         rack_sizes: Sequence[int],
         involved: Iterable[ChunkView],
         rand: Callable[[], float],
+        staying: Iterable[ServerSnapshot] = (),
+        waiting: Container[ServerId] = (),
     ) -> None:
+        self._staying, self._waiting = tuple([(it.server_id, it.rack) for it in staying]), waiting
         self._servers = {server.server_id: server for server in servers}
         self._rack_sizes, self._rand = rack_sizes, rand
         self._written, self._freed = Counter[ServerId](), Counter[ServerId]()
@@ -48,23 +54,50 @@ class Placement:
         rack_max = rack_limit(self._rack_sizes, code.parity_count, len(data) + code.parity_count)
         lengths = [chunk.length for chunk in data]
         lengths += [max(lengths)] * code.parity_count
-        homes: list[ServerId | None] = [*self._in_place(data, rack_max), *[None] * code.parity_count]
+        for servers in (*self._copysets(code, data, max(lengths)), self._servers):
+            if (homes := self._among(servers, data, lengths, barred, rack_max)) is not None:
+                for index, (home, length) in enumerate(zip(homes, lengths, strict=True)):
+                    self._written[home] += 0 if index < len(data) and home in data[index].servers else length
+                    self._freed[home] -= length
+                return homes
+        return None
+
+    def _copysets(self, code: Code, data: Sequence[ChunkView], length: int) -> list[list[ServerId]]:
+        """Return the best sets of usable servers: those that have most of the data, and then those with more room."""
+        rack_max = rack_limit(self._rack_sizes, code.parity_count, code.width)
+        roomy = {server_id for server_id, it in self._servers.items() if it.room - self._written[server_id] >= length}
+        for servers in (self._staying, tuple([it for it in self._staying if it[0] in roomy])):
+            if found := [it for it in copysets(servers, code.width, rack_max) if it <= roomy]:
+                break
+        held = [sum([not it.isdisjoint(chunk.servers) for chunk in data]) for it in found]
+        most = max(held, default=0)
+        best = [it for it, count in zip(found, held, strict=True) if count == most]
+        best.sort(key=lambda servers: -min([self._servers[it].room for it in servers]) * self._rand())
+        return list(map(sorted, best[:SETS_TRIED_MAX]))
+
+    def _among(
+        self,
+        servers: Collection[ServerId],
+        data: Sequence[ChunkView],
+        lengths: Sequence[int],
+        barred: Sequence[Container[ServerId]],
+        rack_max: int,
+    ) -> tuple[ServerId, ...] | None:
+        homes: list[ServerId | None] = [*self._in_place(servers, data, rack_max), *[None] * (len(lengths) - len(data))]
         for index, length in enumerate(lengths):
-            if (home := homes[index]) is None:
-                free = [it for it in self._servers if self._fits(it, homes, rack_max)]
+            if homes[index] is None:
+                free = [it for it in servers if self._fits(it, homes, rack_max)]
                 allowed = [it for it in free if index >= len(data) or it not in barred[index]]
                 if (home := self._target(allowed, homes, length)) is None:
                     return None
-                self._written[home] += length
-            homes[index] = home
-            self._freed[home] -= length
+                homes[index] = home
         return tuple(filter(None, homes))
 
-    def _in_place(self, data: Sequence[ChunkView], rack_max: int) -> list[ServerId | None]:
+    def _in_place(self, among: Container[ServerId], data: Sequence[ChunkView], rack_max: int) -> list[ServerId | None]:
         """Return a replica for as many chunks as possible: the present home, or else one on an emptier server."""
         holders = []
         for chunk in data:
-            servers = [self._servers[it] for it in chunk.servers if it in self._servers]
+            servers = [self._servers[it] for it in chunk.servers if it in among]
             ranked = [(it.server_id != chunk.home, -(it.free + 1) * self._rand(), it.server_id) for it in servers]
             holders.append([server_id for _, _, server_id in sorted(ranked)])
 
@@ -94,5 +127,5 @@ class Placement:
         candidates = [Candidate(it.server_id, it.rack, it.room, self._written[it.server_id], it.load) for it in servers]
         if (chosen := choose_server(candidates, Counter(self._racks(homes)), length, self._rand)) is not None:
             return chosen
-        freeing = [it for it in allowed if self._freed[it] >= FREED_SHARE_MIN * length]
+        freeing = [it for it in allowed if self._freed[it] >= FREED_SHARE_MIN * length and it not in self._waiting]
         return max(freeing, key=lambda it: self._freed[it], default=None)

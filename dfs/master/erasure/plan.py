@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from dfs.erasure import DESCRIPTION_SIZE_MAX, UNREADABLE, Code
-from dfs.ids import ChunkHandle
+from dfs.ids import ChunkHandle, ServerId
 from dfs.master.compaction.coverage import Claim, Coverage
 from dfs.master.healing.group_health import GroupHealth, can_leave
 from dfs.master.healing.server_set import ServerSet
@@ -96,7 +96,7 @@ class _Planner:
     def run(self) -> Plan:
         plan, pools = self._plan, defaultdict[Code, list[_Unit]](list)
         units = filter(None, map(self._unit_of, self._parts.chunks.groups))
-        for unit in sorted(units, key=lambda it: len(it.chunks)):  # the emptiest groups first
+        for unit in sorted(units, key=self._merge_order):
             is_placeable = bool(unit.chunks) and all(it.code in self._options.placeable for it in unit.chunks)
             if unit.is_stale and (self._options.is_space_short or not is_placeable):
                 plan.jobs += _jobs([[unit]])
@@ -172,6 +172,11 @@ class _Planner:
         if (is_stale or _is_sparse(chunks)) and self._is_ready(group, is_stale=is_stale):
             return _Unit(chunks, group, is_stale)
         return None
+
+    def _merge_order(self, unit: _Unit) -> tuple[int, list[ServerId]]:
+        """The emptiest groups come first, and those of one copyset together, which spares copies of their members."""
+        assert unit.group is not None, "the unit is a replicated chunk"
+        return len(unit.chunks), sorted([member.home for member in self._parts.chunks.members(unit.group)])
 
     def _wanted_code(self, handle: ChunkHandle, chunk: ChunkView, group: Group) -> Code | None:
         """Return the code that a member should have, or None for replication."""

@@ -84,14 +84,17 @@ class ServerTable:
         start = rotation % len(found) if found else 0
         return tuple(sorted(found[start:] + found[:start], key=self._ranks.__getitem__))
 
-    def with_decoders(self, chunk: ChunkView, replicas: tuple[int, ...], rotation: int) -> tuple[int, ...]:
-        """Return where to read a member of an erasure group, given its own replicas.
+    def with_decoders(
+        self, chunk: ChunkView, replicas: tuple[int, ...], rotation: int
+    ) -> tuple[tuple[int, ...], tuple[int, ...]]:
+        """Return where to read a member of an erasure group, given its own replicas, and its further decoders.
 
-        The leader lists decoders instead of them, because a client would wait for a stalled replica on every read.
+        Clients of earlier releases know no decoders, so these replace the replicas that the leader knows to be down.
         """
-        decoders = GroupLocations(self._state.parts, self._view, self._now_s).decoders(chunk)
-        found = self.in_read_order(decoders, rotation)
-        return tuple(dict.fromkeys(replicas + found)) if self._view is None else found or replicas
+        locations = GroupLocations(self._state.parts, self._view, self._now_s)
+        if found := self.in_read_order(locations.decoders(chunk), rotation):
+            return tuple(dict.fromkeys(replicas + found)) if self._view is None else found, ()
+        return replicas, self.in_read_order(locations.standby_decoders(chunk), rotation)
 
     def infos(self) -> tuple[parts.ServerInfo, ...]:
         return tuple(self._infos)
@@ -197,6 +200,7 @@ class ChunkLocator:
                 chunk.token,
                 chunk.replicas,
                 chunk.content,
+                chunk.decoders,
             )
             extents.append(located)
             inline_size += len(chunk.content)
@@ -273,9 +277,10 @@ class ChunkLocator:
         replicas = table.in_read_order(chunk.servers, self._rotation)
         if damaged := self._view.damaged.extra_servers(handle, chunk):  # they still serve their good blocks
             replicas += table.indexes(damaged)
-        if chunk.group is not None:
-            replicas = table.with_decoders(chunk, replicas, self._rotation)
-        return parts.LocatedChunk(handle, chunk.length, chunk.crc, token, replicas)
+        if chunk.group is None:
+            return parts.LocatedChunk(handle, chunk.length, chunk.crc, token, replicas)
+        replicas, decoders = table.with_decoders(chunk, replicas, self._rotation)
+        return parts.LocatedChunk(handle, chunk.length, chunk.crc, token, replicas, b"", decoders)
 
     # --- writing --------------------------------------------------------------------------------------
 

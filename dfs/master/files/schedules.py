@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import LIST, on_path
 from dfs.net import messages as m
+from dfs.paths import ROOT
 
 RUNS_MAX: Final = 50  # commands per run; the next run continues
 RETRY_S: Final = 30.0  # between the attempts of a failing schedule
@@ -79,6 +81,14 @@ class ScheduleTask:
         if isinstance(reply, m.ErrorReply) and reply.code != Overloaded.code:  # waiting for a restore is no failure
             return reply.text
         return ""
+
+    def statuses(self) -> Iterator[m.ScheduleStatus]:
+        """Yield all schedules, each with its failure."""
+        reply = self.list_schedules(m.ListSchedules(ROOT, ""))
+        yield from reply.entries
+        while reply.has_more and reply.entries:
+            reply = self.list_schedules(m.ListSchedules(ROOT, reply.entries[-1].directory))
+            yield from reply.entries
 
     @read(m.ListSchedules, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
     def list_schedules(self, query: m.ListSchedules) -> m.ListSchedulesReply:

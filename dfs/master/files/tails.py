@@ -28,6 +28,7 @@ from dfs.master.deletion.pins import Pins
 from dfs.master.files.chunk_locator import ChunkLocator, ServerTable
 from dfs.master.files.sealing import plan_seal
 from dfs.master.files.stragglers import gather_without_stragglers
+from dfs.master.healing.protection import improvable_tails
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness
@@ -375,9 +376,10 @@ class TailCoordinator:
 
     def due(self) -> list[tuple[TailRecord, str]]:
         """Return the open record-append chunks that should be sealed now, each with the reason."""
-        now_s = self._clock.monotonic()
+        parts, now_s = self._state.parts, self._clock.monotonic()
+        weak = improvable_tails(parts, self._view, self._clock, self._config.chunk_size) if parts.tails else ()
         found = []
-        for tail in self._state.parts.tails.all():
+        for tail in parts.tails.all():
             length, changed_s = self._seen.get(tail.handle, (0, now_s))
             if not self._is_chain_healthy(tail):
                 found.append((tail, "a server in its chain is dead, draining or in maintenance"))
@@ -385,6 +387,8 @@ class TailCoordinator:
                 found.append((tail, "a server in its chain restarted"))
             elif self._may_search(tail, now_s):
                 found.append((tail, "it was reopened by an import"))
+            elif tail.handle in weak:
+                found.append((tail, "its chain is too short or in one rack, and a better one is available"))
             elif now_s - changed_s >= IDLE_S:
                 found.append((tail, "nothing was appended for a while"))
         self._seen = {handle: seen for handle, seen in self._seen.items() if self._state.parts.tails.of_handle(handle)}

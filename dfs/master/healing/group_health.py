@@ -1,29 +1,30 @@
 """The assessment of an erasure group: the losses that it can still take, and what it needs next. Pure.
 
 Repair, drain, balancing, trimming and the status all use it. Members are identified by their index in `slots`.
+
+A member that cannot have a safe home gets *extra replicas*. With m + 1 of them in two racks, no promised loss can
+take it, so the group is as safe as a complete one.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
+from functools import reduce
+from itertools import islice
 from typing import NamedTuple
 
-from dfs.erasure import UNREADABLE, Code, losses_tolerated
+from dfs.erasure import UNREADABLE, Code
 from dfs.ids import ServerId
+from dfs.master.healing.copysets import is_restricted, replacement_rank
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Work, assess
 from dfs.master.state.cluster.topology import rack_limit
 from dfs.master.state.content.groups import Slot
+from dfs.protection import Losses, group_losses, promised_losses, replica_losses
 
+HOMES_PREFERRED = 2  # of the possible new homes of a member, in a large cluster
 _MAY_RETURN = (Availability.AWAITED, Availability.EXCUSED)
-
-
-class Losses(NamedTuple):
-    """How many more servers, or racks, may fail in the worst case; `UNREADABLE` if too many have."""
-
-    servers: int
-    racks: int
 
 
 class WantedCopy(NamedTuple):
@@ -32,6 +33,7 @@ class WantedCopy(NamedTuple):
     member: int
     work: Work
     targets: Sequence[ServerSnapshot]
+    is_home: bool = True  # otherwise it is one of several replicas
 
 
 class GroupHealth:
@@ -43,15 +45,14 @@ class GroupHealth:
         self._homes = [server_set.get(slot.home) for slot in slots]
         self._rack_max = rack_limit(server_set.rack_sizes, code.parity_count, len(slots))
         self._places = self._find_places()
+        self._promise = promised_losses(0, code.parity_count, len(server_set.rack_sizes))
+        self.losses = self._measure()
         needed = len(slots) - code.parity_count
-        self.losses = Losses(
-            losses_tolerated([it.server_id for it in self._places], needed),
-            losses_tolerated([it.rack for it in self._places], needed),
-        )
         self.registered_losses = max(UNREADABLE, sum([bool(slot.servers) for slot in slots]) - needed)
         self.is_used = any(slot.replication for slot in slots)
         self.is_placed = True  # every member has a home that it can keep
         self.deferred: list[int] = []  # members that wait for a server
+        self.homeless: list[int] = []  # members whose home is lost, and that no server can replace
         self.new_homes: dict[int, ServerId] = {}
         self.copies: list[WantedCopy] = []  # the most important first
         if self.is_used:
@@ -59,9 +60,10 @@ class GroupHealth:
                 self._check_home(member)
             for member in range(len(slots)):
                 self._check_replicas(member)
+            self._check_racks()
 
     def _find_places(self) -> list[ServerSnapshot]:
-        """Return one live server for each member that has any. Ignoring the others never overstates the health."""
+        """Return one live server for each member that has any."""
         places = [home for home in self._homes if home is not None and home.availability.is_live]
         for home, live in zip(self._homes, self.live, strict=True):
             if live and (home is None or not home.availability.is_live):
@@ -70,21 +72,23 @@ class GroupHealth:
 
     # --- what the data survives
 
+    def _measure(self) -> Losses:
+        """Count further replicas only if the homes do not keep the promise, since they are about to be trimmed."""
+        homes = [[it for it in live if it is home] for home, live in zip(self._homes, self.live, strict=True)]
+        losses = group_losses(homes, self.code.parity_count)
+        return losses if losses.covers(self._promise) else group_losses(self.live, self.code.parity_count)
+
     def losses_of(self, member: int) -> Losses:
         """Return the losses that a member survives, through either its group or its replicas."""
-        live = self.live[member]
-        return Losses(
-            max(self.losses.servers, len(live) - 1), max(self.losses.racks, len({it.rack for it in live}) - 1)
-        )
+        return self.losses.at_least(replica_losses(self.live[member]))
 
     def data_losses(self) -> Losses:
         """Return the losses that all members with files survive. The group must be used."""
-        used = [self.losses_of(member) for member, slot in enumerate(self.slots) if slot.replication]
-        return Losses(min([it.servers for it in used]), min([it.racks for it in used]))
+        return reduce(Losses.at_most, [self.losses_of(it) for it, slot in enumerate(self.slots) if slot.replication])
 
     @property
     def is_degraded(self) -> bool:
-        return self.losses.servers < self.code.parity_count
+        return self.losses.servers < self._promise.servers
 
     @property
     def is_urgent(self) -> bool:
@@ -117,21 +121,49 @@ class GroupHealth:
                     self._homes[member], self.new_homes[member] = confirmed[0], confirmed[0].server_id
                 self.deferred.append(member)
                 return
-            if targets := self.move_targets(member, is_strict=is_strict):
+            targets = [it for it in self.move_targets(member, is_strict=is_strict) if it.has_codec or self.live[member]]
+            if targets:
                 break
-        self._want(member, work, targets)
+        if not targets and self._server_set.is_complete and (home is None or home.availability is Availability.LOST):
+            self.homeless.append(member)
+        else:
+            self._want(member, work, targets)
 
     def _check_replicas(self, member: int) -> None:
-        """Replicate a member that is leaving, or whose group has lost too many members to protect it."""
-        slot = self.slots[member]
-        goal = slot.replication if self._is_lost() else slot.goal
+        """Replicate a member that is leaving or homeless, or whose group has lost too many members to protect it."""
+        slot, safe_count = self.slots[member], self._promise.servers + 1
+        goal, eligible = slot.goal, self._eligible()
+        if slot.replication and self._is_lost():
+            goal = max(slot.replication, safe_count)
+        elif member in self.homeless and goal < safe_count:
+            goal, eligible = safe_count, self._spare()
         if goal <= 1:
             return
-        replicas, eligible = assess(slot.servers, goal, self._server_set), self._eligible()
+        replicas = assess(slot.servers, goal, self._server_set)
         if replicas.missing_count:
-            self._want(member, Work.COPY, [it for it in eligible if it.server_id not in slot.servers])
+            self._want(member, Work.COPY, [it for it in eligible if it.server_id not in slot.servers], is_home=False)
         elif replicas.is_crowded:
-            self._want(member, Work.SPREAD, [it for it in eligible if it.rack != replicas.kept[0].rack])
+            self._want(member, Work.SPREAD, [it for it in eligible if it.rack != replicas.kept[0].rack], is_home=False)
+
+    def _check_racks(self) -> None:
+        """If a rack has the only replicas of too many members, and none can move, replicate some in another rack."""
+        if not self._promise.racks or self.new_homes or any(copy.targets for copy in self.copies):
+            return
+        confined = defaultdict[str, list[int]](list)
+        for member in self._files_first():
+            staying = (it for it in self._server_set.members_of(self.slots[member].servers) if it.is_staying)
+            if len(racks := {it.rack for it in staying if it.availability is not Availability.LOST}) == 1:
+                confined[racks.pop()].append(member)
+        for rack, members in confined.items():
+            for member in members[: -self.code.parity_count]:
+                targets = [
+                    it for it in self._spare() if it.rack != rack and it.server_id not in self.slots[member].servers
+                ]
+                self._want(member, Work.SPREAD, targets, is_home=False)
+
+    def _files_first(self) -> list[int]:
+        """Return the members, first those that files use: their extra replicas outlast a regrouping."""
+        return sorted(range(len(self.slots)), key=lambda it: not self.slots[it].replication)
 
     def _is_lost(self) -> bool:
         """Whether the group is undecodable even with the servers that are expected to return."""
@@ -146,8 +178,14 @@ class GroupHealth:
     def _eligible(self) -> list[ServerSnapshot]:
         return [server for server in self._server_set.eligible_servers if server.room >= self._length]
 
-    def _want(self, member: int, work: Work, targets: Sequence[ServerSnapshot]) -> None:
-        self.copies.append(WantedCopy(member, work, targets if self.losses_of(member).servers != UNREADABLE else ()))
+    def _spare(self) -> list[ServerSnapshot]:
+        """Return the servers that can take an extra replica without getting short of space."""
+        return [it for it in map(ServerSnapshot.above_watermark, self._eligible()) if it.room >= self._length]
+
+    def _want(self, member: int, work: Work, targets: Sequence[ServerSnapshot], *, is_home: bool = True) -> None:
+        if not self.live[member]:  # the target computes it
+            targets = [it for it in targets if it.has_codec and self.losses.servers != UNREADABLE]
+        self.copies.append(WantedCopy(member, work, targets, is_home))
 
     def possible_homes(
         self, member: int, servers: Iterable[ServerSnapshot], *, is_strict: bool = True
@@ -162,6 +200,31 @@ class GroupHealth:
         used = {*self.slots[member].servers, *(it.server_id for it in self._places)}
         servers = [it for it in self._eligible() if it.server_id not in used]
         return self.possible_homes(member, servers, is_strict=is_strict)
+
+    def balance_targets(self, member: int) -> list[ServerSnapshot]:
+        """Return the `move_targets` that need no extra replica afterwards."""
+        rack, others = self.live[member][0].rack, self.other_racks(member)
+        targets = self.move_targets(member)
+        if not self._promise.racks:
+            return targets
+        return [it for it in targets if it.rack == rack or others[it.rack] < self.code.parity_count]
+
+    def preferred_homes(
+        self, member: int, targets: Sequence[ServerSnapshot], avoided: Collection[ServerId]
+    ) -> Sequence[ServerSnapshot]:
+        """In a large cluster, return only a few of `targets`, so that repair does not multiply the sets of servers."""
+        if not is_restricted(self._server_set.staying_count, len(self.slots)):
+            return targets
+        racks = self.other_racks(member)
+
+        def rank(server: ServerSnapshot) -> tuple[bool, bool, bool, int, bytes]:
+            is_full = server.above_watermark().room < self._length
+            return server.server_id in avoided, not server.is_responsive, is_full, racks[server.rack], self.rank(server)
+
+        return sorted(targets, key=rank)[:HOMES_PREFERRED]
+
+    def rank(self, server: ServerSnapshot) -> bytes:
+        return replacement_rank([slot.home for slot in self.slots], server.server_id)
 
     def _fits_rack(self, member: int, server: ServerSnapshot) -> bool:
         return self._rack_max == len(self.slots) or self.other_racks(member)[server.rack] < self._rack_max
@@ -180,19 +243,33 @@ class GroupHealth:
         """Return the replicas to trim. There are none until every home is responsive and has confirmed its member."""
         if not (self.is_used and self.is_placed and all(it.is_confirmed and it.is_reachable for it in self._places)):
             return []
-        found = []
+        found, needed = [], self._needed_for_racks()
         for member, slot in enumerate(self.slots):
             others = [it for it in self.live[member] if it.server_id != slot.home and it.is_confirmed]
             others.sort(key=lambda it: (not it.is_staying, it.rack == self._server_set[slot.home].rack))
             if sum([it.is_staying for it in others]) >= slot.goal - 1:
                 found += [(member, it.server_id) for it in others[slot.goal - 1 :]]
-        return found
+        return [it for it in found if it not in needed]
+
+    def _needed_for_racks(self) -> set[tuple[int, ServerId]]:
+        """Return the replicas in other racks that make up for the homes which a rack has too many of."""
+        assert self.is_placed, "each member needs a place"
+        needed, racks = set[tuple[int, ServerId]](), [it.rack for it in self._places]
+        for rack, count in Counter(racks).items() if self._promise.racks else ():
+            members = [it for it in self._files_first() if racks[it] == rack]
+            extras = [(member, it) for member in members for it in self.live[member] if it.rack != rack]
+            extras.sort(key=lambda it: not (it[1].is_staying and it[1].is_confirmed))
+            best: dict[int, ServerId] = {}
+            for member, server in extras:
+                best.setdefault(member, server.server_id)
+            needed.update(islice(best.items(), max(0, count - self.code.parity_count)))
+        return needed
 
 
 def can_leave(servers: Sequence[ServerId], needed: int, server_set: ServerSet) -> bool:
-    """Whether a member can do without its group: it has `needed` confirmed replicas, and in two racks if possible."""
-    racks = [it.rack for it in assess(servers, needed, server_set).kept if it.is_confirmed]
-    return len(racks) >= needed and len(set(racks)) >= min(2, needed, len(server_set.rack_sizes))
+    """Whether a member can do without its group: its confirmed replicas keep the promise of `needed` replicas."""
+    confirmed = [it for it in assess(servers, needed, server_set).kept if it.is_confirmed]
+    return not needed or replica_losses(confirmed).covers(promised_losses(needed, 0, len(server_set.rack_sizes)))
 
 
 def undecodable(code: Code, slots: Sequence[Slot], usable: set[ServerId]) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.servers.view import ClusterView, Liveness
@@ -39,9 +39,21 @@ class GroupLocations:
         holders = {handle: self._holders(handle, member) for handle, member in views.items()}
         if sum(map(bool, holders.values())) < len(chunk.group.data):
             return []
-        found = dict.fromkeys(server_id for handle in chunk.group.parity for server_id in holders[handle])
+        found = self._able(server_id for handle in chunk.group.parity for server_id in holders[handle])
         is_replica_dead = all(map(self._is_dead, chunk.servers))
         return list(filter(self._is_responsive, found)) or list(found if is_replica_dead else ())
+
+    def standby_decoders(self, chunk: ChunkView) -> list[ServerId]:
+        """Return the servers that a reader can ask to decode a member if its replicas fail that reader."""
+        assert chunk.group is not None, "the chunk is in no group"
+        views = filter(None, map(self._parts.chunks.view, chunk.group.parity))
+        found = (server_id for view in views for server_id in view.servers if server_id not in chunk.servers)
+        return list(filter(self._is_responsive, self._able(found)))
+
+    def _able(self, server_ids: Iterable[ServerId]) -> list[ServerId]:
+        """Omit duplicates, and the servers whose codec does not work."""
+        view = self._view
+        return [it for it in dict.fromkeys(server_ids) if view is None or not view.codec_error(it)]
 
     def _holders(self, handle: ChunkHandle, chunk: ChunkView) -> list[ServerId]:
         damaged = () if self._view is None else self._view.damaged.extra_servers(handle, chunk)

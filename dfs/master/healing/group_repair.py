@@ -21,7 +21,7 @@ from dfs.master.healing.monitor import PAUSE_FACTOR, ReplicationMonitor
 from dfs.master.healing.orders import FailureHistory
 from dfs.master.healing.repair import CLUSTER_COPIES_MAX, CopyCandidate, CopyLoad, CopyPlan, choose_target
 from dfs.master.healing.reports import batches
-from dfs.master.healing.server_set import ServerSet
+from dfs.master.healing.server_set import ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Work
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -74,7 +74,7 @@ class _Changes:
 
 
 class GroupRepairTask:
-    """Keeps each member of an erasure group on a home of its own, and nowhere else."""
+    """Keeps each member of an erasure group on a home of its own, and nowhere else if that keeps it safe."""
 
     name = "groups"
 
@@ -114,13 +114,14 @@ class GroupRepairTask:
     async def _survey(self) -> GroupSurvey:
         """Assess all shapes, unless neither the groups nor the servers have changed."""
         table, server_set, survey = self._state.parts.chunks.groups, self._monitor.server_set(), self._monitor.groups
-        version = table.version, [min(server.room, CHUNK_LENGTH_MAX) for server in server_set]
+        rooms = (*server_set, *map(ServerSnapshot.above_watermark, server_set))
+        version = table.version, [min(it.room, CHUNK_LENGTH_MAX) for it in rooms]
         servers, busy_s = server_set.fingerprint(), 0.0
         is_recent = version == self._surveyed_version or self._clock.monotonic() < self._not_before_s
         if survey is not None and servers == self._surveyed_servers and is_recent:
             return survey
         survey, shapes = GroupSurvey(server_set), table.shapes()
-        survey.parity_size = table.parity_size
+        survey.parity_size, survey.weakening_count = table.parity_size, table.weakening_count
         for start in range(0, len(shapes), ASSESSED_PER_SLICE):
             begun_s = self._clock.monotonic()
             for shape in shapes[start : start + ASSESSED_PER_SLICE]:
@@ -191,8 +192,9 @@ class GroupRepairTask:
             return False
         avoided = (copies.failure_history(handle) or FailureHistory()).targets
         candidate = CopyCandidate(handle, chunk, copy.work, avoid_targets=avoided)
-        racks = Counter([it.rack for it in live]) if chunk.goal > 1 else health.other_racks(copy.member)
-        target = choose_target(candidate, copy.targets, racks, load, self._rng.random, is_urgent=health.is_urgent)
+        racks = health.other_racks(copy.member) if copy.is_home else Counter([it.rack for it in live])
+        targets = health.preferred_homes(copy.member, copy.targets, avoided) if copy.is_home else copy.targets
+        target = choose_target(candidate, targets, racks, load, self._rng.random, is_urgent=health.is_urgent)
         if target is None:
             return False
         sources = tuple([it.server_id for it in sorted(live, key=lambda it: not it.is_responsive) or [target]])
@@ -219,8 +221,9 @@ class GroupRepairTask:
         if member is None or any(it in healing.copies or it in healing.move_sources for it in group.members):
             return False
         length = self._state.parts.chunks.members(group)[member].length
-        targets = healing.move_targets(group.members[member], health.move_targets(member))
+        targets = healing.move_targets(group.members[member], health.balance_targets(member))
         if budget is not None:
+            targets.sort(key=health.rank)
             targets = list(islice((it for it in targets if budget.take(source, it.server_id, length)), 1))
         return self._order(group, health, WantedCopy(member, Work.MOVE, targets), load)
 
@@ -243,7 +246,7 @@ class GroupRepairTask:
             health = GroupHealth(shape.code, shape.slots, server_set)
             for source, targets in self._monitor.flows.items():
                 member = health.movable_from(source)
-                if member is not None and any(it.server_id in targets for it in health.move_targets(member)):
+                if member is not None and any(it.server_id in targets for it in health.balance_targets(member)):
                     found.append(shape)
                     break
             if number % ASSESSED_PER_SLICE == 0:

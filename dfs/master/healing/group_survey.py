@@ -12,6 +12,7 @@ from dfs.master.healing.survey import MANY, Bucket, Survey, Work
 from dfs.master.state.content.chunkmap import Tally
 from dfs.master.state.content.groups import Shape
 from dfs.net.messages import ErasureStatus, GroupCount
+from dfs.protection import promised_losses
 
 UNUSED = Bucket(Work.TRIM, (-1, 0))  # groups that no file uses
 
@@ -28,7 +29,8 @@ class GroupSurvey:
         self._present_racks = {it.server_id: it.rack for it in server_set if it.availability is Availability.PRESENT}
         self._settled: dict[object, GroupHealth] = {}
         self._sizes: Counter[str] = Counter()
-        self._degraded_count = self._misplaced_count = 0
+        self._degraded_count = self._misplaced_count = self._homeless_count = 0
+        self.weakening_count = 0  # that of the group table when the survey began
 
     def take(self, shape: Shape) -> None:
         if not shape.ids:
@@ -58,7 +60,7 @@ class GroupSurvey:
         health = self._settled.get(key) or GroupHealth(
             shape.code, slots, self.server_set, max(shape.sizes) // len(shape.ids)
         )
-        if key is not None and health.is_placed:
+        if key is not None and health.is_placed and not health.copies:
             self._settled[key] = health
         return health
 
@@ -71,14 +73,16 @@ class GroupSurvey:
         losses, count = health.data_losses(), len(shape.ids)
         counted = self._counts[losses.servers, losses.racks, str(shape.code)]
         counted[0] += count
+        promise = promised_losses(0, shape.code.parity_count, len(self.server_set.rack_sizes))
+        self._homeless_count += count * bool(health.homeless)
         if health.is_degraded:
             self._degraded_count += count
-        elif losses.racks < 1 < len(self.server_set.rack_sizes):
+        elif losses.racks < promise.racks:
             self._misplaced_count += count
         for member, (slot, size) in enumerate(zip(shape.slots, shape.sizes, strict=True)):
             if slot.replication:
                 registered = max(len(slot.servers), health.registered_losses + 1)
-                goal = max(slot.replication, shape.code.parity_count + 1)
+                goal = promised_losses(slot.replication, shape.code.parity_count, 0).servers + 1
                 tally = self._tallies[registered, health.losses_of(member).servers + 1, goal]
                 tally[0] += count
                 tally[1] += size
@@ -115,4 +119,5 @@ class GroupSurvey:
             saved_size=self._sizes["replicated"] - stored,
             degraded_count=self._degraded_count,
             misplaced_count=self._misplaced_count,
+            homeless_count=self._homeless_count,
         )

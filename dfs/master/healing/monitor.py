@@ -15,7 +15,7 @@ from itertools import islice
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.master.deletion.assessor import TrustAssessor
-from dfs.master.deletion.garbage import GRACE_MIN_MS, shortfall
+from dfs.master.deletion.garbage import GRACE_MIN_MS, shortened_grace_ms, shortfall
 from dfs.master.healing.balance import THRESHOLD_DEFAULT, Filled
 from dfs.master.healing.group_survey import GroupSurvey
 from dfs.master.healing.orders import Healing
@@ -67,7 +67,7 @@ class ReplicationMonitor:
     def server_set(self) -> ServerSet:
         now_s, wall_ms = self.clock.monotonic(), self._state.parts.clock_at(self.clock.wall_ms())
         reports, repair_after_s = self._reports, self.config.repair_after_s
-        report_state = reports.confirmed(), reports.unverified()
+        report_state = reports.confirmed(), reports.unverified(), self.config.chunk_size
         return make_server_set(
             self._state.parts.servers.all(), self._view, now_s, wall_ms, repair_after_s, *report_state
         )
@@ -91,6 +91,14 @@ class ReplicationMonitor:
             for seen in filter(None, map(self._view.get, live))
             if any(disk.state in ("ok", "full") for disk in seen.disks)
         )
+
+    def grace_ms(self, server_id: ServerId, surplus_size: int) -> int:
+        """Return `garbage_grace`, or less for a server that is nearly full or has more surplus than room."""
+        grace_ms, seen = round(1000 * self.config.garbage_grace_s), self._view.get(server_id)
+        if seen is None or not seen.has_heartbeat:
+            return grace_ms
+        room = room_of(seen) if surplus_size <= room_of(seen) else 0
+        return shortened_grace_ms(grace_ms, seen.capacity, seen.free, room, self.config.chunk_size)
 
     def released_by_ms(self) -> int:
         """Return the time before which a member must have been released for no reader to need its group any more."""

@@ -42,6 +42,7 @@ class Healing:
         self.repairs = CopyMeter()
         self.moves = CopyMeter()
         self.damaged_count = self.salvage_count = 0  # as in HealingStatus
+        self.partly_lost: frozenset[ChunkHandle] = frozenset()  # the compactor saves what is readable of these
         self.is_settled = False  # balancing cannot move anything more, although utilization still differs
         self.converting: set[ChunkHandle] = (
             set()

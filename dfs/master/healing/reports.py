@@ -136,6 +136,11 @@ class Reports:
         """The number of replicas that appear to belong to lost or replaced master metadata, and so are not deleted."""
         return sum(session.tally.stray_count for session in self.sessions.values())
 
+    @property
+    def foreign_count(self) -> int:
+        """The number of strays that are older than the masters' state."""
+        return sum(session.tally.foreign_count for session in self.sessions.values())
+
     def recount_strays(self, server_id: ServerId) -> None:
         """Presume that a server has no strays left, and request a full report that confirms it."""
         if (session := self.sessions.get(server_id)) is not None and session.tally.stray_count:
@@ -243,6 +248,7 @@ class Reports:
             must_register=False,
             must_report=session.must_report(now_s),
             revoked=self._state.parts.keys.revocations(),
+            activated=self._state.parts.keys.activations(self._state.parts.calendar_ms),
             orders=self._deletions.replica_orders(server_id, session, self._healing.trims),
             copies=copies,
             copy_rate_max=rate_max,

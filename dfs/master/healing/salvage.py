@@ -2,6 +2,9 @@
 
 Ordinary repair starts from an intact replica. If a chunk has none, the leader orders a chunk server to rebuild it block
 by block from the damaged replicas (dfs.chunk.replication.salvage). The leader prefers a server that holds one of them.
+
+If that fails, a block is lost, and with it the same block of every lost member of the erasure group. These chunks are
+*partly lost*: they cannot be copied, so the compactor moves their readable bytes to new chunks.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ class SalvageTask:
 
     async def run_once(self) -> None:
         damaged_count = salvage_count = 0
+        partly_lost: set[ChunkHandle] = set()
         if handles := self._damaged.handles():
             server_set = self._monitor.server_set()
             for number, handle in enumerate(handles, 1):
@@ -51,7 +55,20 @@ class SalvageTask:
                 if holders and not intact and not self._is_decodable(chunk, server_set):
                     salvage_count += bool(chunk.replication)
                     self._order(handle, chunk, holders, server_set)
+                    if self._healing.copies.failure_history(handle) is not None:
+                        partly_lost.update(self._affected(handle, chunk, server_set))
+        self._healing.partly_lost = frozenset(partly_lost)
         self._healing.damaged_count, self._healing.salvage_count = damaged_count, salvage_count
+
+    def _affected(self, handle: ChunkHandle, chunk: ChunkView, server_set: ServerSet) -> list[ChunkHandle]:
+        """Return the chunks of files that are only partly readable because this one cannot be rebuilt."""
+        views = {handle: chunk}
+        if chunk.group is not None:
+            members = self._state.parts.chunks.member_views(chunk.group)
+            holders = ((*view.servers, *self._damaged.servers_of(it)) for it, view in members.items())
+            if sum([bool(_live(server_set.members_of(it))) for it in holders]) >= len(chunk.group.data):
+                views = members
+        return [it for it, view in views.items() if view.replication and not _live(server_set.members_of(view.servers))]
 
     def _is_decodable(self, chunk: ChunkView, server_set: ServerSet) -> bool:
         """Whether the repair of erasure groups computes the chunk from intact members."""

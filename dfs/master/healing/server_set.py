@@ -8,8 +8,9 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from dfs.ids import ServerId
+from dfs.master.deletion.garbage import headroom
 from dfs.master.healing.placement import RackIndex
-from dfs.master.servers.view import ClusterView, Liveness, replaced_servers, room_of, why_ineligible
+from dfs.master.servers.view import ClusterView, Liveness, ServerView, replaced_servers, room_of, why_ineligible
 from dfs.master.state.views import RegisteredServer
 
 
@@ -44,6 +45,12 @@ class ServerSnapshot:
     is_known: bool = True  # this leader has received a heartbeat from it or has declared it dead
     is_verified: bool = True  # a full report since its last start has been reconciled with the chunk map
     is_reachable: bool = True  # see `ClusterView.is_unreachable`
+    kept_free: int = 0  # the part of `room` below the low watermark, which is left to users and to repair
+    has_codec: bool = True  # it can encode and decode erasure groups
+
+    def above_watermark(self) -> ServerSnapshot:
+        """Return this server with only the room that optional copies may use."""
+        return replace(self, room=max(0, self.room - self.kept_free), kept_free=0)
 
 
 class ServerSet:
@@ -69,7 +76,14 @@ class ServerSet:
 
     def fingerprint(self) -> object:
         """Return a value that changes with the state of a server, but not with its load or its exact free space."""
-        return [replace(member, room=min(1, member.room), free=0, load=0, is_responsive=True) for member in self]
+        return [
+            replace(member, room=min(1, member.room), free=0, kept_free=0, load=0, is_responsive=True)
+            for member in self
+        ]
+
+    def topology(self) -> object:
+        """Return a value that changes whenever the protection of unchanged chunks may."""
+        return [(it.server_id, it.rack, it.availability.is_live, it.is_staying) for it in self]
 
     def get(self, server_id: ServerId) -> ServerSnapshot | None:
         return self._members.get(server_id)
@@ -93,6 +107,7 @@ def make_server_set(
     repair_after_s: float,
     confirmed: Collection[ServerId],
     unverified: Collection[ServerId] = (),
+    chunk_size: int = 0,
 ) -> ServerSet:
     """Return the current status of all registered servers, for planning repairs.
 
@@ -126,9 +141,16 @@ def make_server_set(
                 is_known=is_replaced or liveness is Liveness.DEAD or (seen is not None and seen.has_heartbeat),
                 is_verified=server.server_id not in unverified,
                 is_reachable=is_reachable,
+                kept_free=0 if seen is None else _kept_free(seen, chunk_size),
+                has_codec=not view.codec_error(server.server_id),
             )
         )
     return ServerSet(members)
+
+
+def _kept_free(seen: ServerView, chunk_size: int) -> int:
+    room = room_of(seen)
+    return room - headroom(seen.capacity, seen.free, room, chunk_size)
 
 
 def _availability(

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from dfs.ids import ServerId
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.state.content.chunkmap import ReplicaSet
+from dfs.protection import promised_losses, replica_losses
 
 MANY = 2  # chunks with at least this many live replicas share the last slot of `Survey.waiting`
 
@@ -87,6 +88,15 @@ def assess(servers: Sequence[ServerId], goal: int, server_set: ServerSet) -> Ass
     )
 
 
+def removable_replicas(assessment: Assessment) -> list[ServerSnapshot]:
+    """Return the replicas of which any one can be removed without costing the chunk its promised protection."""
+    confirmed = [member for member in assessment.kept if member.is_confirmed]
+    left = len(confirmed) - assessment.surplus
+    needed = promised_losses(left, 0, len({it.rack for it in confirmed}))
+    others = ([it for it in confirmed if it is not member] for member in confirmed)
+    return [member for member, rest in zip(confirmed, others, strict=True) if replica_losses(rest).covers(needed)]
+
+
 def choose_surplus_replica(
     assessment: Assessment, fills: Mapping[ServerId, float], wanted: ServerId | None
 ) -> ServerSnapshot | None:
@@ -96,10 +106,10 @@ def choose_surplus_replica(
     """
     if not assessment.surplus:
         return None
-    confirmed = [member for member in assessment.kept if member.is_confirmed]
-    racks = Counter(member.rack for member in confirmed)
-    unreachable = [member for member in confirmed if not member.is_reachable]
-    crowded = unreachable or [member for member in confirmed if racks[member.rack] > 1] or confirmed
+    racks = Counter(member.rack for member in assessment.kept if member.is_confirmed)
+    spare = removable_replicas(assessment)
+    unreachable = [member for member in spare if not member.is_reachable]
+    crowded = unreachable or [member for member in spare if racks[member.rack] > 1] or spare
     return max(crowded, key=lambda member: (member.server_id == wanted, fills.get(member.server_id, 0.0), member.name))
 
 

@@ -24,9 +24,17 @@ from dfs.master.healing.group_repair import GroupRepairTask, count_dependents
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import MOVE_SOURCES_MAX, UNSEEN_MAX_S, FailureHistory
 from dfs.master.healing.repair import CopyCandidate, CopyPlan, plan_repairs
-from dfs.master.healing.reports import Reports, batches
+from dfs.master.healing.reports import CHANGES_PER_COMMAND, Reports, batches
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
-from dfs.master.healing.survey import Assessment, Bucket, Survey, Work, assess, choose_surplus_replica
+from dfs.master.healing.survey import (
+    Assessment,
+    Bucket,
+    Survey,
+    Work,
+    assess,
+    choose_surplus_replica,
+    removable_replicas,
+)
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness
@@ -197,7 +205,8 @@ class SurplusTask:
         leadership: Leadership,
     ) -> None:
         self.interval_s, self._deletions = monitor.config.heartbeat_interval_s, deletions
-        self._wait_s = max(monitor.config.garbage_grace_s, TRIM_WAIT_BEATS * self.interval_s)
+        self._wait_min_s = TRIM_WAIT_BEATS * self.interval_s
+        self._wait_s = max(monitor.config.garbage_grace_s, self._wait_min_s)
         self._state, self._monitor, self._reports, self._leadership = state, monitor, reports, leadership
         self._healing, self._clock = monitor.healing, monitor.clock
 
@@ -244,14 +253,14 @@ class SurplusTask:
             for handle in handles:
                 chunk = self._state.parts.chunks.view(handle)
                 if chunk is not None and server_id not in chunk.servers:
-                    self._healing.trims.add(server_id, handle, due_s)
+                    self._healing.trims.add(server_id, handle, due_s, chunk.length)
             log.info("surplus_unlisted", server=server.name, count=len(handles))
 
     def _evicted(self, assessment: Assessment, move_source: ServerId | None) -> ServerSnapshot | None:
         """Return the source of a move if it has a draining disk. Removing another replica would repeat the move."""
         if move_source is None or not (assessment.surplus and self._reports.has_draining_disk(move_source)):
             return None
-        return next((it for it in assessment.kept if it.server_id == move_source and it.is_confirmed), None)
+        return next((it for it in removable_replicas(assessment) if it.server_id == move_source), None)
 
     async def _settle(self) -> None:
         """Return surplus replicas to the chunk map if they are needed again, or delete them after the grace period."""
@@ -260,11 +269,13 @@ class SurplusTask:
             return
         await self._leadership.barrier(Deadline.after(self._wait_s))  # a deposed leader must not order deletions
         delete_queues, server_set = self._reports.delete_queues(), self._monitor.server_set()
+        for member in server_set:
+            trims.hasten(member.server_id, self._wait_s - self._grace_s(member.server_id))
         needed: dict[ServerId, list[c.ReplicaChange]] = defaultdict(list)
         survey = self._monitor.survey
         is_short = survey is not None and sum(survey.waiting) + survey.deferred_count > 0
         looked_at = trims if is_short else trims.due(now_s)
-        for number, (server_id, handle, due_s) in enumerate(looked_at, 1):
+        for number, (server_id, handle, _) in enumerate(looked_at, 1):
             if number % SWEPT_PER_SLICE == 0:
                 await asyncio.sleep(0)
             server, queue = server_set.get(server_id), delete_queues.get(server_id)
@@ -276,7 +287,7 @@ class SurplusTask:
             if chunk is None or server_id in chunk.servers:
                 trims.drop(server_id, handle)
             elif self._deletions.is_spare(server_id, handle, counts_late=True):
-                if due_s <= now_s and queue is not None:
+                if trims.is_due(server_id, handle, now_s) and queue is not None:
                     queue.add(ReplicaReport(handle, chunk.length, chunk.crc), now_s)
             elif queue is not None and queue.was_sent(handle) and server.availability is Availability.PRESENT:
                 self._keep(server_id, handle, chunk, assess(chunk.servers, chunk.goal, server_set))
@@ -288,6 +299,11 @@ class SurplusTask:
                     trims.drop(server_id, change.handle)  # first, so that no delete order is sent during the proposal
                 await self._reports.correct(server_id, batch)
             log.info("surplus_listed_again", server_id=server_id, count=len(changes))
+
+    def _grace_s(self, server_id: ServerId) -> float:
+        """Return the grace period of a server's surplus. It is short if the server needs the space."""
+        grace_ms = self._monitor.grace_ms(server_id, self._healing.trims.size_on(server_id))
+        return max(self._wait_min_s, grace_ms / 1000)
 
     def _keep(self, server_id: ServerId, handle: ChunkHandle, chunk: ChunkView, assessment: Assessment) -> None:
         """Undo a replica deletion that was already sent, by asking the same server to copy the chunk.
@@ -401,6 +417,7 @@ class Removal:
         self._damaged, self._pins = view.damaged, pins
         self._state, self._leadership, self._is_dead = state, leadership, is_dead
         self._lock = asyncio.Lock()  # concurrent removals would each count on the other server's replicas
+        self.progress = "waiting for the other masters"
 
     async def sole_replica_count(self, server_id: ServerId) -> int:
         """Count the chunks that the other servers have no registered replica of, and cannot decode without this one."""
@@ -417,6 +434,7 @@ class Removal:
         Raise `Conflict` if it holds the only replica of a chunk, unless `is_forced`, or if it returns during removal.
         """
         async with self._lock:
+            self.progress = "looking for chunks that need the server"
             self._require_dead(server_id)
             await self._wait_for_holds(server_id)
             lost = await self.sole_replica_count(server_id)
@@ -455,7 +473,8 @@ class Removal:
         for handles in self._state.parts.chunks.handles_on(server_id):
             found += handles
             await asyncio.sleep(0)
-        for batch in batches(found):
+        for number, batch in enumerate(batches(found)):
+            self.progress = f"removing replicas from the chunk map: {number * CHANGES_PER_COMMAND} of {len(found)}"
             await self._wait_for_holds(server_id)
             changes = tuple(
                 c.ReplicaChange(handle, False)

@@ -118,6 +118,10 @@ class ReportTally:
         self.has_too_many_orphans = orphans > ORPHANS_MAX and 2 * orphans > count
 
     @property
+    def foreign_count(self) -> int:
+        return sum(page[0] for page in self._pages.values())
+
+    @property
     def stray_count(self) -> int:
         foreign, orphans = (sum(page[index] for page in self._pages.values()) for index in (0, 1))
         return foreign + (orphans if self.has_too_many_orphans else 0)

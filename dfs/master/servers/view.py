@@ -137,6 +137,7 @@ class ServerView:
     copying: tuple[ChunkHandle, ...] = ()
     disk_wait_ms: int = 0
     unexpected_count: int = 0
+    codec_error: str = ""
     scrub: ScrubStatus = NOT_SCRUBBED
     traffic: ClientTraffic | None = None  # what the totals already include; None until the first heartbeat sets it
     level: int = LEVEL_FIRST  # the newest feature level that the server supports
@@ -239,7 +240,7 @@ class ClusterView:
         server.chunk_count, server.active_streams = heartbeat.chunk_count, heartbeat.active_streams
         server.disks = heartbeat.disks
         server.copying, server.disk_wait_ms, server.scrub = heartbeat.copying, heartbeat.disk_wait_ms, heartbeat.scrub
-        server.unexpected_count = heartbeat.unexpected_count
+        server.unexpected_count, server.codec_error = heartbeat.unexpected_count, heartbeat.codec_error
         self._add_traffic(server, heartbeat.traffic)
         server.has_heartbeat = server.probes.has_new_heartbeat = True
         server.promised_size //= 2  # decay, because a new chunk takes a few heartbeats to show up in `free`
@@ -311,6 +312,11 @@ class ClusterView:
         """
         server = self._servers.get(server_id)
         return server is not None and bool(server.probes.failure)
+
+    def codec_error(self, server_id: ServerId) -> str:
+        """Return why a server cannot encode or decode erasure groups, or "" if it can."""
+        server = self._servers.get(server_id)
+        return "" if server is None else server.codec_error
 
     def forget(self, server_id: ServerId) -> None:
         """Drop a server that was removed from the registry."""

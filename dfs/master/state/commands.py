@@ -412,7 +412,8 @@ class NewGroup(Part, frozen=True, array_like=True):
 class FormGroups(m.Message, frozen=True, array_like=True):
     """Atomically dissolve the erasure groups `replaced`, and create `groups` with the parity `chunks`. Reply: Done.
 
-    Fails with `Conflict` if a chunk would survive fewer server losses than its files ask for.
+    Fails with `Conflict` if a chunk would survive fewer server losses than its files ask for. From feature level 5,
+    `chunks` may also have data members, to which the compactor then repoints files.
     """
 
     groups: tuple[NewGroup, ...]

@@ -254,6 +254,20 @@ class ChunkMap:
             for (count, live_count), (chunk_count, size) in totals.items():
                 yield count, live_count, goal, chunk_count, size
 
+    def single_rack_sets(self, racks: Mapping[ServerId, str]) -> Iterator[ReplicaSet]:
+        """Yield the sets that should have several replicas, and have some, but in only one rack of these servers."""
+        for goal, sets in self._sets.items():
+            for servers, replicas in sets.items() if goal > 1 else ():
+                first, last = racks.get(servers[0]) if servers else None, racks.get(servers[-1]) if servers else None
+                if first and last and first != last:  # the fast path for nearly all of them
+                    continue
+                if not is_inline(servers) and len({racks[it] for it in servers if it in racks}) == 1:
+                    yield replicas
+
+    def replication_min(self, handle: ChunkHandle) -> int:
+        """Return the lowest replication factor of the files that use a chunk."""
+        return min(self._by_factor.get(handle) or (self._shards[handle[0]][handle].replicas.goal,))
+
     def sets_to_heal(self) -> Iterator[list[ReplicaSet]]:
         """Yield batches of replica sets (chunks with the same servers and factor), except inline and coded ones.
 
@@ -288,6 +302,10 @@ class ChunkMap:
     def replica_count_of(self, server_id: ServerId) -> int:
         """Count the chunks that have a registered replica on a server. O(replica sets)."""
         return sum(it.count for it in (*self.sets_on(server_id), *self.coded_sets()) if server_id in it.servers)
+
+    def has_replica_on(self, server_id: ServerId) -> bool:
+        by_goal = (*self._sets.values(), *self._coded_sets.values())
+        return any(server_id in servers for sets in by_goal for servers in sets)
 
     def garbage_count_of(self, server_id: ServerId) -> int:
         return self._garbage_counts.get(server_id, 0)
@@ -396,12 +414,13 @@ class ChunkMap:
                 self.inline.drop(handle)
                 self._move(chunk, known, chunk.replicas.goal)
 
-    def drop_replica(self, handle: ChunkHandle, server_id: ServerId) -> None:
+    def drop_replica(self, handle: ChunkHandle, server_id: ServerId, *, is_surplus: bool = False) -> None:
         """Unregister a replica of a chunk or garbage chunk, if present. Garbage is removed with its last replica."""
         chunk = self._find(handle)
         if chunk is None:
             self.forget_garbage(handle, server_id)
         elif server_id in chunk.replicas.servers:
+            self.groups.weakening_count += chunk.replicas.is_coded and not is_surplus
             rest = tuple(known for known in chunk.replicas.servers if known != server_id)
             self._move(chunk, rest, chunk.replicas.goal)
 
@@ -461,6 +480,7 @@ class ChunkMap:
     def _move(self, chunk: Chunk, servers: tuple[ServerId, ...], goal: int) -> None:
         """Give a chunk these servers and this replication factor."""
         if type(chunk) is CodedChunk:
+            self.groups.weakening_count += goal > chunk.replicas.goal and not chunk.group.code.covers(goal)
             with self._reshaping(chunk.group):
                 self._join(chunk, servers, goal)
                 chunk.home = chunk.home if chunk.home in servers else NO_HOME

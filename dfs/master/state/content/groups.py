@@ -1,7 +1,7 @@
 """The erasure groups of the chunk map, indexed by shape (docs/internals/erasure.md).
 
-Groups whose members are on the same servers and have the same targets share a *shape*. A healthy cluster of six servers
-has 15 shapes for 4+2, so the leader assesses its groups without visiting them. Only the chunk map modifies this table.
+Groups whose members are on the same servers and have the same targets share a *shape*. Each set of six servers has 15
+healthy shapes for 4+2, so the leader assesses the groups without visiting them. Only the chunk map modifies this table.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ class GroupTable:
         self._shapes: dict[tuple[Code, tuple[Slot, ...]], Shape] = {}
         self.version = object()  # replaced by every change
         self.parity_size = 0  # of all replicas
+        self.weakening_count = 0  # of lost replicas and raised replication factors; not part of the replicated state
 
     def __len__(self) -> int:
         return len(self._groups)

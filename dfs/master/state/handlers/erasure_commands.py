@@ -11,7 +11,7 @@ from typing import Final
 
 from dfs.erasure import Code
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory, NotFound, ReadOnly
-from dfs.feature_level import LEVEL_ERASURE
+from dfs.feature_level import LEVEL_CODED_COPIES, LEVEL_ERASURE
 from dfs.ids import ChunkHandle, id_text
 from dfs.master.state.cluster.erasure_policies import POLICIES_MAX, Policy
 from dfs.master.state.cluster.topology import why_unplaceable
@@ -83,15 +83,20 @@ def form_groups(parts: StateParts, command: FormGroups) -> m.Done:
     replaced = list(filter(None, map(parts.chunks.groups.get, dict.fromkeys(command.replaced))))
     groups = [Group(Code.parse(new.code), new.members, parts.clock_ms) for new in command.groups]
     members = {handle for group in groups for handle in group.members}
-    parity = {chunk.handle: chunk for chunk in command.chunks}
+    added = {chunk.handle: chunk for chunk in command.chunks}
     check_content(parts, command.chunks, [NewExtent(index, 0, it.length) for index, it in enumerate(command.chunks)])
     if len(members) != sum([len(group.members) for group in groups]):
         raise InvalidArgument("a chunk can be a member of only one erasure group")
-    if parity.keys() != {handle for group in groups for handle in group.parity}:
+    copies = {handle for group in groups for handle in group.data if handle in added}
+    if added.keys() != {handle for group in groups for handle in group.parity} | copies or (
+        copies and parts.level < LEVEL_CODED_COPIES
+    ):
         raise InvalidArgument("the new chunks must be the parity of the new erasure groups")
     for group, new in zip(groups, command.groups, strict=True):
-        _check_placement(parts, group, new, parity)
-        _check_data(parts, group, new, command.replaced)
+        _check_placement(parts, group, new, added)
+        _check_data(parts, group, new, command.replaced, added)
+        if not copies.isdisjoint(group.data):  # the group is dropped unless a file begins to use them
+            group.released_ms = parts.clock_ms
     for group in replaced:
         _check_departures(parts, group, members)
     for group in replaced:
@@ -104,11 +109,11 @@ def form_groups(parts: StateParts, command: FormGroups) -> m.Done:
     return m.Done()
 
 
-def _check_placement(parts: StateParts, group: Group, new: NewGroup, parity: Mapping[ChunkHandle, NewChunk]) -> None:
+def _check_placement(parts: StateParts, group: Group, new: NewGroup, added: Mapping[ChunkHandle, NewChunk]) -> None:
     if not group.code.parity_count < len(new.members) == len(new.homes) <= group.code.width:
         raise InvalidArgument(f"a {group.code} group cannot have {len(new.members)} members and {len(new.homes)} homes")
     parity_homes = new.homes[len(group.data) :]
-    if [parity[handle].servers for handle in group.parity] != [(home,) for home in parity_homes]:
+    if [added[handle].servers for handle in group.parity] != [(home,) for home in parity_homes]:
         raise InvalidArgument("each parity chunk must be stored on its home")
     if new.verifier not in parts.servers or new.verifier in parity_homes:
         raise Conflict("the parity must be verified by a server that did not compute it")
@@ -116,8 +121,16 @@ def _check_placement(parts: StateParts, group: Group, new: NewGroup, parity: Map
         raise Conflict("an erasure group needs distinct servers that are not draining, spread over the racks")
 
 
-def _check_data(parts: StateParts, group: Group, new: NewGroup, replaced: Collection[ChunkHandle]) -> None:
+def _check_data(
+    parts: StateParts,
+    group: Group,
+    new: NewGroup,
+    replaced: Collection[ChunkHandle],
+    added: Mapping[ChunkHandle, NewChunk],
+) -> None:
     for handle, home in zip(group.data, new.homes, strict=False):
+        if handle in added and home in added[handle].servers:
+            continue
         chunk = parts.chunks.view(handle)
         if chunk is None or not chunk.replication or chunk.is_inline:
             raise Conflict(f"chunk {id_text(handle)} is unused or inline")

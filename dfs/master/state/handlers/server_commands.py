@@ -60,7 +60,7 @@ def trim_replicas(parts: StateParts, command: commands.TrimReplicas) -> Done:
     for handle in command.handles:
         chunk = parts.chunks.view(handle)
         if chunk is not None and may_trim(parts, chunk, command.server_id):
-            parts.chunks.drop_replica(handle, command.server_id)
+            parts.chunks.drop_replica(handle, command.server_id, is_surplus=True)
     return Done()
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from dfs.erasure import Code
-from dfs.ids import ServerId
+from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.cluster.topology import rack_limit, rack_sizes, staying_servers
 from dfs.master.state.parts import StateParts
 from dfs.master.state.views import ChunkView, Group
@@ -45,3 +45,12 @@ def may_trim(parts: StateParts, chunk: ChunkView, server_id: ServerId) -> bool:
 def replicas_to_leave(parts: StateParts, chunk: ChunkView) -> int:
     """Return how many replicas a member needs before it may leave its group."""
     return min(chunk.replication, max(1, len(staying_servers(parts.servers.all())))) if chunk.replication else 0
+
+
+def code_to_keep(parts: StateParts, handles: Iterable[ChunkHandle]) -> Code | None:
+    """Return the code that a copy of these chunks needs, because their files' replicas would survive fewer losses."""
+    groups = ((handle, parts.chunks.group_of(handle)) for handle in handles)
+    codes = [
+        it.code for handle, it in groups if it and 0 < parts.chunks.replication_min(handle) <= it.code.parity_count
+    ]
+    return max(codes, key=lambda code: code.parity_count, default=None)

@@ -15,8 +15,12 @@ def space_status(parts: StateParts, live: Collection[ServerId] | None, coded: It
 
     `coded` is the health of the members of erasure groups, which only the leader assesses.
     """
+    return tallied_space(parts, list(parts.chunks.tallies(live)), coded)
+
+
+def tallied_space(parts: StateParts, replicated: Collection[Tally], coded: Iterable[Tally]) -> SpaceStatus:
+    """Do the same for a caller that has the tallies of the chunk map."""
     root = parts.namespace.root
-    replicated = list(parts.chunks.tallies(live))
     stored = sum([registered * size for registered, _, _, _, size in replicated])
     stored += sum([len(row.servers) * row.size for row in parts.chunks.coded_sets()])
     under = under_live = missing = single = 0

@@ -102,6 +102,7 @@ def test_chunk_from_before_a_restore_keeps_its_intact_replicas_when_it_is_commit
             new_chunk_handle(scene.trio.leader.state.parts.incarnation_start_ms - 1),
             list(scene.servers.values()),
         )
+        await scene.store("/other", 3)  # with more strays than chunks, the masters would seem to lack their disks
         scene.trio.group.elect("m2")
         for server in servers[lost_count:]:
             server.put(handle, MIB, 7)

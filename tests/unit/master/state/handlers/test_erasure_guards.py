@@ -216,7 +216,7 @@ def test_new_parity_must_be_on_its_home():
     assert state.refuses(replace(command, chunks=(replace(command.chunks[0], servers=(A2,)), command.chunks[1])))
 
 
-@detects(handlers.form_groups, "if parity.keys() !=", "if False and parity.keys() !=")
+@detects(handlers.form_groups, "if added.keys() !=", "if False and added.keys() !=")
 def test_new_chunks_must_be_the_parity():
     state = State()
     command = state.proposal()

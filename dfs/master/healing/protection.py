@@ -1,0 +1,82 @@
+"""Applies the measure of dfs.protection to the whole cluster, and to the open tails, which repair does not see."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import reduce
+from typing import Final
+
+from dfs.clock import Clock
+from dfs.ids import ChunkHandle, ServerId, allocated_ms
+from dfs.master.healing.group_survey import GroupSurvey
+from dfs.master.healing.server_set import ServerSet
+from dfs.master.servers.view import ClusterView, why_ineligible
+from dfs.master.state.cluster.topology import rack_sizes
+from dfs.master.state.content.chunkmap import Tally
+from dfs.master.state.parts import StateParts
+from dfs.master.state.tree.nodes import File
+from dfs.net.parts import ProtectionStatus
+from dfs.protection import Losses, promised_losses, replica_losses
+
+WEAK_TAIL_MS: Final = 20_000  # the age at which a weak tail is sealed; its successor may get the same chain
+
+
+def protection_status(
+    parts: StateParts, server_set: ServerSet, replicated: list[Tally], groups: GroupSurvey | None, replication: int
+) -> ProtectionStatus:
+    """Compare all data with its promise. `replication` is the cluster's default."""
+    racks = {it.server_id: it.rack for it in server_set if it.availability.is_live}
+    rack_count, found = len(server_set.rack_sizes), list[Losses]()
+    for _, live_count, goal, _, _ in replicated:
+        if goal > 1:
+            found.append(promised_losses(goal, 0, rack_count).at_most(Losses(live_count - 1, live_count - 1)))
+    confined = list(parts.chunks.single_rack_sets(racks)) if rack_count > 1 else []
+    found += [Losses(confined[0].goal - 1, 0)] if confined else []
+    weak_tail_count = 0
+    for (chain, factor), tails in _by_chain(parts).items():
+        promise = promised_losses(factor, 0, rack_count)
+        survived = replica_losses([server_set[it] for it in chain if it in racks])
+        weak_tail_count += 0 if survived.covers(promise) else len(tails)
+        found += [survived.at_most(promise)] if promise.servers else []
+    found += [Losses(it.server_losses, it.rack_losses) for it in groups.status().groups] if groups else []
+    singles = [(count, size) for _, _, goal, count, size in replicated if goal == 1 < replication]
+    unverified = (it for it in server_set if it.availability.is_live and not it.is_verified)
+    fewest = reduce(Losses.at_most, found) if found else (None, None)
+    return ProtectionStatus(
+        server_losses=fewest[0],
+        rack_losses=fewest[1],
+        single_rack_count=sum([it.count for it in confined if sum(map(racks.__contains__, it.servers)) >= it.goal]),
+        weak_tail_count=weak_tail_count,
+        single_copy_count=sum([count for count, _ in singles]),
+        single_copy_size=sum([size for _, size in singles]),
+        is_current=not parts.chunks.groups or _is_current(parts, server_set, groups),
+        unchecked_servers=tuple(sorted(it.name for it in unverified if parts.chunks.has_replica_on(it.server_id))),
+    )
+
+
+def _is_current(parts: StateParts, server_set: ServerSet, groups: GroupSurvey | None) -> bool:
+    if groups is None or groups.weakening_count != parts.chunks.groups.weakening_count:
+        return False
+    return groups.server_set.topology() == server_set.topology()
+
+
+def _by_chain(parts: StateParts) -> dict[tuple[frozenset[ServerId], int], list[ChunkHandle]]:
+    """Return the open tails by their servers and replication factor."""
+    found = defaultdict[tuple[frozenset[ServerId], int], list[ChunkHandle]](list)
+    for tail in parts.tails.all():
+        if isinstance(file := parts.find(tail.path), File):
+            found[frozenset(tail.servers), file.replication].append(tail.handle)
+    return found
+
+
+def improvable_tails(parts: StateParts, view: ClusterView, clock: Clock, size: int) -> set[ChunkHandle]:
+    """Return the tails that lack their promised protection, and would have more on the servers that can take `size`."""
+    now_s, now_ms, servers = clock.monotonic(), parts.clock_at(clock.wall_ms()), parts.servers.all()
+    able = (it for it in servers if not why_ineligible(it, view, now_s, now_ms, size))
+    possible = replica_losses([it for it in able if not view.is_unreachable(it.server_id)])
+    rack_count, found = len(rack_sizes(servers)), set[ChunkHandle]()
+    for (chain, factor), tails in _by_chain(parts).items():
+        survived = replica_losses(list(filter(None, map(parts.servers.get, chain))))
+        if not survived.covers(possible.at_most(promised_losses(factor, 0, rack_count))):
+            found.update(it for it in tails if now_ms - allocated_ms(it) >= WEAK_TAIL_MS)
+    return found
