@@ -17,6 +17,7 @@ from functools import partial
 from typing import TypeVar
 
 from dfs import errors
+from dfs.chunk.erasure.codec import codec_error
 from dfs.chunk.master_addresses import MasterAddresses
 from dfs.chunk.replication.replicator import Replicator
 from dfs.chunk.storage.marks import MarkFiles
@@ -165,6 +166,7 @@ class Heartbeats:
                 mark=self.marks.mark,
                 evicting=self.evicting(),
                 traffic=self.traffic(),
+                codec_error=codec_error() if self.cluster.has_groups else "",  # most clusters never load the library
             ),
             m.HeartbeatReply,
             max(REPLY_TIMEOUT_S, self.interval_s),

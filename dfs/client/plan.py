@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from msgspec.structs import astuple
+
 from dfs.checksum import BLOCK_SIZE
 from dfs.clock import Deadline
 from dfs.errors import IDLE_CLOSED, Conflict, DfsError, Retry
@@ -135,7 +137,7 @@ def located_in(page: LocateReply) -> list[Located]:
     """Return the extents of a reply with their file offsets and replicas."""
     found, offset = [], page.first_offset
     for index, extent in enumerate(page.extents, max(0, page.first_extent)):
-        found.append(Located(index, offset, extent, pick(page.servers, extent.replicas)))
+        found.append(Located(index, offset, extent, sources_of(page.servers, extent)))
         offset += extent.length
     return found
 
@@ -162,7 +164,7 @@ def plan_reads(page: LocateReply, first_index: int, *, start: int, end: int, pie
                 length=stop - position,
                 block_offset=block_offset,
                 block_length=block_end - block_offset,
-                replicas=pick(page.servers, extent.replicas),
+                replicas=sources_of(page.servers, extent),
             )
             position = stop
         offset += extent.length
@@ -171,6 +173,18 @@ def plan_reads(page: LocateReply, first_index: int, *, start: int, end: int, pie
 def pick(servers: Sequence[ServerInfo], indexes: Iterable[int]) -> tuple[ServerInfo, ...]:
     """Return the servers at the given indexes of a master's reply, skipping indexes that are out of range."""
     return tuple(servers[place] for place in indexes if 0 <= place < len(servers))
+
+
+class Decoder(ServerInfo, frozen=True, array_like=True, gc=False):
+    """A server that has no replica of a chunk, but computes its bytes from the erasure group on request."""
+
+
+def sources_of(servers: Sequence[ServerInfo], extent: LocatedExtent) -> tuple[ServerInfo, ...]:
+    """Return the servers of a master's reply that can supply a chunk: its replicas, then its decoders."""
+    replicas = pick(servers, extent.replicas)
+    if not extent.decoders:
+        return replicas
+    return (*replicas, *(Decoder(*astuple(server)) for server in pick(servers, extent.decoders)))
 
 
 def clip_range(size: int, offset: int, length: int | None) -> tuple[int, int]:

@@ -18,7 +18,7 @@ from typing import Final
 from dfs.checksum import BLOCK_SIZE
 from dfs.client.local_files import write_new
 from dfs.client.parallel import Cancellation, in_order
-from dfs.client.plan import SERVER_BAD_S, ReadPlan, pick
+from dfs.client.plan import SERVER_BAD_S, ReadPlan, pick, sources_of
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.requests import BlockReading, IntoMemory
 from dfs.clock import Deadline
@@ -201,9 +201,9 @@ def read_blocks(
     """Read and verify whole checksum blocks of a chunk whose replicas index `servers`. `path` is for error messages."""
     start, size = blocks.start, len(blocks)
     extent = LocatedExtent(
-        chunk.handle, start, size, chunk.length, chunk.crc, chunk.token, chunk.replicas, chunk.content
+        chunk.handle, start, size, chunk.length, chunk.crc, chunk.token, chunk.replicas, chunk.content, chunk.decoders
     )
-    plan = ReadPlan(start // BLOCK_SIZE, extent, 0, start, size, start, size, pick(servers, chunk.replicas))
+    plan = ReadPlan(start // BLOCK_SIZE, extent, 0, start, size, start, size, sources_of(servers, extent))
     data = memoryview(bytearray(size))
     reading = BlockReading(plan, cancellation, IntoMemory(start, data))
     reader.read(reading, relocate=_no_relocation, path=path)

@@ -11,12 +11,15 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from dfs.checksum import BLOCK_SIZE, Buffer
-from dfs.erasure import Code
-from dfs.errors import InternalError, Unsupported
+from dfs.erasure import DATA_COUNT_MAX, PARITY_COUNT_MAX, Code
+from dfs.errors import DfsError, InternalError, Unsupported
+from dfs.log import get_logger
 from dfs.system.allocator import retain_buffers
 
 _POLYNOMIAL: Final = 0x11D
 _VECTOR_SIZE: Final = 32  # bytes per member in the self-check, repeated to fill a block
+
+log = get_logger(__name__)
 
 
 class Codec:
@@ -27,7 +30,7 @@ class Codec:
         self._code = code
         try:
             from pyeclib.ec_iface import ECDriver, ECDriverError  # noqa: PLC0415 - most clusters never need it
-        except ImportError as error:
+        except (ImportError, OSError) as error:
             raise _unavailable(str(error)) from None
         self._library_error = ECDriverError
         try:
@@ -72,6 +75,17 @@ class Codec:
 def codec_for(code: Code) -> Codec:
     retain_buffers()  # each stripe allocates and frees several blocks, also inside the library
     return Codec(code)
+
+
+@functools.cache
+def codec_error() -> str:
+    """Return why this process cannot encode or decode, or "" if it can."""
+    try:
+        Codec(Code(DATA_COUNT_MAX, PARITY_COUNT_MAX))
+    except DfsError as error:
+        log.error("codec_unusable", reason=error.message)
+        return error.message
+    return ""
 
 
 def padded(block: bytes) -> bytes:

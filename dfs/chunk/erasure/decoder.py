@@ -13,6 +13,8 @@ from functools import partial
 from itertools import pairwise
 from typing import Final, Self, TypeVar
 
+from msgspec.structs import replace
+
 from dfs import errors
 from dfs.checksum import BLOCK_SIZE, EdgeChecksumCache, block_checksums, covering
 from dfs.chunk.erasure.layouts import LayoutCache
@@ -46,15 +48,15 @@ class Decoder:
         self._lock = threading.Lock()
         self._footers: dict[ChunkHandle, Footer] = {}
 
-    def open(self, handle: ChunkHandle) -> DecodedReplica | None:
+    def open(self, handle: ChunkHandle, *, must_decode: bool = False) -> DecodedReplica | None:
         """Open a chunk of which this server has no intact replica, or return None if it should not be decoded.
 
-        A chunk with a healthy home is refused, which makes the client locate it again.
+        Without `must_decode`, a chunk with a healthy home is refused, which makes the client locate it again.
         """
         found = self._layouts.get(handle)
         if found.group is None or all(member.handle != handle for member in found.group.data):
             return None
-        if not (found.is_degraded or handle in self._access.store.changes.damage):
+        if not (must_decode or found.is_degraded or handle in self._access.store.changes.damage):
             return None
         footer = self._footers.get(handle)
         if footer is None:
@@ -106,10 +108,18 @@ class Decoder:
             ) from None
 
     def _run_once(self, handle: ChunkHandle, group: GroupLayout, read: Callable[[StripeReader, int], T]) -> T:
-        with self._slots, StripeReader(self._access, group, READ_STALLS_S) as reader:
+        with self._slots, StripeReader(self._access, _bypassing(group, handle), READ_STALLS_S) as reader:
             result = read(reader, reader.position_of(handle))
         self._decoded.add("read", reader.decoded_size)
         return result
+
+
+def _bypassing(group: GroupLayout, handle: ChunkHandle) -> GroupLayout:
+    """Make the replicas of a member the last resort. They have failed its reader, and may stall this server too."""
+    data = (
+        replace(it, sources=(), fallbacks=it.sources + it.fallbacks) if it.handle == handle else it for it in group.data
+    )
+    return replace(group, data=tuple(data))
 
 
 def _placement(group: GroupLayout) -> list[tuple[ChunkHandle, set[str]]]:

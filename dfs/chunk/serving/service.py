@@ -263,7 +263,7 @@ class ChunkService:
             return False
         begun_s, deadline = time.perf_counter(), received.deadline(READ_TIME_MAX_S)
         with self._degraded_reads:
-            if (opened := self._decoder.open(request.handle)) is None:
+            if (opened := self._decoder.open(request.handle, must_decode=request.must_decode)) is None:
                 return False
             if isinstance(request, m.ReadRanges):
                 size = ranges_size(request.handle, request.offsets, request.lengths)

@@ -1,5 +1,7 @@
 """Read a chunk from the nearest healthy replica, with failover and hedged reads.
 
+For a member of an erasure group, the servers that can decode it take the place of further replicas.
+
 A read has no overall deadline; it fails only when it stops making progress.
 
 Hedging follows Dean and Barroso, The Tail at Scale (CACM 2013): wait for a high quantile of recent latencies, then send
@@ -21,7 +23,7 @@ from weakref import WeakSet
 from dfs import errors
 from dfs.checksum import BLOCK_SIZE
 from dfs.client.parallel import Cancellation
-from dfs.client.plan import Located, MissingReplicas, Relocate, ServerHealth, backoff_s, patience_s
+from dfs.client.plan import Decoder, Located, MissingReplicas, Relocate, ServerHealth, backoff_s, patience_s
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas
 from dfs.client.read.requests import Asked, ChunkRead, RangeReading, Slice, check_range, inline_content
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, stalled
@@ -41,6 +43,7 @@ READ_TIME_S = 600.0  # the deadline sent to the server for a whole read; the cli
 AHEAD_TIME_S = 30.0  # the same for readahead; a reader that resumes later sends a new request
 VERIFY_TIMEOUT_S = 5.0  # for a server to verify a suspect replica; it continues after the client stops waiting
 RELOCATE_TIMEOUT_S = 1.0  # for a lookup before a read, which can also proceed with the known locations
+DECODER_DISTANCE: Final = 3
 QUANTILE: Final = 0.95  # of recent first-byte latencies
 SAMPLES_MAX: Final = 200  # latencies kept for each size class
 SAMPLES_MIN: Final = 20  # samples needed before the quantile is used
@@ -144,12 +147,12 @@ class ReplicaReader:
                 raise _unreadable(reading, path) from None
 
     def _have_all_failed(self, extent: LocatedExtent, servers: Sequence[ServerInfo], now_s: float) -> bool:
-        """Return whether each of a chunk's known servers has recently failed or did not have the chunk."""
+        """Return whether each known server with a replica has recently failed or did not have the chunk."""
         missing = self._missing.among(extent.handle, servers, now_s)
         if not (missing or self._health.has_recent_failures(now_s)):
             return False
         bad = self._health.bad(now_s)
-        return all(server.server_id in bad or server in missing for server in servers)
+        return all(server.server_id in bad or server in missing or type(server) is Decoder for server in servers)
 
     def _relocate_first(self, reading: ChunkRead, relocate: Relocate) -> None:
         """Locate a chunk again before reading it, so that not every piece of a stream waits for its only server."""
@@ -190,7 +193,7 @@ class ReplicaReader:
             wait_s = self.patience_s(len(view))
             error = None
             try:
-                request = ReadRanges(extent.handle, extent.token, (offset,), (len(view),))
+                request = ReadRanges(extent.handle, extent.token, (offset,), (len(view),), type(server) is Decoder)
                 deadline = Deadline(now_s + wait_s + self.stall_s())
                 reply = channel.ask(request, ReadRangesReply, deadline, wait_s=wait_s, payload=view)
                 if reply is not None:
@@ -225,7 +228,8 @@ class ReplicaReader:
             connect = Deadline(now_s + patience_s(CONNECT_TIMEOUT_S, self._timeout_s))
             channel = self._pool.take(server.address, connect, bulk=True)
             try:
-                channel.send(ReadChunk(extent.handle, extent.token, start, length), Deadline(now_s + AHEAD_TIME_S))
+                request = ReadChunk(extent.handle, extent.token, start, length, must_decode=type(server) is Decoder)
+                channel.send(request, Deadline(now_s + AHEAD_TIME_S))
             except BaseException:
                 channel.close()
                 raise
@@ -322,7 +326,12 @@ class ReplicaReader:
         return order
 
     def _distance(self, server: ServerInfo) -> int:
-        """Return the network distance to a server: 0 on this machine, 1 in the client's rack, 2 otherwise."""
+        """Return the network distance to a server: 0 on this machine, 1 in the client's rack, 2 otherwise.
+
+        A decoder reads several other servers, so it is farther than any replica.
+        """
+        if type(server) is Decoder:
+            return DECODER_DISTANCE
         distance = self._distances.get(server.address)
         if distance is None:
             is_near = bool(self._rack) and server.rack == self._rack
@@ -361,7 +370,7 @@ class ReplicaReader:
         now_s = time.monotonic()
         connect = Deadline(now_s + min(CONNECT_TIMEOUT_S, reading.stall_s))
         with self._pool.channel(server.address, connect, bulk=True) as channel, reading.cancellation.watched(channel):
-            channel.send(reading.request(), Deadline(now_s + READ_TIME_S))
+            channel.send(reading.request(must_decode=type(server) is Decoder), Deadline(now_s + READ_TIME_S))
             yield Asked(server, channel, time.monotonic())
 
     def _read_locally(self, server: ServerInfo, reading: ChunkRead) -> None:

@@ -15,7 +15,16 @@ from dfs import errors
 from dfs.checksum import BLOCK_SIZE, combine, crc32c
 from dfs.client.local_files import NewFile, check_absent, is_special, local_error, open_special
 from dfs.client.parallel import Cancellation, Meter, in_order
-from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, ReadPlan, clip_range, located_in, pick, plan_reads
+from dfs.client.plan import (
+    MOVES_MAX,
+    ExtentMoved,
+    Located,
+    ReadPlan,
+    clip_range,
+    located_in,
+    plan_reads,
+    sources_of,
+)
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.local_replicas import PIECE_SIZE as MEMORY_PIECE_SIZE
@@ -327,7 +336,7 @@ class Download:
         (extent,) = page.extents
         if extent.chunk_length > m.STORE_SIZE_MAX or extent.length != version.status.size:
             return None
-        return Located(0, 0, extent, pick(page.servers, extent.replicas))
+        return Located(0, 0, extent, sources_of(page.servers, extent))
 
     def _pieces(self, version: FileVersion, tasks: Iterator[Task]) -> Iterator[memoryview]:
         buffers = BufferPool(STREAM_PIECE_SIZE + BLOCK_SIZE, STREAM_BUFFERS)

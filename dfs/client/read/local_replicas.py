@@ -23,7 +23,7 @@ from typing import Final
 
 from dfs.checksum import BLOCK_SIZE, CRC_SIZE, block_count, combine_blocks, first_bad_block
 from dfs.client.local_files import SharedFd
-from dfs.client.plan import ReadPlan, patience_s
+from dfs.client.plan import Decoder, ReadPlan, patience_s
 from dfs.clock import NOW, Deadline
 from dfs.errors import ChunkCorrupt, DfsError
 from dfs.ids import ChunkHandle, ServerId, id_text
@@ -163,7 +163,7 @@ class LocalReplicas:
 
         Small chunks are never read locally, because they share volume files with other chunks.
         """
-        if extent.chunk_length <= STORE_SIZE_MAX:
+        if extent.chunk_length <= STORE_SIZE_MAX or type(server) is Decoder:
             return None
         key = (server.server_id, extent.handle)
         now_s = time.monotonic()

@@ -196,9 +196,9 @@ class BlockReading(_ChunkRead):
         """The number of bytes still to read."""
         return self.plan.block_end - self._position
 
-    def request(self) -> m.ReadChunk:
+    def request(self, *, must_decode: bool) -> m.ReadChunk:
         """Return the request for the remaining bytes."""
-        return m.ReadChunk(self.extent.handle, self.extent.token, self._position, self.left)
+        return m.ReadChunk(self.extent.handle, self.extent.token, self._position, self.left, must_decode=must_decode)
 
     def receive(self, channel: Channel) -> None:
         """Receive the server's reply to `request`. Data that was verified is kept even if later data is corrupt."""
@@ -286,10 +286,10 @@ class RangeReading(_ChunkRead):
             stop += 1
         return self._slices[self._done : stop]
 
-    def request(self) -> m.ReadRanges:
+    def request(self, *, must_decode: bool) -> m.ReadRanges:
         slices = self._next()
         offsets, lengths = tuple(part.offset for part in slices), tuple(len(part.view) for part in slices)
-        return m.ReadRanges(self.extent.handle, self.extent.token, offsets, lengths)
+        return m.ReadRanges(self.extent.handle, self.extent.token, offsets, lengths, must_decode)
 
     def receive(self, channel: Channel) -> None:
         deadline = Deadline.after(self.stall_s)

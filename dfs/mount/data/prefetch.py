@@ -214,5 +214,6 @@ def _extents(file: _File) -> tuple[LocatedExtent, ...]:
         if data := file.data:
             return (LocatedExtent(chunk.handle, 0, len(data), len(data), crc32c(data), b"", (), data),)
         place = chunk.handle, extent.offset, extent.length
-        found.append(LocatedExtent(*place, chunk.length, chunk.crc, chunk.token, chunk.replicas, chunk.content))
+        sources = chunk.replicas, chunk.content, chunk.decoders
+        found.append(LocatedExtent(*place, chunk.length, chunk.crc, chunk.token, *sources))
     return tuple(found)
