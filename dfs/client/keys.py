@@ -76,6 +76,10 @@ class Keys(Caller):
         number = self._secret.number
         return self._change(lambda call: m.RotateKey(call, name, number, expires_ms), m.KeyReply).key
 
+    def enable(self, name: str) -> m.KeyRecord:
+        """Enable a key that an import, a restore or a rollback has disabled. Its secret does not change."""
+        return self._change(lambda call: m.EnableKey(call, name), m.KeyReply).key
+
     def revoke(self, name: str, *, key_id: bytes = b"") -> m.KeyRecord:
         """Invalidate a key permanently and release its locks. With `key_id`, only if the key has that ID."""
         return self._change(lambda call: m.RevokeKey(call, name, key_id), m.KeyReply).key

@@ -94,5 +94,5 @@ def restore_steps(wanted: MetadataCopy, write: CommandWriter) -> list[RecoverySt
         commands = write.import_file(host, file, wanted.summary, masters, REPLACE)
         steps.append(RecoveryStep(f"Import it on every master. {keeping}", commands))
     steps.append(RecoveryStep("Start the masters.", write.start(masters)))
-    title = "Check the files. Access keys are disabled; `dfs key rotate NAME` enables one."
+    title = "Check the files. Access keys are disabled; review each, then run `dfs key enable NAME`."
     return [*steps, RecoveryStep(title, write.here("fsck /"))]

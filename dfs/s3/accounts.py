@@ -151,7 +151,10 @@ class Accounts:
                 return self._node.keys.get(key_id)
         except NotFound:
             pass
-        raise S3Error("InvalidAccessKeyId", "The access key ID does not exist; create a key with `dfs key create`.")
+        raise S3Error(
+            "InvalidAccessKeyId",
+            "The access key ID does not exist; create a key with `dfs key create`. If it did exist, see `dfs status`.",
+        )
 
 
 def _secret_of(node: DfsClient, record: KeyRecord) -> str:
@@ -168,4 +171,5 @@ def _secret_of(node: DfsClient, record: KeyRecord) -> str:
 
 def _require_active(record: KeyRecord) -> None:
     if (status := record.status(int(time.time() * 1000))) != "active":
-        raise KeyRefused("InvalidAccessKeyId", f"The access key is {status}.", record, is_authenticated=True)
+        todo = " See `dfs status` and `dfs key enable`." if status == "disabled" else ""
+        raise KeyRefused("InvalidAccessKeyId", f"The access key is {status}.{todo}", record, is_authenticated=True)

@@ -207,6 +207,8 @@ def refusals(node: DfsClient, choices: Sequence[Choice]) -> Iterator[str]:
 
 
 def _remedy(choice: Choice, key: KeyRecord) -> str:
+    if key.state is KeyState.DISABLED:
+        return f"enable the key with `dfs key enable {key.name}`"
     if key.state is not KeyState.REVOKED:
         return f"enable the key with `dfs key rotate {key.name}`"
     if choice.key:

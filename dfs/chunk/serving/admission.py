@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from dfs.chunk.heartbeat import ClusterFacts
 from dfs.chunk.storage.backups import BACKUP_MESSAGES
@@ -71,6 +71,12 @@ def handle_of(request: Any) -> ChunkHandle:
     return handle
 
 
+class _Revocation(NamedTuple):
+    generation: int  # the lowest that is valid
+    since_ms: int
+    until_ms: int
+
+
 class Admission:
     """Decides which connections and requests a chunk server accepts. Thread-safe."""
 
@@ -83,24 +89,32 @@ class Admission:
         self._ranges = KeyShares("bytes of range reads", RANGES_MEMORY_MAX)
         self._records = KeyShares("bytes of records", APPENDS_SIZE_MAX)
         self.gate = KeyGate(self._admit_connection)
-        self._revoked: dict[bytes, tuple[int, int]] = {}  # by key ID: lowest valid generation, and when to forget it
+        self._revoked: dict[bytes, _Revocation] = {}  # by key ID
         cluster.on_reply = self._update_revoked
 
     def _update_revoked(self, reply: m.HeartbeatReply) -> None:
         """Apply the revocations in a heartbeat reply, and close the connections of those keys.
 
         An entry is kept until all tokens issued before it have expired, so a deposed leader cannot undo a revocation.
+        Only a key that was enabled after that revocation arrived becomes valid again.
         """
         now_ms = self._cluster.now_ms()
-        revoked = {key_id: entry for key_id, entry in self._revoked.items() if entry[1] > now_ms}
+        revoked = {key_id: entry for key_id, entry in self._revoked.items() if entry.until_ms > now_ms}
+        for key_id, generation, enabled_ms in reply.activated:
+            if (entry := revoked.get(key_id)) is not None and entry.since_ms <= enabled_ms:
+                revoked[key_id] = entry._replace(generation=generation)
         for key_id, generation in reply.revoked:
-            revoked[key_id] = max(generation, revoked.get(key_id, (0,))[0]), now_ms + REVOKED_KEEP_MS
+            if (entry := revoked.get(key_id)) is None or entry.generation < generation:
+                entry = _Revocation(generation, reply.clock_ms or now_ms, 0)
+            if entry.generation == generation:  # otherwise the leader no longer confirms the entry
+                revoked[key_id] = entry._replace(until_ms=now_ms + REVOKED_KEEP_MS)
         self._revoked = revoked
         if revoked:
             self.gate.close(self._is_revoked)
 
     def _is_revoked(self, caller: Caller) -> bool:
-        return caller.generation < self._revoked.get(caller.key_id, (0,))[0]
+        entry = self._revoked.get(caller.key_id)
+        return entry is not None and caller.generation < entry.generation
 
     def _check_not_revoked(self, caller: Caller) -> None:
         """Raise the error that clients of all releases expect. The library reports it as `AuthenticationFailed`."""

@@ -166,6 +166,27 @@ def key_rotate(cli: Cli, name: str, expires_ms: int | None, file: str | None, fo
     _report(key, "rotated", target, as_json=as_json)
 
 
+@key_command.command("enable", cls=Command)
+@click.argument("names", nargs=-1, required=True)
+@json_option
+@pass_cli
+def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
+    """Enable keys that a restore, an import or a rollback has disabled, with their secrets unchanged.
+
+    The restored metadata lacks later revocations and rotations, so review each key first. Revoke a key that was revoked
+    since, and rotate one that was rotated since: enabling it would make its old secret valid again.
+    """
+    failures, keys = cli.failures(), []
+    for name in names:
+        with failures.catch():
+            keys.append(cli.client.keys.enable(name))
+    if as_json:
+        output.print_json_array(map(key_json, keys))
+    else:
+        output.lines(f"enabled access key {key.name}" for key in keys)
+    failures.finish()
+
+
 @key_command.command("revoke", cls=Command)
 @click.argument("name")
 @json_option
@@ -218,7 +239,8 @@ def disabled_keys_notice(keys: Iterable[KeyRecord]) -> list[str]:
     """Return the line that explains the keys disabled by an import or a restore, if there are any."""
     count = len(disabled_keys(keys))
     why = "imported or restored metadata may predate a revocation"
-    text = f"{output.count_text(count, 'access key')} disabled, because {why}; `dfs key rotate NAME` enables a key"
+    todo = "review them, and run `dfs key enable NAME`, or `dfs key rotate NAME` for a new secret"
+    text = f"{output.count_text(count, 'access key')} disabled, because {why}; {todo}"
     return [text] if count else []
 
 

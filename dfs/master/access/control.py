@@ -16,6 +16,7 @@ from msgspec.structs import asdict, replace
 
 from dfs.clock import Clock
 from dfs.errors import (
+    IN_PROGRESS,
     AccessDenied,
     AuthenticationFailed,
     DfsError,
@@ -260,6 +261,8 @@ class AccessControl:
             self._applied.setdefault(request.call, [])
 
     def _audited(self, request: m.Message, context: RequestContext, reply: m.Message) -> m.Message:
+        if isinstance(reply, m.ErrorReply) and reply.details.get(IN_PROGRESS) == "joined":
+            return reply  # the start and the result of a task are recorded
         if _is_audited(request) or (isinstance(reply, m.ErrorReply) and reply.code in DENIALS):
             applied = self._applied.pop(request.call, None) if isinstance(request, m.Mutation) else None
             origin = context.origin if isinstance(context, ForwardedContext) else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections.abc import Iterator
@@ -12,12 +13,12 @@ import pytest
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import SYSTEM_CLOCK, Deadline
-from dfs.errors import AccessDenied, AuthenticationFailed, ConfigError, ConnectionFailed, NotFound
+from dfs.errors import AccessDenied, AuthenticationFailed, ConfigError, ConnectionFailed, DfsError, NotFound
 from dfs.master.access.audit import AuditLog
 from dfs.master.state.queries import confinement
 from dfs.net.blocking.channel import Channel
 from dfs.net.key_file import KeyFile
-from dfs.testing.cluster import ClusterUnderTest
+from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level
 
@@ -249,8 +250,17 @@ def test_real_master_disconnects_audits_and_disables_after_import(tmp_path: Path
         run("up")
         with DfsClient(access) as alice, pytest.raises(AuthenticationFailed, match="was disabled"):
             alice.stat("/alice")
+        assert run("key", "enable", "alice") == "enabled access key alice\n"
+        with DfsClient(access) as alice:  # the chunk servers have been told that it is disabled
+            wait_until(lambda: _can_put(alice), 30, "the chunk servers accept the key")
         run("key", "rotate", "alice", "--output", tmp_path / "key", "--force")
         with DfsClient(ClusterAccess.from_key_file(tmp_path / "key")) as alice:
             alice.put(bytes(100_000), "/alice/g", replication=1)
     finally:
         cluster.close()
+
+
+def _can_put(client: DfsClient) -> bool:
+    with contextlib.suppress(DfsError):
+        return bool(client.put(bytes(100_000), "/alice/enabled", replication=1))
+    return False

@@ -155,8 +155,8 @@ def test_a_missing_node_directory_is_refused_until_the_operator_recovers_it(tmp_
     assert "# start `dfs serve`" in steps
     assert refused.run_cli(*re.search(r"(?m)^ +dfs (admin restore .*)", steps)[1].split()).returncode == 0
     with running_serve(tmp_path / "m1") as serve, serve.gateway.boto3(CHOSEN) as s3:
-        assert "`dfs key rotate s3-admin`" in serve.log.partition("dfs is ready")[2]
-        assert serve.run_cli("key", "rotate", "s3-admin").returncode == 0
+        assert "`dfs key enable s3-admin`" in serve.log.partition("dfs is ready")[2]
+        assert serve.run_cli("key", "enable", "s3-admin").returncode == 0
         headers = serve.gateway.signed_headers(CHOSEN, "GET", "/", b"")
         wait_until(lambda: serve.gateway.send("GET", "/", b"", headers)[0] == 200, WAIT_S, "the key is enabled")
         assert stored(s3) == OBJECTS

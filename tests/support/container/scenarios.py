@@ -256,7 +256,7 @@ def test_lost_metadata_is_recovered_in_a_temporary_container():
     recover = documented("back-up-and-restore", 2)
     shell(recover.replace("admin recover", re.search(r"(?m)^ +dfs (admin restore .*)", shell(recover))[1]))
     start()
-    shell("docker exec dfs dfs key rotate s3-admin")
+    shell("docker exec dfs dfs key enable s3-admin")
     assert contents(client()) == OBJECTS
 
 

@@ -77,11 +77,11 @@ def all_masters(drill: Drill) -> None:
             drill.block(number, "the-metadata")
         advice = drill.recover(2)
         assert advice.state_of(backup) == "newest"
-        assert "dfs key rotate" in drill.follow(advice.commands, 2)
+        assert "dfs key enable" in drill.follow(advice.commands, 2)
         drill.forget(lost)
         drill.store()
     drill.refused(CLIENT, "DFS_KEY_FILE=app.key dfs ls /", "was disabled")
-    drill.type(CLIENT, "dfs key rotate app -f -o app.key; DFS_KEY_FILE=app.key dfs ls /")
+    drill.type(CLIENT, "dfs key enable app; DFS_KEY_FILE=app.key dfs ls /")
     _delete_strays(drill)
 
 

@@ -48,9 +48,13 @@ def valid_key(keys: KeyTable, caller: Caller, now_ms: int) -> m.KeyRecord:
     """Return the record of the calling key; raise `AuthenticationFailed` with the reason if it is not valid."""
     key = keys.get(caller.key_id)
     if key is None:
-        raise AuthenticationFailed(f"the cluster has no access key with the ID {caller.key_id.hex()}; {_ASK}")
+        todo = _ASK if len(keys) else f"{_ASK}, or to run `dfs status`, because the masters have no keys at all"
+        raise AuthenticationFailed(f"the cluster has no access key with the ID {caller.key_id.hex()}; {todo}")
     if (status := key.status(now_ms)) != "active":
-        raise AuthenticationFailed(f"access key {key.name!r} {_REASONS[status]}; {_ASK}")
+        todo = (
+            "ask the administrator to check `dfs status` and to run `dfs key enable`" if status == "disabled" else _ASK
+        )
+        raise AuthenticationFailed(f"access key {key.name!r} {_REASONS[status]}; {todo}")
     if (caller.generation, caller.secret_number) != (key.generation, key.secret_number):
         raise AuthenticationFailed(f"access key {key.name!r} was rotated, and this secret is no longer valid; {_ASK}")
     return key

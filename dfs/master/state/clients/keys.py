@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import nsmallest
+from itertools import takewhile
 from typing import Final
 
 import msgspec
@@ -105,6 +106,12 @@ class KeyTable:
                 if index < REVOCATIONS_MIN or changed[0].changed_ms - key.changed_ms < REVOCATIONS_KEPT_MS
             )
         return self._revocations
+
+    def activations(self, now_ms: int) -> tuple[tuple[bytes, int, int], ...]:
+        """Return (key ID, generation, time) for the active keys whose revocation a chunk server may still remember."""
+        recent = takewhile(lambda key: now_ms - key.changed_ms < REVOCATIONS_KEPT_MS, reversed(self._keys.values()))
+        active = (key for key in recent if key.state is KeyState.ACTIVE and key.changed_ms != key.created_ms)
+        return tuple((key.key_id, key.generation, key.changed_ms) for key in active)
 
     def check_invariants(self) -> None:
         assert len(self._keys) <= KEYS_MAX, f"{len(self._keys)} access keys exceed the limit"

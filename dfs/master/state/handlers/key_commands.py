@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NotADirectory, NotFound
-from dfs.feature_level import LEVEL_KEYS
+from dfs.feature_level import LEVEL_ENABLED_KEYS, LEVEL_KEYS
 from dfs.master.state.clients.keys import FIRST_GENERATION
 from dfs.master.state.handlers.tree_commands import make_directory
 from dfs.master.state.operations.declarations import Change, mutation
@@ -94,17 +94,36 @@ def rotate_key(parts: StateParts, command: m.RotateKey) -> m.KeyReply:
     """Move a key to a new generation.
 
     A disabled key comes from an older copy of the state, so its next generations may have been issued and leaked since.
-    It skips them by continuing at the state clock in seconds.
+    It skips them by continuing at the state clock in seconds. So does any key that may have been enabled since.
     """
     key = parts.keys.named(command.name)
     expires_ms = key.expires_ms if command.expires_ms is None else command.expires_ms
     if command.expires_ms is None and 0 < expires_ms <= parts.calendar_ms:
         raise InvalidArgument(f"access key {key.name!r} has expired; rotate it with a new expiry time (--expires)")
     _check_validity(parts, command.secret_number, expires_ms)
-    generation = max(key.generation + 1, parts.clock_ms // 1000 if key.state is m.KeyState.DISABLED else 0)
+    may_be_old = key.state is m.KeyState.DISABLED or (parts.level >= LEVEL_ENABLED_KEYS and parts.writers.is_imported)
+    generation = max(key.generation + 1, parts.clock_ms // 1000 if may_be_old else 0)
     if generation > GENERATION_MAX:
         raise LimitExceeded(f"access key {key.name!r} cannot be rotated again; revoke it and create a new one")
     key = replace(key, generation=generation, secret_number=command.secret_number, expires_ms=expires_ms)
+    return _store(parts, replace(key, state=m.KeyState.ACTIVE, changed_ms=parts.calendar_ms))
+
+
+@mutation(
+    m.EnableKey,
+    since=LEVEL_ENABLED_KEYS,
+    paths={},
+    rights=NODE_ONLY,
+    seals=False,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    is_user_change=True,
+)
+def enable_key(parts: StateParts, command: m.EnableKey) -> m.KeyReply:
+    key = parts.keys.named(command.name)
+    if key.state is not m.KeyState.DISABLED:
+        return m.KeyReply(key)
     return _store(parts, replace(key, state=m.KeyState.ACTIVE, changed_ms=parts.calendar_ms))
 
 

@@ -140,6 +140,21 @@ def test_write_token_covers_only_the_allocated_servers(caller: Caller) -> None:
     assert not is_admitted(caller, m.WriteChunk(handle, b"", ()), key_token(ALICE, handle, Operation.WRITE, "c2:1"))
 
 
+def test_only_a_later_activation_undoes_a_revocation() -> None:
+    cluster, handle, now_ms = ClusterFacts(), new_chunk_handle(), SYSTEM_CLOCK.wall_ms()
+    server, request = Admission(KEY, HERE, cluster), m.VerifyReplica(handle, key_token(ALICE, handle, Operation.READ))
+
+    def reply(**fields: object) -> None:
+        cluster.update(m.HeartbeatReply(False, False, clock_ms=now_ms, **fields), cluster.request_time_s())
+
+    reply(revoked=((ALICE.key_id, 2),))
+    reply(activated=((ALICE.key_id, 1, now_ms - 1),))
+    with pytest.raises(TokenInvalid):
+        server.check(ALICE, request)
+    reply(activated=((ALICE.key_id, 1, now_ms + 1),))
+    assert server.check(ALICE, request)
+
+
 def test_stale_heartbeat_reply_does_not_undo_a_rotation() -> None:
     cluster, handle = ClusterFacts(), new_chunk_handle()
     server = Admission(KEY, HERE, cluster)

@@ -197,6 +197,16 @@ def test_import_disables_keys_and_never_reissues_a_generation(world: World) -> N
     authorize_caller(state.parts, m.Stat("/data"), Caller(key.key_id, key.generation))
 
 
+def test_an_enabled_key_keeps_its_secret_and_still_skips_the_lost_generations(world: World) -> None:
+    user = world.key("k")
+    state = load_export(list(export_lines(world.state.dump(), cluster="test", log_index=1)), "the export")
+    leaked = world.admin.do(m.RotateKey, "k").key
+    state.apply(state.clock_ms, m.EnableKey(CallId(SessionId(b"n" * 16), 1, 1), "k"))
+    authorize_caller(state.parts, m.Stat("/data"), user.caller)
+    key = state.apply(state.clock_ms, m.RotateKey(CallId(SessionId(b"n" * 16), 2, 2), "k")).key
+    assert key.generation > leaked.generation
+
+
 def test_rollback_disables_keys_and_never_reissues_a_generation(world: World) -> None:
     user, state = world.key("k"), MasterState()
     state.load(world.state.dump())
