@@ -1,10 +1,11 @@
-"""The progress bar of the commands that transfer data."""
+"""The progress bar of the commands that transfer data, and the progress lines of those that wait."""
 
 from __future__ import annotations
 
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import Any, Final
 
 from dfs.cli import output
@@ -76,3 +77,15 @@ class Progress:
     def _speed(self) -> str:
         """Return the average throughput, formatted as in the final summary."""
         return f"{output.size_text(self._done / (time.monotonic() - self._started_s))}/s"
+
+
+def waiting_printer(*, as_json: bool) -> Callable[[str], None]:
+    """Return a callback that prints each new reason for waiting."""
+    shown = [""]
+
+    def show(reason: str) -> None:
+        if not as_json and reason != shown[0]:
+            shown[0] = reason
+            print(f"waiting: {output.escape_controls(reason)}", file=sys.stderr, flush=True)
+
+    return show

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import BinaryIO
 
 from dfs.client.calls.verification import MasterChecksum, compare_masters
-from dfs.client.rpc.masters import Caller
+from dfs.client.rpc.masters import Caller, Progress
 from dfs.clock import Deadline
 from dfs.errors import (
     ConnectionFailed,
@@ -32,8 +31,6 @@ CHECKPOINT_TIMEOUT_S = 1800.0  # the master aborts the checkpoint after this tim
 CHANGE_WAIT_S = 600.0  # default wait for a membership change; a new master must load the whole state
 CHANGE_POLL_S = 0.2
 SURVEY_MAX = 64  # addresses that one status query follows
-
-Progress = Callable[[str], None] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,14 +230,14 @@ class ClusterAdmin(Caller):
         """
         return self._ask(m.FinishUpgrade(is_plan), m.FinishUpgradeReply)
 
-    def take_backup(self) -> m.BackupStatus:
+    def take_backup(self, *, progress: Progress = None) -> m.BackupStatus:
         """Store a metadata backup on the chunk servers, and wait until it is durable.
 
         The backup includes every change acknowledged before this call. Raise `Conflict` if it cannot be stored.
+        `progress` is called with the leader's current step every second or two.
         """
         self._recall_all()  # this also detects a cluster without a leader before the long wait
-        deadline = Deadline.after(max(self._timeout_s, CHECKPOINT_TIMEOUT_S))
-        return self._masters.call(m.TakeBackup(), m.TakeBackupReply, deadline).status
+        return self._run_task(m.TakeBackup(), m.TakeBackupReply, progress, CHECKPOINT_TIMEOUT_S).status
 
     def delegations(self) -> tuple[m.DelegationStatus, ...]:
         """Return the mounts that have directory delegations, or have lost them and may still have unsent changes."""
@@ -256,7 +253,7 @@ class ClusterAdmin(Caller):
         Raise `Conflict` for the newest backup, and for one that is newer than the restored state and was not given up.
         A backup from before the masters started with an empty namespace needs `force`.
         """
-        self._ask(m.RemoveBackup(backup_id, force), m.Done)
+        self._run_task(m.RemoveBackup(backup_id, force), m.Done)
 
     def accept_rollback(self) -> m.RollbackStatus | None:
         """Keep the masters' state after it went back in time, and resume garbage collection.

@@ -9,8 +9,7 @@ from pathlib import Path
 import msgspec
 
 from dfs import paths
-from dfs.client.rpc.masters import Caller
-from dfs.clock import Deadline
+from dfs.client.rpc.masters import Caller, Progress
 from dfs.config import host_of, is_loopback
 from dfs.ids import id_text
 from dfs.net import messages as m
@@ -56,31 +55,30 @@ class ServerAdmin(Caller):
 
         `is_plan` only reports what would happen. `is_cancel` stops the draining.
         """
-        return self._ask(m.DecommissionServer(name, is_plan, is_cancel), m.DecommissionServerReply)
+        return self._run_task(m.DecommissionServer(name, is_plan, is_cancel), m.DecommissionServerReply)
 
     def maintain(self, name: str, duration_s: float) -> m.SetMaintenanceReply:
         """Suspend re-replication of a server's chunks while it is down, for `duration_s`; 0 ends maintenance."""
-        return self._ask(m.SetMaintenance(name, duration_s), m.SetMaintenanceReply)
+        return self._run_task(m.SetMaintenance(name, duration_s), m.SetMaintenanceReply)
 
-    def remove(self, name: str, *, is_forced: bool = False) -> m.RemoveServerReply:
+    def remove(self, name: str, *, is_forced: bool = False, progress: Progress = None) -> m.RemoveServerReply:
         """Remove a stopped server. Unless `is_forced`, raise `Conflict` if some chunk is lost without it."""
         self._ask(m.GetClusterStatus(), m.GetClusterStatusReply)  # detect an unresponsive leader before the long wait
-        timeout_s = max(self._timeout_s, REMOVE_TIMEOUT_S)
-        return self._masters.call(m.RemoveServer(name, is_forced), m.RemoveServerReply, Deadline.after(timeout_s))
+        return self._run_task(m.RemoveServer(name, is_forced), m.RemoveServerReply, progress, REMOVE_TIMEOUT_S)
 
     def balance(self, action: str, threshold: float) -> m.BalanceServersReply:
         """Control the balancer. `action` is "plan", "start" or "stop".
 
         `threshold` is the tolerated spread in disk utilization, as a fraction.
         """
-        return self._ask(m.BalanceServers(action, threshold), m.BalanceServersReply)
+        return self._run_task(m.BalanceServers(action, threshold), m.BalanceServersReply)
 
     def drain_disk(self, name: str, path: str, *, is_plan: bool = False, is_cancel: bool = False) -> m.DrainDiskReply:
         """Start emptying the data directory `path` of a server; raise `Conflict` if its data fits nowhere else.
 
         `is_plan` only reports the disk's state. `is_cancel` stops the draining.
         """
-        return self._ask(m.DrainDisk(name, path, is_plan, is_cancel), m.DrainDiskReply)
+        return self._run_task(m.DrainDisk(name, path, is_plan, is_cancel), m.DrainDiskReply)
 
     def count_strays(self) -> list[StrayCount]:
         """Count the replicas of another state of the masters; raise `Conflict` if they must not be deleted."""
@@ -105,7 +103,7 @@ class ServerAdmin(Caller):
         after = b""
         while True:
             request = m.DeleteStrays(total.server_id, after, total.began_ms, is_plan, is_forced)
-            page = self._ask(request, m.DeleteStraysReply)
+            page = self._run_task(request, m.DeleteStraysReply)
             sums = total.count + page.count, total.size + page.size, total.kept_count + page.kept_count
             began_ms, tails = total.began_ms or page.began_ms, total.lost_tails + page.lost_tails
             total = StrayCount(total.name, total.server_id, began_ms, *sums, page.failure, tails)

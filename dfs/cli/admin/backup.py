@@ -7,6 +7,7 @@ import click
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
+from dfs.cli.progress import waiting_printer
 from dfs.health.documents import backup_json
 
 
@@ -65,7 +66,7 @@ def admin_backup(
 
 
 def _take_backup(cli: Cli, *, as_json: bool) -> None:
-    status = cli.client.admin.take_backup()
+    status = cli.client.admin.take_backup(progress=waiting_printer(as_json=as_json))
     if as_json:
         output.print_json(backup_json(status))
     elif status.newest is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -11,6 +11,7 @@ from msgspec.structs import asdict
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
+from dfs.cli.progress import waiting_printer
 from dfs.cli.quantities import Seconds
 from dfs.client.admin import CHANGE_WAIT_S
 from dfs.config import ClusterConfig
@@ -52,7 +53,7 @@ def admin_add_master(
     cancel it, run `dfs admin remove-master NAME`.
     """
     addresses = _addresses(cli, name, address, raft_address)
-    masters = cli.client.admin.add_master(name, *addresses, wait_s=wait_s, progress=_progress(as_json))
+    masters = cli.client.admin.add_master(name, *addresses, wait_s=wait_s, progress=waiting_printer(as_json=as_json))
     _report(cli, f"master {name} votes", masters, as_json=as_json)
 
 
@@ -68,7 +69,7 @@ def admin_remove_master(cli: Cli, name: str, wait_s: float, as_json: bool) -> No
     if the remaining masters that are running would not be a quorum. A removed master redirects clients until you stop
     it, and its data directory is left unchanged. The command is safe to interrupt and run again.
     """
-    masters = cli.client.admin.remove_master(name, wait_s=wait_s, progress=_progress(as_json))
+    masters = cli.client.admin.remove_master(name, wait_s=wait_s, progress=waiting_printer(as_json=as_json))
     _report(cli, f"master {name} is removed, and only redirects clients until you stop it", masters, as_json=as_json)
 
 
@@ -87,7 +88,7 @@ def admin_move_master(
     NAME must be stopped, or already running at the new addresses. The command is safe to interrupt and run again.
     """
     addresses = _addresses(cli, name, address, raft_address)
-    masters = cli.client.admin.move_master(name, *addresses, wait_s=wait_s, progress=_progress(as_json))
+    masters = cli.client.admin.move_master(name, *addresses, wait_s=wait_s, progress=waiting_printer(as_json=as_json))
     _report(cli, f"master {name} is at {addresses[0]}", masters, as_json=as_json)
 
 
@@ -117,18 +118,6 @@ def _addresses(cli: Cli, name: str, address: str | None, raft_address: str | Non
     if known is None:
         raise click.UsageError(f"cluster.ini has no [master:{name}] section; give --address and --raft-address")
     return address or known.address, raft_address or known.raft_address
-
-
-def _progress(as_json: bool) -> Callable[[str], None]:
-    """Return a callback that prints each new reason for waiting."""
-    shown = [""]
-
-    def show(reason: str) -> None:
-        if not as_json and reason != shown[0]:
-            shown[0] = reason
-            click.echo(f"waiting: {output.escape_controls(reason)}", err=True)
-
-    return show
 
 
 def _report(cli: Cli, outcome: str, masters: MemberList, *, as_json: bool) -> None:

@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
+from dfs.cli.progress import waiting_printer
 from dfs.cli.quantities import Duration
 from dfs.formatting import shell_quote
 from dfs.health.documents import balance_json, eta_json
@@ -110,7 +111,7 @@ def remove(cli: Cli, name: str, is_forced: bool, as_json: bool) -> None:
     or if the running servers cannot decode one of its erasure groups. If a removed server returns, it registers again
     and its replicas are used.
     """
-    reply = cli.client.servers.remove(name, is_forced=is_forced)
+    reply = cli.client.servers.remove(name, is_forced=is_forced, progress=waiting_printer(as_json=as_json))
     if as_json:
         output.print_json(asdict(reply))
         return

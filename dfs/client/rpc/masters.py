@@ -12,12 +12,15 @@ counts as finished, so the masters reject a delayed duplicate of it.
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, TypeVar
+
+from msgspec.structs import replace
 
 from dfs.client.plan import MasterRound, attempt_timeout_s, backoff_s
 from dfs.client.rpc.cluster_identity import ClusterIdentity
@@ -29,6 +32,7 @@ from dfs.clock import Deadline, boot_s, random_fraction
 from dfs.config import way_to_start
 from dfs.errors import (
     IDLE_CLOSED,
+    IN_PROGRESS,
     AuthenticationFailed,
     ConnectionFailed,
     DeadlineExceeded,
@@ -42,7 +46,7 @@ from dfs.errors import (
     Unsupported,
 )
 from dfs.feature_level import LEVEL_ATTRIBUTES
-from dfs.ids import SessionId, new_session_id
+from dfs.ids import ID_SIZE, SessionId, new_session_id
 from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
@@ -58,12 +62,14 @@ UNRESPONSIVE_S = 2.0  # an unresponsive master is skipped for this long, unless 
 UNREACHABLE_GRACE_S = 5.0  # keep retrying for this long when all masters refuse connections, as during a restart
 REFRESH_S = 10.0  # how often a client in use asks the leader for the current masters
 FALLBACK_AFTER_S = 3.0  # without a leader for this long, former addresses are tried too
+TASK_RETRY_S = 0.2  # pause before a task is requested again that the leader could not start
 BRIEF_MAX = 80  # characters per master in an error message
 NO_LEADER = "has no leader"  # summary of a NotLeader or NoQuorum reply
 RESOLVED_HINT_KEY = "leader"  # detail of a NotLeader error: the leader's client address
 
 log = get_logger(__name__)
 T = TypeVar("T", bound=m.Message)
+Progress = Callable[[str], None] | None
 
 
 class _InFlight(NamedTuple):
@@ -670,6 +676,23 @@ class Caller:
 
     def _ask(self, message: m.Message, reply: type[T]) -> T:
         return self._masters.call(message, reply, Deadline.after(self._timeout_s))
+
+    def _run_task(self, message: m.Message, reply: type[T], progress: Progress = None, timeout_s: float = 0.0) -> T:
+        """Ask for a task of the leader, and wait while it runs. `timeout_s` allows for leaders that have no tasks."""
+        message, timeout_s = replace(message, run=os.urandom(ID_SIZE)), max(timeout_s, self._timeout_s)
+        deadline = Deadline.after(timeout_s)
+        while True:
+            try:
+                return self._masters.call(message, reply, deadline, is_patient=False)
+            except DfsError as error:
+                if IN_PROGRESS in error.details:
+                    deadline = Deadline.after(timeout_s)
+                    if progress is not None:
+                        progress(error.message)
+                elif error.retry is not Retry.SAME or deadline.remaining_s() <= TASK_RETRY_S:
+                    raise
+                else:
+                    time.sleep(TASK_RETRY_S)
 
     def _change(self, build: Callable[[CallId], m.Mutation], reply: type[T]) -> T:
         try:

@@ -15,6 +15,7 @@ from typing import Final
 
 from dfs.errors import Conflict, DfsError, DiskFailed, NotEnoughServers, NotFound, Overloaded, Unsupported
 from dfs.feature_level import LEVEL_BACKUPS
+from dfs.formatting import names_text, size_text
 from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.master.backup import retention, schedule
@@ -48,6 +49,7 @@ USAGE_PAUSE_FACTOR: Final = 10  # the pause between two scans of the garbage, in
 FULL_BEFORE_UNPIN_S: Final = 10.0  # lets heartbeats show freed space before an export loses its pin
 ERRORS_SHOWN_MAX: Final = 5
 KEPT_LISTED_MAX: Final = 100  # backups in the status
+_CHECKING: Final = "checking the backups on the chunk servers"
 
 log = get_logger(__name__)
 
@@ -76,6 +78,7 @@ class BackupCoordinator:
         self._copies = BackupCopies(connections, self._clock)
         self._reports, self._connections = reports, connections
         self._lock = asyncio.Lock()  # one backup or inventory check at a time
+        self.progress = _CHECKING  # what a request for a backup waits for
         self.reset()
 
     def component(self) -> Component:
@@ -319,6 +322,8 @@ class BackupCoordinator:
                 return Reason("first backup", is_urgent=True)
         elif self._now_ms() - newest.taken_ms >= 1000 * config.backup_interval_s:
             return Reason("backup_interval has passed", is_urgent=True)
+        if self._error:
+            return Reason("the last attempt failed")
         for_groups = Reason("erasure groups wait for a backup") if self._reports.is_backup_wanted() else None
         if newest is None:
             return for_groups
@@ -449,7 +454,7 @@ class BackupCoordinator:
             self._error = error.message
             raise
         finally:
-            now_s = self._clock.monotonic()
+            now_s, self.progress = self._clock.monotonic(), _CHECKING
             self._last_attempt = now_s, now_s - begun_s
         self._copies.record_published(servers, backup)
         self._error, self._waiting_since_s = "", None
@@ -464,6 +469,7 @@ class BackupCoordinator:
         _require_copies([server for server in servers if server.accepts_backups], needed, errors)
         async with self._holding() as (taken_ms, propose):
             incarnation, is_imported = state.parts.writers.incarnation, state.parts.writers.is_imported
+            self.progress = "writing a checkpoint of the metadata"
             checkpoint = await self._log.write_checkpoint(WRITE_TIMEOUT_S)
             with contextlib.ExitStack() as stack:
                 try:
@@ -492,6 +498,7 @@ class BackupCoordinator:
             targets := schedule.choose_targets(untried, holders, written, wanted - len(written))
         ):
             untried = [server for server in untried if server not in targets]
+            self.progress = f"storing {size_text(backup.size)} on {names_text([it.name for it in targets])}"
             written += await _on_each(targets, lambda server: self._copies.write(server, backup, fd), errors)
         return written
 
