@@ -29,6 +29,7 @@ from dfs.master.admin.master_status import MasterStatusReporter
 from dfs.master.admin.members import MemberAdministration
 from dfs.master.admin.statistics import Statistics
 from dfs.master.admin.strays import StrayAdministration
+from dfs.master.admin.tasks import AdminTasks
 from dfs.master.admin.time_reset import TimeReset
 from dfs.master.admin.upgrade import UpgradeCoordinator
 from dfs.master.backup.coordinator import BackupCoordinator
@@ -63,6 +64,7 @@ from dfs.master.files.tails import TailCoordinator
 from dfs.master.files.writers import OpenWrites
 from dfs.master.first_proposals import FirstProposals
 from dfs.master.healing.component import healing_component
+from dfs.master.healing.group_encoder import GroupEncoder
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
@@ -80,6 +82,7 @@ from dfs.master.servers.view import ClusterView
 from dfs.master.service import MasterService
 from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.tasks import TaskRunner, run_periodically
+from dfs.master.write_guard import WriteGuard
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.replicated_log import ReplicatedLog
 
@@ -151,7 +154,6 @@ class Master:
             Verifications(config, connections, clock),
         )
         self.deletions = deletions = Deletions(state, view, facts, trust, verifications, clock)
-        leadership.before_proposal = FirstProposals(state, leadership, history, rng).precede
 
         # Healing and backups
         self.healing = Healing()
@@ -160,6 +162,8 @@ class Master:
         )
         self.monitor = ReplicationMonitor(state, view, reports, self.healing, trust, leadership)
         self.backups = BackupCoordinator(state, view, reports, leadership, self.log, connections, trust, pins, newer)
+        self.write_guard = WriteGuard(state, view, history, reports, self.backups, leadership)
+        leadership.before_proposal = self.write_guard.check, FirstProposals(state, leadership, history, rng).precede
 
         # Files
         self.locator = locator = ChunkLocator(config, state, view, key, clock, rng, lambda: leadership.masters)
@@ -169,8 +173,10 @@ class Master:
         self.schedules = ScheduleTask(state, leadership, self.tails)
         self.inline = InlineChunks(state, locator, leadership, connections, clock, reports, view)
         self.writers = OpenWrites(state, reports, leadership, clock)
-        self.compactor = Compactor(state, leadership, Mover(state, view, locator, leadership, key), trust, host)
-        builder = GroupBuilder(state, view, reports, self.monitor, locator, leadership, connections, rng)
+        encoder = GroupEncoder(state, view, reports, leadership, connections, rng)
+        mover = Mover(state, view, locator, leadership, key, self.healing, encoder)
+        self.compactor = Compactor(state, leadership, mover, trust, host)
+        builder = GroupBuilder(state, view, self.monitor, locator, leadership, encoder, rng)
         self.erasure = ErasureCoordinator(
             state, view, reports, self.monitor, leadership, self.compactor, self.backups, builder, host
         )
@@ -250,6 +256,8 @@ class Master:
             ),
             self.trust.component(),
             self.backups.component(),
+            AdminTasks(state, self.backups, self.administration.removal).component(),
+            self.write_guard.component(),
             self.writers.component(),
             self.recalls.component(),
             DelegationPolicy(state, leadership, self.recalls, self.locator).component(),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from dfs.clock import Deadline
@@ -47,7 +47,7 @@ class Leadership:
         self._log, self._state = log, state
         self.config, self.name, self.clock = config, name, clock
         self._last_slew = 0.0, 0.0  # monotonic time and value of the last reading while the state clock was ahead
-        self.before_proposal: Callable[[Message], None] = lambda _: None  # may propose, or raise `DfsError`
+        self.before_proposal: Sequence[Callable[[Message], None]] = ()  # each may propose, or raise `DfsError`
 
     @property
     def is_leader(self) -> bool:
@@ -180,7 +180,8 @@ class Leadership:
         self.require()
         budget_s = min(deadline.check("submitting the request to the masters"), PROPOSE_TIMEOUT_S)
         try:
-            self.before_proposal(command)
+            for step in self.before_proposal:
+                step(command)
             reply = await self._log.propose(encode_command(self.now_ms(), command), budget_s)
         except NotLeader:
             raise self.refusal() from None
@@ -198,7 +199,8 @@ class Leadership:
     def submit(self, command: Message, waiter: Waiter) -> None:
         """Propose a command, and notify `waiter` of the state machine's reply or of the error (see `failure`)."""
         try:
-            self.before_proposal(command)
+            for step in self.before_proposal:
+                step(command)
             self._log.submit(encode_command(self.now_ms(), command), waiter)
         except NotLeader:
             raise self.refusal() from None

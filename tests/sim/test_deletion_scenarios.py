@@ -26,7 +26,7 @@ from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import WHOLE
 from tests.support.sim.cluster.regressions import REGRESSIONS
-from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, simulated, wait_until
+from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, simulated, unguarded, wait_until
 from tests.support.sim.source_mutations import Mutations
 
 pytestmark = pytest.mark.guarantee("Needed replicas are never removed")
@@ -75,6 +75,7 @@ async def test_a_tail_stays_while_the_servers_of_the_sealed_chunk_are_silent(clu
 @detects_that("a tail is dropped without a verification")
 @simulated("abcd")
 async def test_a_tail_stays_if_the_sealed_replicas_are_corrupt(cluster):
+    cluster.paused.add("compaction")  # it would save the data in a new chunk
     handle, absent = await seal_without_one_server(cluster)
     await cluster.settle(lambda: len(cluster.chunks.view(handle).servers) < 3)
     await cluster.step(10)
@@ -366,7 +367,8 @@ async def test_replicas_are_not_replaced_by_parity_that_a_newer_copy_lacks(clust
     await cluster.recovery.roll_back(snapshot)
     cluster.paused = {"erasure"}
     await cluster.step(3)
-    await cluster.put("/newer", [MIB])
+    with unguarded():
+        await cluster.put("/newer", [MIB])
     await cluster.recovery.restore(older, keeps_old=True)
     await cluster.step(40)
     assert all(len(cluster.holders(handle)) >= 3 for handle in handles)
@@ -383,7 +385,8 @@ async def test_strays_stay_while_the_servers_with_a_backup_do_not_list_it(cluste
     holders = [server for server in cluster.servers if lost in server.disk.backups]
     await cluster.recovery.start_empty()
     await cluster.step(5)
-    await cluster.put("/new", [MIB // 8] * 20, 1)
+    with unguarded():
+        await cluster.put("/new", [MIB // 8] * 20, 1)
     for server in holders:
         server.stop()
     cluster.elect()

@@ -17,6 +17,7 @@ from tests.support.sim.cluster.scenarios import (
     rollback_status,
     simulated,
     step_wall_clock,
+    unguarded,
     wait_for_leader,
     wait_until,
 )
@@ -92,7 +93,8 @@ async def test_a_resumed_leader_skips_when_it_detects_the_rollback(cluster):
         node.master.state.load(image.pieces)
     await cluster.step(2)
     assert await rollback_status(cluster) is not None
-    assert not await issue(cluster, "/new") & lost
+    with unguarded():
+        assert not await issue(cluster, "/new") & lost
 
 
 @simulated("abc")
@@ -101,7 +103,7 @@ async def test_a_new_cluster_counts_from_the_start_and_empty_masters_stay_untouc
     assert stat_path(cluster.parts, "/old").inode == 2
     await cluster.recovery.start_empty()
     await cluster.step(5)
-    with pytest.raises(NotFound):
+    with unguarded(), pytest.raises(NotFound):
         await cluster.change(m.Delete, "/old")
     parts = cluster.replication.image().parts
     assert parts.is_untouched

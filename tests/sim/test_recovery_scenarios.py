@@ -13,7 +13,7 @@ from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.servers.chunk_report import classify
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
-from tests.support.sim.cluster.scenarios import homes_of, simulated
+from tests.support.sim.cluster.scenarios import homes_of, simulated, unguarded
 from tests.support.sim.source_mutations import Mutations
 
 MUTATIONS = Mutations()
@@ -43,7 +43,8 @@ async def test_rollback_suspends_deletions_until_it_is_accepted(cluster):
     await cluster.step(3)
     await cluster.recovery.roll_back(snapshot)
     await cluster.step(5)
-    await cluster.change(m.Delete, "/old", skip_trash=True)
+    with unguarded():
+        await cluster.change(m.Delete, "/old", skip_trash=True)
     await cluster.step(2 * cluster.config.garbage_grace_s)
     assert (await status(cluster)).rollback is not None
     assert replica_counts(cluster, [old, new]) == [3, 3]

@@ -19,7 +19,7 @@ def admin_accept_rollback(cli: Cli, as_json: bool) -> None:
     A newer state may exist if the masters went back in time, for example because their disks were restored from a
     snapshot, or if a restore or import passed over a newer backup, data directory or export. `dfs status` then reports
     it, and the chunks that it may reference are not deleted. To return to it, run `dfs admin recover` instead of this
-    command.
+    command. Masters that went back in time, or started empty beside existing data, are read-only until then.
 
     This command resumes garbage collection, so the newer state may afterwards refer to deleted chunks. It deletes no
     backup, and the chunks that only the newer state references are kept as strays.
@@ -28,11 +28,21 @@ def admin_accept_rollback(cli: Cli, as_json: bool) -> None:
     rollback, copies = reply.rollback, reply.newer_copies
     if as_json:
         accepted = None if rollback is None else asdict(rollback)
-        output.print_json({"rollback": accepted, "newer_copies": [asdict(copy) for copy in copies]})
+        output.print_json(
+            {
+                "rollback": accepted,
+                "newer_copies": [asdict(copy) for copy in copies],
+                **output.fields(reply, "is_empty_start"),
+            }
+        )
         return
     if rollback is not None:
         lost = output.local_time(rollback.lost_ms)
-        output.line(f"accepted the masters' current state instead of the one of {lost}; garbage collection resumes")
+        output.line(
+            f"accepted the masters' current state instead of the one of {lost}; writes and garbage collection resume"
+        )
+    elif reply.is_empty_start:
+        output.line("accepted the masters' new namespace; the chunks and backups of the earlier one are kept")
     elif not copies:
         output.line("nothing to do: no rollback of the masters was detected, and no newer copy of the metadata is kept")
     for copy in copies:

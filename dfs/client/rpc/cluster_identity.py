@@ -6,20 +6,27 @@ master has an identity, it keeps it while it runs, so one check per connection i
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from typing import Final
 
 from dfs.client.rpc.connections import exchange
 from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, NoQuorum
+from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
+
+WARNING_INTERVAL_S: Final = 60.0
+
+log = get_logger(__name__)
 
 
 class ClusterIdentity:
     """The identity that all masters must have. If `known` is 0, the first one that a leader reports is saved."""
 
     def __init__(self, known: int, save: Callable[[int], object]) -> None:
-        self._known, self._save = known, save
+        self._known, self._save, self._warn_s = known, save, 0.0
 
     def verify(self, channel: Channel, deadline: Deadline) -> None:
         """Raise for a master that may be of another cluster. Callers retry, since the right one may return."""
@@ -27,10 +34,13 @@ class ClusterIdentity:
         self.learn(reply)
         if not self._known or reply.identity in (None, self._known):
             return
-        if not reply.identity:
-            raise NoQuorum(f"master {channel.address} does not have the metadata of the mounted cluster")
         text = f"cannot use master {channel.address}: the cluster was recreated since the mount began"
-        raise ConnectionFailed(text, address=channel.address)
+        if not reply.identity:
+            text = f"master {channel.address} does not have the metadata of the mounted cluster"
+        if time.monotonic() >= self._warn_s:
+            self._warn_s = time.monotonic() + WARNING_INTERVAL_S
+            log.warning("master_refused", reason=text, todo="run `dfs status` and `dfs admin recover`")
+        raise ConnectionFailed(text, address=channel.address) if reply.identity else NoQuorum(text)
 
     def learn(self, reply: m.GetMasterStatusReply) -> None:
         if reply.identity and reply.master.role == "leader" and not self._known:

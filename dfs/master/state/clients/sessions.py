@@ -117,6 +117,11 @@ class SessionTable(OrderedDict[SessionId, Session]):
         _acknowledge(session, call.first_unacked)
         return None if known is None else _decode_result(known)
 
+    def has_result(self, call: CallId, key_id: bytes = b"") -> bool:
+        """Return whether a call is the retry of one that was applied."""
+        session = self.get(SessionId(key_id + call.session))
+        return session is not None and call.sequence in session.results
+
     def _open(self, call: CallId, now_ms: int, key_id: bytes) -> Session:
         if call.sequence != 1:
             raise SessionExpired(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dfs.errors import InvalidArgument
-from dfs.feature_level import LEVEL_HISTORY, LEVEL_ID_SKIPS
+from dfs.feature_level import LEVEL_EMPTY_STARTS, LEVEL_HISTORY, LEVEL_ID_SKIPS
 from dfs.master.state.clients.sessions import WRITER_ID_MAX
 from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.cluster.lineage import FLOOR_MAX, SKIP_MAX, SKIP_MIN, SKIPPED_MAX
@@ -48,6 +48,8 @@ def clear_rollback(parts: StateParts, _command: ClearRollback) -> m.Done:
     if history.rollback is not None:
         history.floor_ms = max(history.floor_ms, parts.clock_ms, history.rollback.lost_ms)
         history.rollback = None
+    elif parts.level >= LEVEL_EMPTY_STARTS:  # the marks of the lost state no longer count
+        history.floor_ms = max(history.floor_ms, parts.clock_ms)
     return m.Done()
 
 

@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -20,6 +21,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import LOST_MAX, KeptCopies
 from dfs.master.state.commands import ChangeReplicas, RecordRollback, ReplicaChange, SetServerMode
 from dfs.master.state.content import extents
+from dfs.master.write_guard import WriteGuard
 from dfs.net import messages as m
 from dfs.net.parts import CallId, Kind, NewChunk, NewExtent
 from dfs.net.security.caller import NODE
@@ -307,8 +309,9 @@ def test_masters_that_started_empty_delete_nothing_before_they_know_of_the_backu
         cluster.take_backup()
         cluster.install(MasterState())
         cluster.run(cluster.leader.upgrade.raise_level("a new cluster"))
-        for number in range(5):  # more chunks than strays, so that only the backup reveals the loss
-            cluster.put(f"/new{number}")
+        with mock.patch.object(WriteGuard, "is_state_missing", return_value=False):  # as in an earlier release
+            for number in range(5):  # more chunks than strays, so that only the backup reveals the loss
+                cluster.put(f"/new{number}")
         cluster.lead("m2")
         if backups == "on stopped servers":
             cluster.down.update(cluster.stored_backups())

@@ -1,0 +1,123 @@
+"""Refuse users' changes while the remedy for the masters' state would lose them (docs/admin/recovery.md)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from dfs.errors import Conflict, Overloaded, ReadOnly
+from dfs.feature_level import LEVEL_EMPTY_STARTS
+from dfs.log import get_logger
+from dfs.master.backup.coordinator import BackupCoordinator
+from dfs.master.component import Component, Handler, Interceptor
+from dfs.master.deletion.rollback import RollbackGuard
+from dfs.master.healing.reports import Reports
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView
+from dfs.master.state.commands import AsKey, ClearRollback, decode_command
+from dfs.master.state.operations.declarations import COMMANDS
+from dfs.net import messages as m
+from dfs.net.aio.server import RequestContext
+
+RECHECK_S: Final = 0.2  # the strays of all servers are counted at most this often
+FIRST_SERVER_WAIT_MAX_S: Final = 10.0  # after a start of all masters, well within a client's timeout
+STARTING: Final = "the masters have just started, and are waiting for the chunk servers; try again"
+_DECISION: Final = "Run `dfs admin recover`, or keep this state with `dfs admin accept-rollback`"
+ROLLED_BACK: Final = f"the cluster is read-only, because the masters went back in time. {_DECISION}"
+STATE_MISSING: Final = (
+    f"the cluster is read-only, because the masters started empty beside existing data; mount their disks. {_DECISION}"
+)
+
+log = get_logger(__name__)
+
+
+class WriteGuard:
+    """Call `check` before each proposal. Only the chunk servers can reveal a wrong state, so it waits for them."""
+
+    def __init__(
+        self,
+        state: MasterState,
+        view: ClusterView,
+        history: RollbackGuard,
+        reports: Reports,
+        backups: BackupCoordinator,
+        leadership: Leadership,
+    ) -> None:
+        self._state, self._view, self._history, self._reports, self._backups = state, view, history, reports, backups
+        self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
+        self._started_ms = self._clock.own_ms()
+        self._is_cold = False  # nothing was committed between the start of this process and its election
+        self._open_until_s = 0.0
+
+    def component(self) -> Component:
+        early = Interceptor((m.Allocate, m.OpenTail), lambda _: not self._is_open(), self._check_request)
+        accept = Interceptor((m.AcceptRollback,), lambda _: True, self._accept)
+        return Component(interceptors=[early, accept], on_leadership=self._reset)
+
+    async def _accept(self, message: m.AcceptRollback, context: RequestContext, serve: Handler) -> m.Message:
+        """Let an administrator keep an empty start too. The old chunks and backups stay, as after a rollback."""
+        reply = await serve(message, context)
+        if not (isinstance(reply, m.AcceptRollbackReply) and self._is_state_missing(self._reports.stray_count)):
+            return reply
+        if self._state.level < LEVEL_EMPTY_STARTS:
+            raise Conflict("keeping an empty start needs a higher feature level; run `dfs admin finish-upgrade` first")
+        await self._leadership.propose_or_raise(ClearRollback())
+        log.warning("empty_start_accepted", asked_by=context.peer)
+        return replace(reply, is_empty_start=True)
+
+    def _reset(self) -> None:
+        self._is_cold = self._state.clock_ms - self._state.clock_offset_ms < self._started_ms
+        self._open_until_s = 0.0
+
+    def check(self, command: m.Message) -> None:
+        """Raise `ReadOnly`, or `Overloaded` for a moment after a start, if the command is a user's change."""
+        if self._is_open():
+            return
+        key_id = b""
+        if isinstance(command, AsKey):
+            key_id, command = command.key_id, decode_command(command.entry)[1]
+        if isinstance(command, m.Mutation) and self._state.parts.sessions.has_result(command.call, key_id):
+            return  # a refusal would tell the client that its earlier attempt was not applied
+        if (declared := COMMANDS.get(type(command))) is not None and declared.is_user_change:
+            self._require_writable()
+
+    async def _check_request(self, message: m.Message, context: RequestContext, serve: Handler) -> m.Message:
+        """Spare a client the transfer of data that it could not commit."""
+        self._leadership.require()
+        self._require_writable()
+        return await serve(message, context)
+
+    def _is_open(self) -> bool:
+        return self._history.rollback is None and self._clock.monotonic() < self._open_until_s
+
+    def _require_writable(self) -> None:
+        if self._history.rollback is not None:
+            raise ReadOnly(ROLLED_BACK)
+        is_acceptable = self._state.level >= LEVEL_EMPTY_STARTS or self._state.parts.is_untouched
+        if is_acceptable and self._is_state_missing(self._reports.foreign_count):  # a server that was away has orphans
+            raise ReadOnly(STATE_MISSING)
+        if self._awaits_servers():
+            raise Overloaded(STARTING)
+        self._open_until_s = 0.0 if self._state.parts.is_untouched else self._clock.monotonic() + RECHECK_S
+
+    def _is_state_missing(self, stray_count: int) -> bool:
+        """As `GetClusterStatusReply.is_state_missing`, without the cost of a status."""
+        parts = self._state.parts
+        if parts.writers.is_imported or parts.history.floor_ms:
+            return False
+        if stray_count > len(parts.chunks):
+            return True
+        return parts.is_untouched and (self._history.has_seen_mark or self._backups.status().foreign is not None)
+
+    def _awaits_servers(self) -> bool:
+        """A state can be wrong only after all masters were stopped. One server knows whether it went back in time."""
+        parts, now_s, heard = self._state.parts, self._clock.monotonic(), self._history.heard_count
+        wait_s = min(self._config.dead_after_s, FIRST_SERVER_WAIT_MAX_S)
+        awaits_first = not heard and now_s - self._view.began_s < wait_s
+        if not parts.is_untouched:
+            return self._is_cold and parts.history.last is not None and awaits_first
+        if heard >= len(self._config.chunk_servers) or parts.writers.is_imported or parts.history.floor_ms:
+            return False
+        return awaits_first or self._view.is_new_leader(now_s)

@@ -1,0 +1,124 @@
+"""Masters whose state may be wrong acknowledge no change until an administrator has decided."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from dfs.errors import ReadOnly
+from dfs.ids import new_session_id
+from dfs.master.servers import chunk_report
+from dfs.net import messages as m
+from dfs.net.parts import CallId
+from tests.support.in_process.masters import MIB
+from tests.support.sim.cluster.scenarios import restore_newest, simulated, wait_for_leader
+
+
+async def refuses_from_the_start(cluster, reason):
+    """The first attempts come before any chunk server has found the leader."""
+    object.__setattr__(cluster.config, "chunk_servers", tuple(cluster.servers))  # the masters only count them
+    for server in cluster.servers:
+        server.cut_s = cluster.now + 2
+    await wait_for_leader(cluster)
+    with pytest.raises(ReadOnly):
+        await cluster.change(m.MakeDirectory, "/new")
+    for request in (m.Allocate(1), m.OpenTail("/log", True)):
+        with pytest.raises(ReadOnly, match=f"{reason}.*dfs admin accept-rollback"):
+            await cluster.ask(request)
+    await cluster.ask(m.Stat("/"))
+
+
+@simulated("abc")
+async def test_masters_without_their_disks(cluster):
+    await cluster.change(m.MakeDirectory, "/only-metadata")
+    await cluster.step(3)
+    await cluster.recovery.start_empty()
+    await refuses_from_the_start(cluster, "started empty")
+    assert (await cluster.ask(m.GetClusterStatus())).is_state_missing
+    assert (await cluster.ask(m.AcceptRollback())).is_empty_start
+    cluster.elect()
+    await cluster.step(3)
+    await cluster.put("/new", [MIB])
+    assert not (await cluster.ask(m.GetClusterStatus())).is_state_missing
+
+
+@simulated("abc")
+async def test_masters_that_wrote_before_any_server_had_started(cluster):
+    await cluster.put("/old", [MIB, MIB])
+    for server in cluster.servers:
+        server.stop()
+    await cluster.recovery.start_empty()
+    await cluster.step(5)
+    await cluster.change(m.MakeDirectory, "/early")
+    for server in cluster.servers:
+        server.start()
+    await cluster.step(5)
+    with pytest.raises(ReadOnly, match="started empty"):
+        await cluster.change(m.MakeDirectory, "/late")
+
+
+@simulated("abc")
+async def test_masters_that_went_back_in_time(cluster):
+    await cluster.put("/old", [MIB])
+    await cluster.step(3)
+    image = cluster.replication.image()
+    await cluster.put("/lost", [MIB])
+    await cluster.step(3)
+    await cluster.recovery.roll_back(image)
+    await refuses_from_the_start(cluster, "went back in time")
+    assert not (await cluster.ask(m.AcceptRollback())).is_empty_start
+    await cluster.put("/new", [MIB])
+
+
+@simulated("abc")
+async def test_a_restore_is_writable_although_a_newer_copy_is_kept(cluster):
+    await cluster.put("/old", [MIB])
+    await cluster.ask(m.TakeBackup())
+    await cluster.put("/lost", [MIB] * 3)
+    await restore_newest(cluster)
+    await cluster.step(5)
+    assert (await cluster.ask(m.GetClusterStatus())).stray_count
+    await cluster.put("/new", [MIB])
+
+
+@simulated("abc")
+async def test_a_failover_does_not_wait_for_the_chunk_servers(cluster):
+    await cluster.put("/old", [MIB])
+    await cluster.step(3)
+    for server in cluster.servers:
+        server.cut_s = cluster.now + 10
+    cluster.leader.stop()
+    await wait_for_leader(cluster)
+    await cluster.change(m.MakeDirectory, "/new")
+
+
+@simulated("abcd")
+async def test_the_orphans_of_a_server_that_was_away_do_not_stop_writes(cluster):
+    await cluster.put("/kept", [MIB])
+    await cluster.put("/deleted", [MIB] * 12, 4)
+    await cluster.step(3)
+    cluster.servers[0].stop()
+    await cluster.step(8)
+    await cluster.ask(m.RemoveServer("c1"))
+    await cluster.change(m.Delete, "/deleted", skip_trash=True)
+    await cluster.step(600)
+    with patch.object(chunk_report, "ORPHANS_MAX", 5):
+        cluster.servers[0].start()
+        await cluster.step(5)
+        assert (await cluster.ask(m.GetClusterStatus())).stray_count > len(cluster.chunks)
+        await cluster.change(m.MakeDirectory, "/new")
+
+
+@simulated("abc")
+async def test_the_retry_of_an_applied_call_gets_its_result(cluster):
+    await cluster.put("/old", [MIB])
+    call = m.MakeDirectory(CallId(new_session_id(), 1, 1), "/once")
+    reply = await cluster.ask(call)
+    await cluster.step(3)
+    image = cluster.replication.image()
+    await cluster.put("/lost", [MIB])
+    await cluster.step(3)
+    await cluster.recovery.roll_back(image)
+    await refuses_from_the_start(cluster, "went back in time")
+    assert await cluster.ask(call) == reply
