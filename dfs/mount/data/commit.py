@@ -519,7 +519,9 @@ class Commit:
 
     def _append_once(self, data: bytes) -> None:
         layers, node, asked_s = self._layers, self._node, time.monotonic()
-        is_record = layers.appended.record is not None or self._services.appenders.is_log_append(layers.base, len(data))
+        is_record = layers.appended.record is not None or (  # an unanswered call must be sent again as it was
+            not self._calls.is_unanswered and self._services.appenders.is_log_append(layers.base, len(data))
+        )
         try:
             if is_record:
                 status = self._append_record(data)
