@@ -26,6 +26,20 @@ groups:
         annotations:
           summary: "{{ $value }} chunks have been under-replicated for an hour"
           action: "Run dfs status and check that enough chunk servers have free space"
+      - alert: DfsDataBelowPromisedProtection
+        expr: max(dfs_health_findings{code=~"chunks_single_rack|tails_under_replicated"}) > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "Some data would not survive the loss of a rack, or appended records have too few replicas"
+          action: "Run dfs status; restart or add chunk servers, or free space in the other racks"
+      - alert: DfsSnapshotScheduleFailing
+        expr: max(dfs_health_findings{code=~"schedule_failing|schedule_late"}) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A snapshot schedule takes no snapshots, so new changes are in none"
+          action: "Run dfs status for the directory and the reason"
       - alert: DfsRepairBlocked
         expr: max(dfs_repair_blocked_chunks) > 0
         for: 15m
@@ -213,6 +227,12 @@ groups:
         annotations:
           summary: "{{ $value }} erasure groups would not survive the loss of a rack"
           action: "Run dfs status; restart or add chunk servers in the other racks"
+      - alert: DfsCodecUnusable
+        expr: max(dfs_health_findings{code="codec_unusable"}) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} chunk servers cannot decode erasure groups"
+          action: "Run dfs doctor for the servers; reinstall pyeclib there, and restart them"
       - alert: DfsErasureBlocked
         expr: max(dfs_health_findings{code="erasure_blocked"}) > 0
         for: 6h

@@ -6,6 +6,7 @@ Their keys are stable.
 from __future__ import annotations
 
 import stat
+from collections.abc import Container
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from dfs.formatting import utc_time
@@ -162,6 +163,41 @@ def s3_credentials_json(key: AccessKey) -> Json:
     return {"access_key_id": key.id.hex().upper(), "secret_access_key": key.secret.hex()}
 
 
+def space_figures_for_key(status: GetClusterStatusReply) -> tuple[str, ...]:
+    """Return the fields of `SpaceStatus` that an access key got: with the list right, those of its directory."""
+    listed = "file_count", "directory_count", "live_size", "chunk_stored_size", "inode_count"
+    return "inode_limit", *(listed if status.space.inode_count else ())
+
+
+def withheld(document: Json, known: Container[str] = ()) -> Json:
+    """Return a document in which every number and flag is None, except the `known` ones."""
+    return {
+        name: withheld(it)
+        if isinstance(it, dict)
+        else None
+        if isinstance(it, int | float) and name not in known
+        else it
+        for name, it in document.items()
+    }
+
+
+def disk_usage(status: GetClusterStatusReply, used: int) -> dict[str, int]:
+    """Return the parts of the `used` bytes of the live servers that are neither chunks, garbage nor uploads."""
+    servers = [server for server in status.servers if server.state != "dead"]
+    disks, space = [disk for server in servers for disk in server.disks], status.space
+    parts = {
+        "surplus_stored_size": sum([server.surplus_size for server in servers]),
+        "backup_stored_size": sum([kept.backup.size * len(kept.servers) for kept in status.backup.kept]),
+        "quarantined_size": sum([disk.quarantined_size for disk in disks]),
+        "reserved_size": sum([disk.reserved_size for disk in disks]),
+    }
+    away = sum([server.stored_size for server in status.servers if server.state == "dead"])
+    known = space.chunk_stored_size - away + space.garbage_stored_size + space.unclaimed_stored_size
+    known += sum(parts.values()) - parts["reserved_size"]
+    parts["reserved_size"] = max(0, min(parts["reserved_size"], used - known))  # servers may share a disk
+    return {**parts, "other_size": max(0, used - known - parts["reserved_size"])}
+
+
 def df_json(status: GetClusterStatusReply, capacity: int, free: int) -> Json:
     """Return the document of `dfs df`. `capacity` and `free` are the totals of the live servers."""
     sizes = "live_size trash_size chunk_stored_size snapshot_size garbage_stored_size unclaimed_stored_size inline_size"
@@ -171,7 +207,8 @@ def df_json(status: GetClusterStatusReply, capacity: int, free: int) -> Json:
     cluster = fields(status, "replication chunk_size")
     usage = {**usage_json(status.compaction), "pinned_stored_size": status.backup.pinned_size}
     erasure = fields(status.erasure, "coded_size parity_size held_size saved_size")
-    return {**disks, **fields(status.space, f"{sizes} {counts}"), **usage, **erasure, **cluster}
+    rest = disk_usage(status, capacity - free)
+    return {**disks, **fields(status.space, f"{sizes} {counts}"), **usage, **erasure, **rest, **cluster}
 
 
 def usage_json(status: CompactionStatus) -> Json:

@@ -42,8 +42,8 @@ class Code(enum.Enum):
     STRAY_REPLICAS = "stray_replicas", "state", _WARN, _NOTE
     BACKUP_DISABLED = "backup_disabled", "backup", _WARN, _NONE
     BACKUP_FAILING = "backup_failing", "backup", _WARN, _NONE
-    SCHEDULE_FAILING = "schedule_failing", "schedule", _FAIL, _NONE
-    SCHEDULE_LATE = "schedule_late", "schedule", _WARN, _NONE
+    SCHEDULE_FAILING = "schedule_failing", "schedule", _FAIL, _DEGRADED
+    SCHEDULE_LATE = "schedule_late", "schedule", _WARN, _DEGRADED
     MIRROR_STALE = "mirror_stale", "mirror", _FAIL, _DEGRADED
     MIRROR_LOCAL_CHANGES = "mirror_local_changes", "mirror", _WARN, _NONE
     CHANGES_REJECTED = "changes_rejected", "mount", _WARN, _NOTE
@@ -87,12 +87,18 @@ class Code(enum.Enum):
     CHUNKS_DAMAGED = "chunks_damaged", "chunks", _FAIL, _DEGRADED
     CHUNKS_UNDER_REPLICATED = "chunks_under_replicated", "chunks", _WARN, _DEGRADED
     CHUNKS_SINGLE_REPLICA = "chunks_single_replica", "chunks", _WARN, _DEGRADED
+    CHUNKS_SINGLE_RACK = "chunks_single_rack", "chunks", _WARN, _DEGRADED
+    CHUNKS_WITHOUT_REDUNDANCY = "chunks_without_redundancy", "chunks", _WARN, _NOTE
+    TAILS_UNDER_REPLICATED = "tails_under_replicated", "chunks", _WARN, _DEGRADED
+    REPLICAS_UNCHECKED = "replicas_unchecked", "chunks", _WARN, _DEGRADED
     REPAIR_BLOCKED = "repair_blocked", "repair", _FAIL, _NONE
 
     # erasure coding
     GROUPS_UNASSESSED = "groups_unassessed", "erasure", _WARN, _DEGRADED
     GROUPS_DEGRADED = "groups_degraded", "erasure", _WARN, _DEGRADED
-    GROUPS_MISPLACED = "groups_misplaced", "erasure", _WARN, _NOTE
+    GROUPS_MISPLACED = "groups_misplaced", "erasure", _WARN, _DEGRADED
+    GROUPS_REPLICATED = "groups_replicated", "erasure", _WARN, _NOTE
+    CODEC_UNUSABLE = "codec_unusable", "erasure", _FAIL, _DEGRADED
     ERASURE_BLOCKED = "erasure_blocked", "erasure", _WARN, _NOTE
 
     # clocks

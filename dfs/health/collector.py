@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +12,7 @@ from typing import Final
 from dfs.client import DfsClient
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ClusterConfig, host_of, is_loopback
-from dfs.errors import Conflict, DfsError, NoQuorum
+from dfs.errors import AccessDenied, Conflict, DfsError, NoQuorum, NotFound
 from dfs.feature_level import LEVEL_MIRRORS, LEVEL_TLS
 from dfs.formatting import count_text, names_text
 from dfs.health.observation import (
@@ -44,6 +45,7 @@ class Extra(enum.Flag):
     MIRRORS = enum.auto()
     RAFT_PORTS = enum.auto()
     PINGS = enum.auto()
+    VERDICT = SCHEDULES | MIRRORS  # all that can make a cluster degraded, whoever observes it
     ALL = PROBES | ENCRYPTION | REPORT | SCHEDULES | MIRRORS | RAFT_PORTS | PINGS
 
 
@@ -61,7 +63,9 @@ def observe(
     `pinged` limits `Extra.PINGS` to these nodes. With `awaits_election`, the request to the leader waits for an
     election among masters that all respond.
     """
-    seen = _ask_masters(client, Observation(config=config, log_reasons=log_reasons or {}))
+    seen = _ask_masters(
+        client, Observation(config=config, uses_key=client.access.uses_key, log_reasons=log_reasons or {})
+    )
     if any(master.leader for master in seen.masters) or (awaits_election and not seen.unresponsive):
         seen = _ask_leader(client, seen, extras)
     else:
@@ -107,7 +111,8 @@ def _ask_leader(client: DfsClient, seen: Observation, extras: Extra) -> Observat
         if Extra.REPORT in extras:
             seen = replace(seen, report=client.inspection.report())
         if Extra.SCHEDULES in extras:
-            seen = replace(seen, schedules=[*client.snapshots.schedules()])
+            with contextlib.suppress(AccessDenied, NotFound):  # a key needs the list right, and its directory
+                seen = replace(seen, schedules=[*client.snapshots.schedules(client.access.root)])
         if Extra.MIRRORS in extras and not client.access.uses_key:
             seen = replace(seen, mirrors=[*client.snapshots.mirrors()] if cluster.level >= LEVEL_MIRRORS else [])
     except DfsError as error:

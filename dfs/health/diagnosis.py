@@ -24,6 +24,7 @@ from dfs.health.codes import Code, Effect
 from dfs.health.findings import Finding
 from dfs.health.observation import Observation, is_running
 
+UNCHECKED_BY_KEYS: Final = ("the protection of the data", "the metadata", "mirrors")
 _CHECKS: Final = (  # in the order of their findings: causes before their effects
     nodes.check_reachability,
     state.check_metadata,
@@ -59,7 +60,18 @@ class Diagnosis:
     @property
     def problems(self) -> list[str]:
         """The summaries of the findings that make the cluster degraded."""
-        return [finding.summary for finding in self.findings if finding.effect is Effect.DEGRADED]
+        found = [finding.summary for finding in self.findings if finding.effect is Effect.DEGRADED]
+        if self.seen.cluster is not None and self.seen.error is not None and not found:
+            return [f"the leader did not answer all checks: {self.seen.error.message}"]
+        return found
+
+    @property
+    def unchecked(self) -> list[str]:
+        """What the verdict does not cover, because the masters withhold it from an access key."""
+        if not self.seen.uses_key or self.seen.cluster is None:
+            return []
+        can_list = bool(self.seen.cluster.space.inode_count)
+        return [*UNCHECKED_BY_KEYS, "other directories' schedules" if can_list else "snapshot schedules"]
 
     @property
     def notes(self) -> list[str]:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from msgspec.structs import asdict
 
-from dfs.documents import Json, fields, mirror_json, usage_json
+from dfs.documents import Json, fields, mirror_json, space_figures_for_key, usage_json, withheld
 from dfs.health.checks.erasure import fewest_losses
 from dfs.health.codes import Level
 from dfs.health.diagnosis import Diagnosis
 from dfs.health.observation import Encryption
-from dfs.net.messages import BackupFile, BackupStatus, CompactionStatus, ErasureStatus
+from dfs.net.messages import BackupFile, BackupStatus, CompactionStatus, ErasureStatus, GetClusterStatusReply
 from dfs.net.parts import BalanceStatus, HealingStatus, MasterStatus, ServerStatus
+
+_SERVER_FIGURES_FOR_KEYS = ("capacity", "free", "heartbeat_age_s", "level")
 
 
 def status_json(diagnosis: Diagnosis) -> Json:
@@ -22,7 +24,7 @@ def status_json(diagnosis: Diagnosis) -> Json:
     ]
     value = {
         "health": diagnosis.verdict,
-        **fields(diagnosis, "problems notes reasons"),
+        **fields(diagnosis, "problems notes reasons unchecked"),
         "findings": findings_json(diagnosis),
         "masters": masters,
         "mirrors": None if seen.mirrors is None else [mirror_json(mirror, seen.now_ms) for mirror in seen.mirrors],
@@ -30,7 +32,7 @@ def status_json(diagnosis: Diagnosis) -> Json:
     if cluster is None:
         return {**value, "chunk_servers": None, "space": None, "error": seen.error.message if seen.error else None}
     more = "left_count left_size stored_size disk_wait_ms level clock_ahead_ms"
-    return {
+    value = {
         **value,
         "chunk_servers": [
             {**server_json(server), "mode_until_ms": server.mode_until_ms or None, **fields(server, more)}
@@ -44,8 +46,23 @@ def status_json(diagnosis: Diagnosis) -> Json:
         "rollback": None if cluster.rollback is None else asdict(cluster.rollback),
         "rejections": [asdict(rejection) for rejection in cluster.rejections],
         **fields(cluster, "replication chunk_size level stray_count lost_tail_count time_ahead_ms"),
+        "protection": asdict(cluster.protection),
         "error": None,
     }
+    return _without_withheld(value, cluster) if seen.uses_key else value
+
+
+def _without_withheld(value: Json, cluster: GetClusterStatusReply) -> Json:
+    """Replace the figures that the masters send to an access key as 0."""
+    parts = {name: withheld(value[name]) for name in ("backup", "erasure", "healing", "protection")}
+    for part in (parts["backup"], parts["healing"]["balance"]):
+        part["state"] = None
+    servers = [withheld(server, _SERVER_FIGURES_FOR_KEYS) for server in value["chunk_servers"]]
+    for server in servers:
+        server["disks"] = [withheld(disk, ("capacity", "free")) for disk in server["disks"]]
+    space = withheld(value["space"], space_figures_for_key(cluster))
+    unknown = dict.fromkeys(("stray_count", "lost_tail_count", "time_ahead_ms"))
+    return {**value, **parts, **unknown, "space": space, "chunk_servers": servers}
 
 
 def findings_json(diagnosis: Diagnosis) -> list[Json]:
@@ -75,6 +92,7 @@ def server_json(server: ServerStatus) -> Json:
         "heartbeat_age_s": None if server.heartbeat_age_s < 0 else round(server.heartbeat_age_s, 3),
         "mode": server.mode or None,
         "probe_failure": server.probe_failure or None,
+        "codec_error": server.codec_error or None,
         "disks": [{**asdict(disk), "reason": disk.reason or None} for disk in server.disks],
     }
 
@@ -123,6 +141,7 @@ def erasure_json(status: ErasureStatus) -> Json:
         "rack_losses": rack_losses,
         "degraded_count": status.degraded_count,
         "misplaced_count": status.misplaced_count,
+        "homeless_count": status.homeless_count,
         "groups": [asdict(group) for group in status.groups],
         "problem": status.problem or None,
     }

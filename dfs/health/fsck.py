@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import enum
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from dfs.client.inspection import Finding
-from dfs.erasure import UNREADABLE, Code, losses_tolerated
+from dfs.erasure import UNREADABLE, Code
 from dfs.formatting import count_text
-from dfs.health.checks.erasure import survival_text
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import SurveyFilesReply
-from dfs.net.parts import ServerInfo, SurveyedChunk, SurveyedFile, SurveyedGroup
+from dfs.net.parts import ServerInfo, ServerStatus, SurveyedChunk, SurveyedFile, SurveyedGroup
+from dfs.protection import Losses, group_losses, promised_losses, replica_losses
 
 MEMBER_FINDINGS_MAX: Final = 500_000  # about 100 MB; a replica whose result was evicted is verified again
 
@@ -74,7 +74,7 @@ class GroupVerdict:
 
     @property
     def survival(self) -> str:
-        return survival_text(self.server_losses, self.rack_losses)
+        return Losses(self.server_losses, self.rack_losses).text
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,8 +93,13 @@ class ChunkVerdict:
 
     @property
     def is_healthy(self) -> bool:
-        """Whether the chunk has no problem other than its rack placement."""
-        return not set(self.problems) - {Problem.MISPLACED}
+        """Whether the chunk has its promised protection, and no corrupt replica."""
+        return not self.problems
+
+    @property
+    def is_single_copy(self) -> bool:
+        """Whether the chunk is promised to survive no loss."""
+        return self.chunk.goal == 1 and self.group is None and not self.chunk.is_inline
 
     def words(self) -> str:
         """Return a summary such as `under-replicated: 2 of 3 replicas (c1, c4; c2 is dead)`."""
@@ -132,7 +137,7 @@ def classify_chunk(
     findings: Mapping[tuple[ChunkHandle, ServerId], Finding],
     racks: frozenset[str],
 ) -> ChunkVerdict:
-    """Classify a chunk. `racks` are the racks with live servers, which determine the best possible placement."""
+    """Classify a chunk. `racks` are the racks of the cluster, which determine its promise."""
     holders = sorted((servers[index] for index in chunk.replicas), key=lambda server: server.name)
     replicas = tuple(Replica(server, _state(chunk.handle, server, findings)) for server in holders)
     if chunk.is_inline:
@@ -150,10 +155,8 @@ def classify_chunk(
         found.append(Problem.DAMAGED if is_corrupt else Problem.MISSING)
     if is_corrupt:
         found.append(Problem.CORRUPT)
-    if good and len(good) < chunk.goal:
-        found.append(Problem.UNDER_REPLICATED)
-    elif len(good) > 1 and len({replica.server.rack for replica in good}) == 1 and len(racks) > 1:
-        found.append(Problem.MISPLACED)
+    if good:
+        found += _shortcomings(replica_losses([it.server for it in good]), promised_losses(chunk.goal, 0, len(racks)))
     return ChunkVerdict(chunk, replicas, tuple(found))
 
 
@@ -170,11 +173,9 @@ def _classify_group(
         replicas = (Replica(servers[it], _state(member.handle, servers[it], findings)) for it in member.replicas)
         members.append(Member(member.handle, number >= needed, tuple(replicas)))
     if any(replica.state in ("corrupt", "absent") for member in members for replica in member.replicas):
-        # The chunk can be read from any one of its replicas, or from `needed` members.
-        ways = ([it.server for it in good], 1), ([it.server for it in members if it.server is not None], needed)
-        by_server = max(losses_tolerated([it.server_id for it in holders], count) for holders, count in ways)
-        by_rack = max(losses_tolerated([it.rack for it in holders], count) for holders, count in ways)
-        server_losses, rack_losses = min(server_losses, by_server), min(rack_losses, by_rack)
+        places = [[it.server for it in member.replicas if it.is_good] for member in members]
+        found = group_losses(places, code.parity_count).at_least(replica_losses([it.server for it in good]))
+        server_losses, rack_losses = found.at_most(Losses(server_losses, rack_losses))
     return GroupVerdict(code, server_losses, rack_losses, tuple(members))
 
 
@@ -189,12 +190,15 @@ def _coded_problems(
         yield Problem.DAMAGED if has_good_blocks else Problem.MISSING
     if is_corrupt or any(member.is_parity for member in corrupt):  # no file would report parity otherwise
         yield Problem.CORRUPT
-    if group.server_losses == UNREADABLE:
-        return
-    if group.server_losses < max(group.code.parity_count, chunk.goal - 1):
-        yield Problem.UNDER_REPLICATED
-    elif group.rack_losses < 1 < len(racks):
-        yield Problem.MISPLACED
+    if group.server_losses != UNREADABLE:
+        promise = promised_losses(chunk.goal, group.code.parity_count, len(racks))
+        yield from _shortcomings(Losses(group.server_losses, group.rack_losses), promise)
+
+
+def _shortcomings(survived: Losses, promise: Losses) -> list[Problem]:
+    if survived.servers < promise.servers:
+        return [Problem.UNDER_REPLICATED]
+    return [] if survived.covers(promise) else [Problem.MISPLACED]
 
 
 def _state(handle: ChunkHandle, server: ServerInfo, findings: Mapping[tuple[ChunkHandle, ServerId], Finding]) -> str:
@@ -237,8 +241,8 @@ class Totals:
 
     @property
     def is_healthy(self) -> bool:
-        """Whether every chunk has as many replicas as its replication factor requires, and none was found corrupt."""
-        return not any(count for problem, count in self.problems.items() if problem is not Problem.MISPLACED)
+        """Whether every chunk has its promised protection, and no replica was found corrupt."""
+        return not any(self.problems.values())
 
     @property
     def missing_count(self) -> int:
@@ -256,7 +260,7 @@ class Totals:
         if self.losses is None:
             return ""
         subject = "the chunk with the least redundancy" if any(self.problems.values()) else "each"
-        return f"{subject} {survival_text(*self.losses)}"
+        return f"{subject} {Losses(*self.losses).text}"
 
     def add_page(
         self,
@@ -290,3 +294,8 @@ class Totals:
 
 def is_file_healthy(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]) -> bool:
     return all(verdicts[extent.chunk].is_healthy for extent in file.extents)
+
+
+def promised_racks(servers: Iterable[ServerStatus]) -> frozenset[str]:
+    """Return the racks that count for the promise: those with a server that is not draining, even if it is down."""
+    return frozenset(server.info.rack for server in servers if server.mode not in ("draining", "drained"))

@@ -68,6 +68,7 @@ class Observation:
     cluster: GetClusterStatusReply | None = None  # None if no leader responded
     error: DfsError | None = None  # why a request to the leader failed
     config: ClusterConfig | None = None  # cluster.ini, if the observer has one
+    uses_key: bool = False  # the observer has an access key, from which the masters withhold the health of the data
     members: MemberList | None = None  # the masters, as the leader lists them
     asked_ms: tuple[int, int] = (0, 0)  # the observer's wall-clock time before and after it asked the masters
     log_reasons: Mapping[str, str] = field(default_factory=dict)  # why local daemons exited or cannot join

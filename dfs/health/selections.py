@@ -35,6 +35,7 @@ STATUS_EXPLAINS: Final = (
         Code.MASTER_DISK_FULL,
         Code.SERVER_UNREACHABLE_FROM_CLIENT,
         Code.CLUSTER_TIME_AHEAD,
+        Code.CODEC_UNUSABLE,
     }
 )
 
@@ -51,16 +52,8 @@ UP_AWAITS: Final = (
     }
 )
 
-# `dfs up` then lists these, which waiting does not resolve, and calls the cluster degraded.
-UP_REPORTS: Final = _NETWORK | {
-    Code.ROLLED_BACK,
-    Code.CHECKSUMS_DISPUTED,
-    Code.MASTER_DISK_FULL,
-    Code.DISK_FAILED,
-    Code.DISK_FULL,
-    Code.CLUSTER_FULL,
-    Code.CLUSTER_TIME_AHEAD,
-}
+# `dfs up` then waits a few seconds for the leader to end these, and reports the same verdict as `dfs status`.
+ASSESSMENT_PENDING: Final = frozenset({Code.REPLICAS_UNCHECKED, Code.GROUPS_UNASSESSED})
 
 # `ClusterUnderTest.wait_settled` also waits until none of these concerns a running node.
 SETTLED_AWAITS: Final = _NETWORK | {Code.SERVER_SLOW}
@@ -94,6 +87,8 @@ LEADER_EXPORTS: Final = (_METADATA | _HEARTBEAT | _NETWORK | _UNREADABLE) | {
     Code.STRAY_REPLICAS,
     Code.BACKUP_DISABLED,
     Code.BACKUP_FAILING,
+    Code.SCHEDULE_FAILING,
+    Code.SCHEDULE_LATE,
     Code.MIRROR_STALE,
     Code.MIRROR_LOCAL_CHANGES,
     Code.NO_SERVERS,
@@ -104,9 +99,14 @@ LEADER_EXPORTS: Final = (_METADATA | _HEARTBEAT | _NETWORK | _UNREADABLE) | {
     Code.CLUSTER_FULL,
     Code.CHUNKS_UNDER_REPLICATED,
     Code.CHUNKS_SINGLE_REPLICA,
+    Code.CHUNKS_SINGLE_RACK,
+    Code.CHUNKS_WITHOUT_REDUNDANCY,
+    Code.TAILS_UNDER_REPLICATED,
     Code.REPAIR_BLOCKED,
     Code.GROUPS_DEGRADED,
     Code.GROUPS_MISPLACED,
+    Code.GROUPS_REPLICATED,
+    Code.CODEC_UNUSABLE,
     Code.ERASURE_BLOCKED,
     Code.CLOCK_SKEW,
     Code.CLOCK_WRONG,

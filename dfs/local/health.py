@@ -20,12 +20,12 @@ from dfs.formatting import count_text
 from dfs.health.checks.nodes import Upgrade
 from dfs.health.checks.servers import unregistered_servers
 from dfs.health.checks.state import may_be_missing
-from dfs.health.codes import Code
+from dfs.health.codes import Code, Effect
 from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import Diagnosis, diagnose
 from dfs.health.findings import Finding
 from dfs.health.observation import Observation
-from dfs.health.selections import SETTLED_AWAITS, STATUS_EXPLAINS, UP_AWAITS, UP_REPORTS
+from dfs.health.selections import ASSESSMENT_PENDING, SETTLED_AWAITS, STATUS_EXPLAINS, UP_AWAITS
 from dfs.net.messages import GetClusterStatusReply, TransportStatus
 from dfs.net.parts import MasterStatus
 
@@ -54,12 +54,19 @@ def wait_until_healthy(
             if check():
                 deadline = Deadline.after(wait_s)
             if missing is None:
+                _wait_for_assessment(config, client, deadline.no_later_than(REPORT_WAIT_S))
                 return
             if deadline.has_passed:
                 state = "settled" if must_settle else "healthy"
                 text = f"the cluster is not {state}: {missing}; logs are in {config.run_dir}"
                 raise DeadlineExceeded(text, missing=missing)
             time.sleep(min(POLL_INTERVAL_S, deadline.remaining_s()))
+
+
+def _wait_for_assessment(config: ClusterConfig, client: DfsClient, deadline: Deadline) -> None:
+    """A large cluster needs longer, which is no failure of its start."""
+    while diagnose(observe(client, config)).select(ASSESSMENT_PENDING) and not deadline.has_passed:
+        time.sleep(POLL_INTERVAL_S)
 
 
 def masters_with_leader(config: ClusterConfig) -> frozenset[str]:
@@ -71,20 +78,21 @@ def masters_with_leader(config: ClusterConfig) -> frozenset[str]:
 
 
 def check_started(config: ClusterConfig, client: DfsClient, wait_s: float = REPORT_WAIT_S) -> list[str]:
-    """Describe the problems of a cluster that has started, such as failed disks.
+    """Describe what makes a cluster that has started degraded, as `dfs status` would.
 
     Raise `DfsError` if the masters are running without the metadata for the chunks that the servers hold.
     """
     deadline = Deadline.after(wait_s)
     while True:
-        diagnosis = diagnose(observe(client, config))
+        diagnosis = diagnose(observe(client, config, Extra.VERDICT))
         if (cluster := diagnosis.seen.cluster) is None:
             raise diagnosis.seen.error or DfsError("the leader does not respond")
         if missing := diagnosis.select({Code.STATE_MISSING}):
             raise DfsError(f"{missing[0].what}. To recover, {missing[0].todo}")
-        is_backup_unseen = cluster.backup.state == "empty" and not cluster.is_imported and _has_local_backup(config)
+        is_decided = cluster.is_imported or cluster.is_start_accepted
+        is_backup_unseen = cluster.backup.state == "empty" and not is_decided and _has_local_backup(config)
         if deadline.has_passed or not (is_backup_unseen or may_be_missing(cluster)):
-            return [_describe(finding) for finding in diagnosis.select(UP_REPORTS)]
+            return [_describe(finding) for finding in diagnosis.findings if finding.effect is Effect.DEGRADED]
         time.sleep(POLL_INTERVAL_S)
 
 
@@ -191,3 +199,8 @@ def pending_healing(cluster: GetClusterStatusReply, stopped: Collection[str]) ->
     if healing.surplus_count:
         return f"surplus replicas remain of {count_text(healing.surplus_count, 'chunk')}"
     return None
+
+
+def single_copy_notes(config: ClusterConfig, client: DfsClient) -> list[str]:
+    """Name the data with only one copy, which accompanies every verdict."""
+    return [finding.summary for finding in diagnose(observe(client, config)).select({Code.CHUNKS_WITHOUT_REDUNDANCY})]

@@ -5,24 +5,25 @@ dfs.health.checks.machine evaluates the results.
 
 from __future__ import annotations
 
+import math
 import os
 import resource
+import select
+import signal
 import stat
-import time
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from statistics import median
 
 from dfs.config import ClusterConfig, split_address
 from dfs.errors import DfsError
 from dfs.health.checks.machine import DirectoryFacts, MachineFacts
+from dfs.local import sync_probe
 from dfs.local.cluster import LocalCluster
 from dfs.net.sockets import NAME_WAIT_S, is_own_address, loopback_address_of
 
-SYNC_ROUNDS = 25  # fsync calls per measurement
-SYNC_TIME_MAX_S = 0.5  # a measurement stops early after this long
-SYNC_WRITE = b"\0" * 4096
+SYNC_WAIT_S = 10.0  # for a measurement, after which the disk counts as hanging
 _PROC = Path("/proc")
 _DEVICES = Path("/sys/dev/block")
 _VIRTUAL_DISKS = ("vd", "xvd", "nbd", "rbd", "loop", "dm-", "zd")  # devices whose underlying medium is unknown
@@ -100,6 +101,8 @@ def _inspect_directory(
     is_writable = os.access(path, os.W_OK | os.X_OK)
     if is_writable and device not in synced:
         synced[device] = measure_sync(path)
+    if synced.get(device) == math.inf:
+        return DirectoryFacts(str(path), node, is_master, exists=True, error=f"a write hangs for {SYNC_WAIT_S:g} s")
     file_system, mount_options = mounts.get(device, ("", frozenset()))
     return DirectoryFacts(
         path=str(path),
@@ -128,30 +131,24 @@ def _belongs_to_another_user(path: Path) -> bool:
 
 
 def measure_sync(directory: Path) -> float | None:
-    """Return the median latency in seconds of a small write with fdatasync, or None if O_TMPFILE is unavailable."""
-    if not hasattr(os, "O_TMPFILE"):
-        return None
-    try:
-        fd = os.open(directory, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
-    except OSError:
-        return None
-    times = []
-    try:
-        os.pwrite(fd, SYNC_WRITE * SYNC_ROUNDS, 0)
-        os.fsync(fd)  # allocate the blocks first, so that only data writes are measured
-        begun_s = time.perf_counter()
-        for number in range(SYNC_ROUNDS):
-            start_s = time.perf_counter()
-            os.pwrite(fd, os.urandom(16) + SYNC_WRITE[16:], number * len(SYNC_WRITE))
-            os.fdatasync(fd)
-            times.append(time.perf_counter() - start_s)
-            if time.perf_counter() - begun_s > SYNC_TIME_MAX_S:
-                break
-    except OSError:
-        return None
-    finally:
-        os.close(fd)
-    return median(times)
+    """Return the median latency in seconds of a small write with fdatasync, or None if O_TMPFILE is unavailable.
+
+    The result is infinite if the disk hangs. A process that waits for such a disk cannot exit, so a child does the
+    writing.
+    """
+    source, sink = os.pipe()
+    with open(source, "rb") as pipe:  # noqa: PTH123 - a descriptor
+        try:
+            actions = [(os.POSIX_SPAWN_DUP2, sink, 1), (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0)]
+            command = [sys.executable, "-I", "-S", sync_probe.__file__, str(directory)]
+            pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=actions)
+        finally:
+            os.close(sink)
+        if not select.select([pipe], [], [], SYNC_WAIT_S)[0]:
+            os.kill(pid, signal.SIGKILL)
+            return math.inf
+        output = pipe.read()
+    return None if os.waitpid(pid, 0)[1] or not output else float(output)
 
 
 def _is_spinning(device: int) -> bool | None:

@@ -76,7 +76,8 @@ class MasterMetrics:
         if view is not None:
             yield from self._servers(view)
             yield from mirror_families(mirrors, status.clock_ms)
-        yield findings_family(Observation([status], cluster=view, config=self._leadership.config, mirrors=mirrors))
+        schedules, config = [] if view is None else [*self._master.schedules.statuses()], self._leadership.config
+        yield findings_family(Observation([status], cluster=view, config=config, mirrors=mirrors, schedules=schedules))
 
     def _raft(self) -> Iterator[Family]:
         status, checkpoint, stale_s = self._leadership.status(), self._log.checkpoint_file(), self._log.staleness_s()
@@ -153,6 +154,10 @@ class MasterMetrics:
             "Chunks with fewer live replicas than their goal.",
             space.under_replicated_live,
         )
+        losses = {"server": view.protection.server_losses, "rack": view.protection.rack_losses}
+        known = {domain: count for domain, count in losses.items() if count is not None}
+        text = "Further losses that all data with redundancy survives; -1 if some is unreadable."
+        yield gauge("dfs_losses_tolerated", text, *_by("domain", known))
         yield gauge("dfs_chunks_missing", "Chunks without a live replica.", space.missing)
         yield gauge(
             "dfs_masters_rolled_back", "1 while deletions are suspended after a rollback.", int(bool(view.rollback))
@@ -250,7 +255,11 @@ def erasure_families(status: ErasureStatus) -> Iterator[Family]:
     yield gauge("dfs_erasure_groups", text, groups, ("code", "server_losses", "rack_losses"))
     losses = _by("domain", dict(zip(("server", "rack"), fewest_losses(status) or (), strict=False)))
     yield gauge("dfs_erasure_losses_tolerated", "Further losses that all coded data survives.", *losses)
-    yield gauge("dfs_erasure_degraded_groups", "Erasure groups with an unavailable member.", status.degraded_count)
+    yield gauge(
+        "dfs_erasure_degraded_groups",
+        "Erasure groups that survive fewer server losses than their code.",
+        status.degraded_count,
+    )
     text = "Other erasure groups that would not survive the loss of a rack."
     yield gauge("dfs_erasure_misplaced_groups", text, status.misplaced_count)
     yield gauge("dfs_erasure_coded_bytes", "Size of the coded data, without parity.", status.coded_size)

@@ -142,7 +142,7 @@ class Sampler:
         if self._config_path is not None:
             with contextlib.suppress(ConfigError):  # keep the last valid version while the file is being edited
                 self._config = load_config(self._config_path)
-        extras = Extra.REPORT | Extra.MIRRORS
+        extras = Extra.REPORT | Extra.VERDICT
         seen = observe(self._client, self._config, extras, log_reasons=local_log_reasons(self._config))
         status, live = status_json(diagnose(seen)), [server for server in seen.servers if server.state != "dead"]
         df = None if seen.cluster is None else df_json(seen.cluster, *room(live))

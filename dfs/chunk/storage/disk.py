@@ -307,9 +307,9 @@ class Disk:
         if drain is not None:
             state, reason = "drained" if drain.is_done else "draining", drain.text()
             left = drain.left_count, drain.left_size, bool(drain.problem)
-        return DiskReport(
-            str(self.path), space.capacity, space.free, self.chunk_count, state, reason, kept.count, kept.size, *left
-        )
+        reserved = self._reserve if space.free else min(self._reserve, 2 * self.space(uses_reserve=True).free)
+        counts = self.chunk_count, state, reason, kept.count, kept.size
+        return DiskReport(str(self.path), space.capacity, space.free, *counts, *left, reserved)
 
     # --- files ------------------------------------------------------------------------------------------
 

@@ -58,7 +58,8 @@ def doctor_command(cli: Cli, quiet: bool, strict: bool, offline: bool, as_json: 
         output.print_json({"counts": counts, "findings": findings})
     else:
         output.line(", ".join(f"{count} {level}" for level, count in counts.items()))
-    if counts["FAIL"] or (strict and counts["WARN"]):
+    chosen_count = sum(finding["code"] == Code.CHUNKS_WITHOUT_REDUNDANCY.text for finding in findings)  # by `setrep 1`
+    if counts["FAIL"] or (strict and counts["WARN"] > chosen_count):
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED)
 
 

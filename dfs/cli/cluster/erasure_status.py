@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from dfs.erasure import UNREADABLE
 from dfs.formatting import count_text, size_text
-from dfs.health.checks.erasure import survival_text
 from dfs.net.messages import ErasureStatus
+from dfs.protection import Losses
 
 
 def erasure_lines(status: ErasureStatus) -> Iterator[str]:
@@ -24,7 +24,7 @@ def erasure_lines(status: ErasureStatus) -> Iterator[str]:
         parts.append(f"{size_text(status.pending_size)} to convert")
     yield f"erasure coding: {'; '.join(parts)}"
     for group in status.groups:
-        survival = survival_text(group.server_losses, group.rack_losses)
+        survival = Losses(group.server_losses, group.rack_losses).text
         if group.server_losses == UNREADABLE:
             survival += "; only the chunks on live servers are readable"
         groups = count_text(group.count, "group")

@@ -15,7 +15,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.errors import NotADirectory, NotFound
-from dfs.health.fsck import ChunkVerdict, Totals, classify_chunk, is_file_healthy
+from dfs.health.fsck import ChunkVerdict, Totals, classify_chunk, is_file_healthy, promised_racks
 from dfs.net.parts import FileStatus, Kind, TrashEntry
 
 TRASHED_KEPT_MAX: Final = 5  # most recent deletions shown for a path
@@ -54,7 +54,7 @@ def explain_command(cli: Cli, path: str, as_json: bool) -> None:
 
 def _present(cli: Cli, status: FileStatus, facts: explanation.Facts) -> tuple[list[str], list[dict[str, Any]] | None]:
     """Return the explanation of an existing path and, for a file, its chunks as JSON."""
-    racks = frozenset(server.info.rack for server in facts.servers.values() if server.state != "dead")
+    racks = promised_racks(facts.servers.values())
     totals = Totals()
     endangered: list[str] = []
     found: list[tuple[int, int, ChunkVerdict]] = []

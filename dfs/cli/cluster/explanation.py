@@ -5,6 +5,7 @@ The leader schedules repairs (see `dfs.master.healing`). This module predicts th
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -13,7 +14,7 @@ from dfs.cli import output
 from dfs.cli.output import count_text, display, duration_text, size_text
 from dfs.erasure import UNREADABLE
 from dfs.formatting import shell_quote
-from dfs.health.fsck import ChunkVerdict, GroupVerdict, Problem, Totals
+from dfs.health.fsck import ChunkVerdict, GroupVerdict, Member, Problem, Totals
 from dfs.ids import ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import FileStatus, Kind, ServerStatus, TrashEntry
@@ -215,17 +216,30 @@ def explain_chunk(verdict: ChunkVerdict, replication: int, facts: Facts) -> Iter
     elif Problem.MISPLACED in verdict.problems:
         when = "one replica moves to another rack once urgent repairs are done and a server there has space"
         yield f"Next: all replicas are in rack {verdict.replicas[0].server.rack}; {when}."
+    elif verdict.is_single_copy and facts.status.replication > 1:
+        yield f"Next: nothing, but this is the only copy. `dfs setrep {facts.status.replication}` adds replicas."
     else:
         yield "Next: no repair is needed."
 
 
 def _members_text(group: GroupVerdict) -> str:
     """Describe a group, such as `data on c1, c2 (dead) and c4, and parity on c3`."""
-    data, parity = list[str](), list[str]()
-    for member in group.members:
-        away = f"{member.replicas[0].server.name} ({member.replicas[0].state})" if member.replicas else "no server"
-        (parity if member.is_parity else data).append(away if member.server is None else member.server.name)
-    return f"data on {_listed(sorted(data))}, and parity on {_listed(sorted(parity))}"
+    texts = []
+    for kind, is_parity in (("data", False), ("parity", True)):
+        members = [member for member in group.members if member.is_parity is is_parity]
+        names = sorted(_member_text(member) for member in members if member.replicas)
+        lost = f"{len(members) - len(names)} lost"
+        on = f"{kind} on {_listed(names)}" if names else f"no {kind}"
+        texts.append(on if len(names) == len(members) else f"{on} ({lost})")
+    return ", and ".join(texts)
+
+
+def _member_text(member: Member) -> str:
+    return (
+        f"{member.replicas[0].server.name} ({member.replicas[0].state})"
+        if member.server is None
+        else member.server.name
+    )
 
 
 def _explain_coded(verdict: ChunkVerdict, group: GroupVerdict, facts: Facts) -> Iterator[str]:
@@ -246,12 +260,21 @@ def _explain_coded(verdict: ChunkVerdict, group: GroupVerdict, facts: Facts) -> 
     elif draining := [server.info.name for server in holders if server.mode == "draining"]:
         yield f"Next: the drain of {_listed(draining)} moves the members there to other servers."
     elif Problem.MISPLACED in verdict.problems:
-        yield "Next: one rack has too many members; one moves once another rack has a free server with space."
+        yield "Next: one rack has too many members; one is moved or copied to another rack that has space."
+    elif _needs_extra_replicas(group):
+        yield "Next: extra replicas make up for missing servers or racks, and are deleted once these are replaced."
     elif verdict.good_count > 1:
         surplus = count_text(verdict.good_count - 1, "replica")
         yield f"Next: {surplus} in excess will be removed, once a metadata backup contains the group."
     else:
         yield "Next: no repair is needed."
+
+
+def _needs_extra_replicas(group: GroupVerdict) -> bool:
+    """Whether one replica of each member would leave two on a server, or too many in one of several racks."""
+    homes = [member.server for member in group.members if member.server is not None]
+    racks = Counter(server.rack for server in homes)
+    return len(set(homes)) < len(homes) or (len(racks) > 1 and max(racks.values()) > group.code.parity_count)
 
 
 def _explain_undecodable(
@@ -269,7 +292,10 @@ def _explain_undecodable(
         names = _listed([server.info.name for server in dead])
         yield f"Next: start {names}, or move the disks to another machine and use the same server name."
     elif not verdict.good_count:
-        yield "Next: unless the members are repaired or a server reports them, restore the file from a backup."
+        if Problem.DAMAGED in verdict.problems:
+            yield "Next: the good blocks are copied. If the file is still listed then, restore it from a backup."
+        else:
+            yield "Next: unless a server reports the lost members, restore the file from a backup."
 
 
 def _rebuild_text(group: GroupVerdict, dead: Sequence[ServerStatus], facts: Facts) -> str:
@@ -277,8 +303,8 @@ def _rebuild_text(group: GroupVerdict, dead: Sequence[ServerStatus], facts: Fact
     free, names = _candidates(taken, facts), _listed([server.info.name for server in dead])
     if not free:
         back = f"Bring {names} back, with new disks if necessary, or add" if dead else "Add"
-        why = "every available server already has a member or is out of space"
-        return f"Next: the group stays degraded: {why}. {back} a chunk server."
+        what = "after repair_after, the lost members are replicated on the other servers if these have the space"
+        return f"Next: no server is free for a member, so {what}. {back} a chunk server."
     if dead and all(server.mode == "maintenance" for server in dead):
         return f"Next: nothing is rebuilt during the maintenance of {names}."
     when = "" if group.server_losses else " immediately, with top priority"
@@ -308,8 +334,8 @@ def _explain_missing(verdict: ChunkVerdict) -> Iterator[str]:
             "as one of them has it intact."
         )
         yield (
-            "Next: the chunk is rebuilt from their good blocks. If it stays damaged, some block is corrupt in every "
-            "replica; restore the file from a backup."
+            "Next: the good blocks are copied to intact replicas. If the file is still listed then, one of its blocks "
+            "is corrupt in every replica; restore the file from a backup."
         )
     dead = [replica.server.name for replica in verdict.replicas if replica.state == "dead"]
     if dead and corrupt:

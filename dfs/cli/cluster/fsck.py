@@ -19,7 +19,17 @@ from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, expand
 from dfs.cli.output import count_text
 from dfs.errors import InvalidArgument
-from dfs.health.fsck import ChunkVerdict, GroupVerdict, MemberFindings, Problem, Replica, Totals, classify_chunk
+from dfs.formatting import NAMES_MAX
+from dfs.health.fsck import (
+    ChunkVerdict,
+    GroupVerdict,
+    MemberFindings,
+    Problem,
+    Replica,
+    Totals,
+    classify_chunk,
+    promised_racks,
+)
 from dfs.net.messages import SurveyFilesReply
 from dfs.net.parts import SurveyedFile
 
@@ -66,13 +76,14 @@ def fsck_command(
     losses than its code should. --verify also reads the parity and the other members of its group.
 
     Exit codes: 0 healthy, 1 NOT healthy but all data is readable, 7 NOT healthy and some chunk is missing or
-    damaged. A chunk that is only misplaced counts as healthy.
+    damaged. Files whose replication factor is 1 are named on stderr, and count as healthy.
     """
     found = expand(cli, cli.root if path is None else path)
     if len(found) > 1:
         raise InvalidArgument(f"the pattern {path!r} matches {len(found)} paths; fsck checks one tree at a time")
     root = found[0].path
-    racks = frozenset(server.info.rack for server in cli.client.cluster_status().servers if server.state != "dead")
+    status, singles = cli.client.cluster_status(), _SingleCopies()
+    racks = promised_racks(status.servers)
     totals, raised_count, earlier = Totals(), 0, MemberFindings()
     printer = (_JsonPrinter if as_json else _Printer)(root, with_files, with_blocks or with_locations, with_locations)
     inspection, trees = cli.client.inspection, [root]
@@ -88,6 +99,7 @@ def fsck_command(
                 earlier.add_page(page, findings)
                 totals.add_page(page, verdicts, findings)
                 printer.page(tree, page, verdicts)
+                singles.add(tree, page, verdicts)
                 raised_count += sum(_lacks_only_raised_goal(file, verdicts) for file in page.files)
     except BaseException:
         printer.abort()
@@ -96,8 +108,29 @@ def fsck_command(
     if raised_count and not as_json:
         sys.stdout.flush()
         click.echo(f"dfs: fsck: {count_text(raised_count, 'file is', 'files are')} {RAISED_GOAL}", err=True)
+    if singles.count and status.replication > 1 and not as_json:
+        sys.stdout.flush()
+        click.echo(f"dfs: fsck: {singles.text(status.replication)}", err=True)
     if not totals.is_healthy:
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED if totals.is_readable else exit_codes.EXIT_DATA_MISSING)
+
+
+class _SingleCopies:
+    """The files that are healthy with one copy, because their replication factor is 1."""
+
+    def __init__(self) -> None:
+        self.count, self._paths = 0, list[str]()
+
+    def add(self, tree: str, page: SurveyFilesReply, verdicts: Sequence[ChunkVerdict]) -> None:
+        for file in page.files:
+            if not file.first_extent and any(verdicts[extent.chunk].is_single_copy for extent in file.extents):
+                self.count += 1
+                self._paths += [output.display(full_path(tree, file))] if self.count <= NAMES_MAX else []
+
+    def text(self, replication: int) -> str:
+        more = " and others (see --files)" if self.count > NAMES_MAX else ""
+        files = f"{count_text(self.count, 'file has', 'files have')} only one copy: {', '.join(self._paths)}{more}"
+        return f"{files}; `dfs setrep -R {replication} PATH` adds replicas"
 
 
 class _Printer:

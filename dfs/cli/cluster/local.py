@@ -20,7 +20,7 @@ from dfs.config import DEFAULT_CONFIG, load_config
 from dfs.errors import ConfigError, DfsError, LocalError
 from dfs.formatting import shell_quote
 from dfs.local.cluster import LocalCluster
-from dfs.local.health import check_started
+from dfs.local.health import check_started, single_copy_notes
 from dfs.net.parts import NewAttributes
 
 WAIT: Final = (
@@ -63,7 +63,7 @@ def up_command(cli: Cli, wait_s: float) -> None:
         if local.pids():  # do not make a cluster the default if it never started
             _remember(cli, path)
     with DfsClient(ClusterAccess.from_config(config)) as client:
-        failed = check_started(config, client)
+        failed, notes = check_started(config, client), single_copy_notes(config, client)
         chown_root(client, os.geteuid(), os.getegid())
     health = "degraded" if failed else "healthy"
     masters, servers = len(config.masters), len(config.chunk_servers)
@@ -73,7 +73,7 @@ def up_command(cli: Cli, wait_s: float) -> None:
         output.line(f"cluster {config.name!r} is up and {health} after {duration}: {nodes}")
     else:
         output.line(f"cluster {config.name!r} is already up and {health}: {nodes}")
-    output.lines(f"  {text}" for text in failed)
+    output.lines(f"  {text}" for text in (*failed, *notes))
     output.line(f"  configuration  {output.for_terminal(str(config.source))}")
     output.line(f"  logs           {output.for_terminal(str(config.run_dir))}")
     if (key_file := cli.find_key_file()) is not None:

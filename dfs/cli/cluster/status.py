@@ -14,8 +14,11 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.mirror_table import mirror_table
 from dfs.cli.output import count_text, duration_text, size_text, table
+from dfs.erasure import UNREADABLE
+from dfs.formatting import shell_quote
 from dfs.health.checks.backups import backup_text
 from dfs.health.checks.chunks import lost_count
+from dfs.health.codes import Code
 from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import Diagnosis, diagnose
 from dfs.health.documents import encryption_json, status_json
@@ -24,8 +27,9 @@ from dfs.health.selections import STATUS_EXPLAINS
 from dfs.local.cluster import local_log_reasons
 from dfs.local.log_reasons import group_by_message
 from dfs.net.messages import GetClusterStatusReply
-from dfs.net.parts import HealingStatus, ServerStatus
+from dfs.net.parts import HealingStatus, ServerStatus, SpaceStatus
 from dfs.net.probes import LARGE_PACKETS
+from dfs.protection import Losses
 
 _COLOUR: Final = {"healthy": "good", "degraded": "doubtful", "unreachable": "bad"}
 
@@ -39,13 +43,13 @@ def status_command(cli: Cli, as_json: bool) -> None:
     Without a quorum, shows the masters that respond. Exit codes: 0 healthy, 1 degraded, 4 unreachable.
     """
     client, config = cli.client, cli.client_config()
-    extras = Extra.PROBES | Extra.ENCRYPTION | Extra.MIRRORS
+    extras = Extra.PROBES | Extra.ENCRYPTION | Extra.VERDICT
     seen = observe(client, config, extras, log_reasons=local_log_reasons(config))
     diagnosis = diagnose(seen)
     if as_json:
         output.print_json({**status_json(diagnosis), "encryption": encryption_json(seen.encryption)})
     else:
-        output.lines(_lines(diagnosis))
+        output.lines(_lines(diagnosis, client.access.root))
         if seen.cluster is None and (hint := cli.system_cluster_hint()):
             output.line(hint)
     raise click.exceptions.Exit(_exit_code(diagnosis))
@@ -59,19 +63,28 @@ def _exit_code(diagnosis: Diagnosis) -> int:
     return exit_codes.EXIT_UNREACHABLE if code == exit_codes.EXIT_FAILED else code
 
 
-def _lines(diagnosis: Diagnosis) -> Iterator[str]:
+def _lines(diagnosis: Diagnosis, root: str) -> Iterator[str]:
     seen, verdict, problems = diagnosis.seen, diagnosis.verdict, "; ".join(diagnosis.problems)
-    yield output.coloured(verdict, _COLOUR[verdict]) + (f": {output.escape_controls(problems)}" if problems else "")
+    text = f": {output.escape_controls(problems)}" if problems else ""
+    if diagnosis.unchecked:
+        text += f" (not checked with an access key: {', '.join(diagnosis.unchecked)})"
+    yield output.coloured(verdict, _COLOUR[verdict]) + text
+    if diagnosis.unchecked:
+        yield f"`dfs fsck {shell_quote(root)}` checks the files of this key"
+    singles = [finding.summary for finding in diagnosis.select({Code.CHUNKS_WITHOUT_REDUNDANCY})]
+    yield from singles
     yield from group_by_message(diagnosis.reasons)
     yield from dict.fromkeys(finding.todo for finding in diagnosis.select(STATUS_EXPLAINS))
     yield ""
     yield from _master_lines(seen)
     yield ""
     if seen.cluster is not None:
-        yield from _cluster_lines(seen.cluster)
+        yield from _server_lines(seen.cluster, uses_key=seen.uses_key)
+        yield ""
+        yield from _key_lines(seen.cluster) if seen.uses_key else _cluster_lines(seen.cluster)
     elif seen.error is not None:
         yield f"chunk servers unknown: {exit_codes.describe(seen.error)}"
-    yield from map(output.escape_controls, diagnosis.notes)
+    yield from (output.escape_controls(note) for note in diagnosis.notes if note not in singles)
     if seen.encryption is not None:
         yield f"encryption: {seen.encryption.text}"
     if seen.mirrors:
@@ -91,25 +104,42 @@ def _master_lines(seen: Observation) -> Iterator[str]:
     return table(rows, (2, 3, 6))
 
 
-def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
+def _server_lines(cluster: GetClusterStatusReply, *, uses_key: bool) -> Iterator[str]:
     rows = [("CHUNK SERVER", "STATE", "HEARTBEAT", "CHUNKS", "CAPACITY", "FREE", "RACK", "ADDRESS")]
     for server in sorted(cluster.servers, key=lambda server: server.info.name):
         heartbeat = "never" if server.heartbeat_age_s < 0 else f"{duration_text(server.heartbeat_age_s)} ago"
-        sizes = str(server.chunk_count), output.human_size(server.capacity), output.human_size(server.free)
+        sizes = (
+            "-" if uses_key else str(server.chunk_count),
+            output.human_size(server.capacity),
+            output.human_size(server.free),
+        )
         rows.append((server.info.name, mode_text(server), heartbeat, *sizes, server.info.rack, server.info.address))
     yield from table(rows, (2, 3, 4, 5))
-    yield ""
+
+
+def _files_text(space: SpaceStatus) -> str:
+    directories = count_text(space.directory_count, "directory", "directories")
+    return f"{count_text(space.file_count, 'file')} in {directories}, {size_text(space.live_size)}"
+
+
+def _key_lines(cluster: GetClusterStatusReply) -> list[str]:
+    """Return the usage of the key's directory, which only a key with the list right gets."""
+    return [_files_text(cluster.space)] if cluster.space.inode_count else []
+
+
+def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
     space, parity = cluster.space, " and parity" if cluster.erasure.parity_size else ""
     snapshots = f"; {count_text(space.snapshot_count, 'snapshot')}" if space.snapshot_count else ""
-    yield (
-        f"{count_text(space.file_count, 'file')} in {count_text(space.directory_count, 'directory', 'directories')},"
-        f" {size_text(space.live_size)}; trash {size_text(space.trash_size)}{snapshots}"
-    )
+    yield f"{_files_text(space)}; trash {size_text(space.trash_size)}{snapshots}"
     yield (
         f"{count_text(space.chunk_count, 'chunk')}, {size_text(space.chunk_stored_size)} with replicas{parity};"
         f" {space.under_replicated_live} under-replicated, {lost_count(cluster)} missing,"
         f" {count_text(space.garbage_count, 'chunk')} of garbage"
     )
+    protection = cluster.protection
+    if protection.server_losses is not None and protection.server_losses != UNREADABLE and not space.missing:
+        subject = "data with redundancy" if protection.single_copy_count or cluster.replication == 1 else "all data"
+        yield f"protection: {subject} {Losses(protection.server_losses, protection.rack_losses or 0).text}"
     if cluster.backup.state:
         yield f"metadata backup: {backup_text(cluster.backup)}"
     if space.unclaimed_count:
@@ -158,7 +188,7 @@ def healing_lines(healing: HealingStatus, *, has_groups: bool = False) -> Iterat
     if healing.damaged_count:
         yield (
             f"repair: {count_text(healing.damaged_count, 'chunk')} with a damaged replica, {healing.salvage_count}"
-            " without an intact one; good blocks stay readable, and `dfs fsck` lists the files"
+            " without an intact one; good blocks stay readable, and `dfs fsck` lists the files, unless deleted"
         )
     if healing.blocked_count:
         yield f"repair: {count_text(healing.blocked_count, 'chunk')} cannot be copied: {healing.blocked_reason}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -14,11 +15,12 @@ from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Duration
 from dfs.client.servers import room
 from dfs.documents import coded_share, erasure_policy_json
-from dfs.erasure import AFTER_DEFAULT_S, Code
+from dfs.erasure import AFTER_DEFAULT_S, Code, coded_capacity
 from dfs.errors import InvalidArgument
 from dfs.formatting import count_text, shell_quote, size_text
 from dfs.net.messages import ErasurePolicy, GetClusterStatusReply
 
+USED_SHARE_MIN: Final = 0.9  # of the disks; if coded data cannot use that much, `set` says why
 HEADER: Final = ("CODE", "AFTER", "CODED%", "CODED", "PENDING", "RECENT", "SMALL", "EXCLUDED", "DIRECTORY")
 
 
@@ -64,7 +66,7 @@ def erasure_set(cli: Cli, directory: str, code: Code, after_s: float, as_json: b
     if policy is None or policy.path != path:  # the path has a symbolic link, or was renamed meanwhile
         policy = ErasurePolicy(path, str(code), after_s)
     if as_json:
-        output.print_json(erasure_policy_json(policy))
+        output.print_json({**erasure_policy_json(policy), "capacity": _capacity(code, status)[0]})
     else:
         output.lines(_effect_lines(policy, code, status))
     if not code.covers(status.replication):
@@ -86,6 +88,22 @@ def _effect_lines(policy: ErasurePolicy, code: Code, status: GetClusterStatusRep
         f"{code} stores {code.width / code.data_count:.3g} bytes per byte (replication: {status.replication}), and"
         f" survives the loss of {count_text(code.parity_count, 'chunk server')}{rack}"
     )
+    capacity, total = _capacity(code, status)
+    is_limited = capacity * code.width < USED_SHARE_MIN * total * code.data_count
+    limit = f", which uses only {size_text(capacity * code.width // code.data_count)} of {size_text(total)}"
+    limit += "; the smallest servers or racks are the limit"
+    yield f"the disks can hold about {size_text(capacity)} of data as {code}{limit if is_limited else ''}"
+
+
+def _capacity(code: Code, status: GetClusterStatusReply) -> tuple[int, int]:
+    """Return how much data can be coded, and the space that the servers have for chunks."""
+    servers = [it for it in status.servers if it.state != "dead" and it.mode not in ("draining", "drained")]
+    free = sum([server.free for server in servers])
+    share = room(servers)[1] / free if free else 1.0  # servers on one machine may share a disk
+    racks = defaultdict[str, list[int]](list)
+    for server in servers:
+        racks[server.info.rack].append(int(share * server.free) + server.stored_size + server.surplus_size)
+    return coded_capacity(code, racks.values()), sum(map(sum, racks.values()))
 
 
 @erasure_command.command("ls", cls=Command)

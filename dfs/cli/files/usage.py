@@ -15,7 +15,7 @@ from dfs.cli.group import command, human_option, json_option, pass_cli, stale_op
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.output import count_text
 from dfs.client.servers import room
-from dfs.documents import df_json, quota_json
+from dfs.documents import df_json, disk_usage, quota_json, space_figures_for_key, withheld
 from dfs.net.messages import CompactionStatus, ErasureStatus
 from dfs.net.parts import FileStatus, Kind, QuotaStatus, SpaceStatus
 
@@ -99,9 +99,10 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
         status = cli.client.cluster_status()
     alive = [server for server in status.servers if server.state != "dead"]
     capacity, free = room(alive)
-    space = status.space
+    space, uses_key = status.space, cli.client.access.uses_key
     if as_json:
-        output.print_json(df_json(status, capacity, free))
+        document, known = df_json(status, capacity, free), ("capacity", "used", "free", "replication", "chunk_size")
+        output.print_json(withheld(document, (*known, *space_figures_for_key(status))) if uses_key else document)
         return
     if inodes:
         output.lines(output.table(_inode_rows(space), right=(0, 1, 2, 3)))
@@ -118,13 +119,18 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
     ]
     output.lines(output.table(rows, right=(0, 1, 2, 3)))
     output.line()
+    files = "files", space.live_size, f"{count_text(space.file_count, 'file')} (size without replicas)"
+    if uses_key:
+        output.lines(output.table([(files[0], size(files[1]), files[2])], right=(1,)) if space.inode_count else [])
+        output.line("an access key sees only the usage of its own directory, and only with the list right")
+        return
     entries, snapshots = count_text(space.trash_count, "entry", "entries"), count_text(space.snapshot_count, "snapshot")
     chunks, garbage = count_text(space.chunk_count, "chunk"), count_text(space.garbage_count, "chunk")
     kept = count_text(space.unclaimed_count, "chunk")
     inline = count_text(space.inline_count, "small chunk")
     unlinked = f"{count_text(space.unlinked_count, 'deleted entry', 'deleted entries')}, kept while open on a mount"
     what_fills_them = (
-        ("files", space.live_size, f"{count_text(space.file_count, 'file')} (size without replicas)"),
+        files,
         ("trash", space.trash_size, f"{entries}, freed when they expire or by `dfs expunge`"),
         *([("unlinked", space.unlinked_size, unlinked)] if space.unlinked_count else []),
         ("snapshots", space.snapshot_size, f"{snapshots}; what they share with files takes no space"),
@@ -135,10 +141,26 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
         ("garbage", space.garbage_stored_size, f"{garbage} being removed from the disks"),
         *_garbage_rows(space.garbage_stored_size, status.backup.pinned_size),
         ("unfinished", space.unclaimed_stored_size, f"{kept} of active uploads, or interrupted ones awaiting cleanup"),
+        *_disk_rows(disk_usage(status, capacity - free)),
     )
     output.lines(output.table([(label, size(value), text) for label, value, text in what_fills_them], right=(1,)))
+    if away := [server for server in status.servers if server.state == "dead"]:
+        stored = output.size_text(sum([server.stored_size for server in away]))
+        output.line(f"\nthe rows include dead chunk servers, which have {stored} of the chunks, but USED does not")
     if status.erasure.saved_size > 0:
         output.line(f"\nerasure coding saves {output.size_text(status.erasure.saved_size)} compared with replication")
+
+
+def _disk_rows(usage: dict[str, int]) -> list[tuple[str, int, str]]:
+    """Return the rows that make "chunks", "garbage" and "unfinished" add up to the used space."""
+    rows = [
+        ("surplus", usage["surplus_stored_size"], "replicas that were moved or coded, and are deleted like garbage"),
+        ("backups", usage["backup_stored_size"], "copies of the metadata backups"),
+        ("quarantine", usage["quarantined_size"], "damaged replicas, kept until their chunks are repaired"),
+        ("reserve", usage["reserved_size"], "kept free by disk_reserve"),
+    ]
+    other = "other", usage["other_size"], "open tails, strays, checksums, the file system and other programs"
+    return [*(row for row in rows if row[1]), other]
 
 
 def _usage_rows(compaction: CompactionStatus) -> list[tuple[str, int, str]]:

@@ -15,7 +15,7 @@ _EFFECTS: Final = {  # the name of a setting, and the consequence if it has no e
     "policy": ("bucket policy", "anonymous requests to the bucket are denied"),
     "lifecycle": ("lifecycle configuration", "objects in the bucket do not expire"),
 }
-_TODO: Final = "set it again with an active key, or delete it; `dfs key rotate` enables a disabled or expired key"
+_TODO: Final = "set it again with an active key, or delete it; see `dfs key enable` and `dfs key rotate`"
 
 
 def check_bucket_settings(seen: Observation) -> Iterator[Finding]:

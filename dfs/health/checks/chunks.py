@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dfs.config import ClusterConfig
-from dfs.formatting import count_text, size_text
+from dfs.formatting import count_text, names_text, size_text
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation, is_running
 from dfs.net.messages import GetClusterStatusReply
+from dfs.net.parts import ProtectionStatus
 
 
 def check_chunks(seen: Observation) -> Iterator[Finding]:
@@ -24,7 +25,10 @@ def check_chunks(seen: Observation) -> Iterator[Finding]:
         why = "writes fail; existing data is safe and readable"
         todo = "delete files and run `dfs expunge`, which reports when the space is free, or add disks or chunk servers"
         yield problem(Code.CLUSTER_FULL, "cluster", full, why, todo, summary=full)
-    if found := [*_check_replicas(status)]:
+    if seen.uses_key:
+        return
+    yield from _check_single_copies(status)
+    if found := [*_check_replicas(status), *_check_protection(status.protection)]:
         yield from found
     elif (count := status.space.chunk_count) < 2:
         yield ok("chunks", "cluster", "the only chunk is fully replicated" if count else "no chunks yet")
@@ -70,6 +74,7 @@ def _check_replicas(status: GetClusterStatusReply) -> Iterator[Finding]:
         what = f"{share(count)} only damaged replicas"
         why = "a block that is corrupt in every replica cannot be read; all other blocks are kept and readable"
         todo = "the chunks are rebuilt automatically; if this persists, restore the files that `dfs fsck` lists"
+        todo += ". Files in snapshots and in the trash count too"
         summary = f"{count_text(count, 'chunk')} with only damaged replicas"
         yield problem(Code.CHUNKS_DAMAGED, "cluster", what, why, todo, summary=summary)
     if count := status.space.under_replicated_live:
@@ -83,3 +88,31 @@ def _check_replicas(status: GetClusterStatusReply) -> Iterator[Finding]:
         todo = "restart or add chunk servers; `dfs status` shows repair progress, `dfs fsck` lists the affected files"
         summary = f"{count_text(count, 'chunk has', 'chunks have')} {left}"
         yield problem(Code.CHUNKS_SINGLE_REPLICA, "cluster", what, why, todo, summary=summary)
+
+
+def _check_protection(protection: ProtectionStatus) -> Iterator[Finding]:
+    if names := protection.unchecked_servers:
+        what = f"the leader is still checking the replicas of {names_text(names)}"
+        why = "a server may have lost replicas while it was stopped, or during an election"
+        todo = "wait before you stop a chunk server; this takes seconds, or minutes on a large cluster"
+        yield problem(Code.REPLICAS_UNCHECKED, "cluster", what, why, todo, summary=what)
+    if count := protection.single_rack_count:
+        what = f"{count_text(count, 'chunk')} would not survive the loss of a rack"
+        why = "all their replicas are in one rack"
+        todo = "replicas move automatically; if this persists, add servers or space in other racks"
+        yield problem(Code.CHUNKS_SINGLE_RACK, "cluster", what, why, todo, summary=what)
+    if count := protection.weak_tail_count:
+        what = f"the appended records of {count_text(count, 'file')} have too few replicas"
+        why = "the newest records are on too few servers, or in only one rack"
+        todo = "restart or add chunk servers; the tails are then sealed and repaired automatically"
+        yield problem(Code.TAILS_UNDER_REPLICATED, "cluster", what, why, todo, summary=what)
+
+
+def _check_single_copies(status: GetClusterStatusReply) -> Iterator[Finding]:
+    """The masters cannot tell whether the factor was chosen, or is from before `replication` was raised."""
+    if count := status.protection.single_copy_count:
+        amount = f"{size_text(status.protection.single_copy_size)} in {count_text(count, 'chunk')}"
+        what = f"{amount} {'has' if count == 1 else 'have'} only one copy, although replication is {status.replication}"
+        why = "their files, or snapshots of them, have a replication factor of 1, so one failed disk destroys them"
+        todo = f"`dfs fsck` names the files; unless that is intended, run `dfs setrep -R {status.replication} PATH`"
+        yield problem(Code.CHUNKS_WITHOUT_REDUNDANCY, "cluster", what, why, todo, summary=f"{what}: {todo}")

@@ -10,6 +10,7 @@ from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
 from dfs.net.messages import period_length_s
+from dfs.paths import shown
 
 LATE_MS: Final = 10 * 60 * 1000  # a snapshot that has been due for this long is reported even without an error
 LATE_MIN_MS: Final = 2 * 60 * 1000  # allows for an election and for clock skew
@@ -18,13 +19,14 @@ _WHY: Final = "new changes are in no snapshot; the existing snapshots are kept"
 
 def check_schedules(seen: Observation) -> Iterator[Finding]:
     """Check that every snapshot schedule has taken its snapshot for the current period."""
-    schedules, now_ms = seen.schedules, seen.asked_ms[0]
+    schedules, now_ms = seen.schedules, seen.now_ms
     bad = [one for one in schedules if one.error or now_ms - one.due_ms > _tolerance_ms(one.period)]
     for one in bad[:NAMES_MAX]:
         if one.error:
             what = f"the {one.period} snapshot cannot be taken: {one.error}"
             todo = "remove the cause; the leader retries automatically"
-            yield problem(Code.SCHEDULE_FAILING, one.directory, what, _WHY, todo)
+            summary = f"the {one.period} snapshot of {shown(one.directory)} cannot be taken: {one.error}"
+            yield problem(Code.SCHEDULE_FAILING, one.directory, what, _WHY, todo, summary=summary)
         else:
             what = f"the {one.period} snapshot is {(now_ms - one.due_ms) // 60_000} minutes late"
             yield problem(Code.SCHEDULE_LATE, one.directory, what, _WHY, "check the leader's log and the clocks")

@@ -76,10 +76,7 @@ def _check_heartbeats(server: ServerStatus, log_reason: str, *, has_groups: bool
         why = "its replicas are unavailable; another failure may make chunks unreadable"
         todo = "start the server; if it stays down, its chunks are re-replicated automatically"
         if has_groups:
-            todo = (
-                "start or replace the server; replicated chunks are repaired automatically, but an erasure group stays"
-                " degraded unless a server without a member of that group is available"
-            )
+            todo = "start or replace the server; if it stays down, its chunks are rebuilt automatically on free space"
         if log_reason:
             todo = "fix the logged cause, then restart the server (for a local cluster: `dfs down`, then `dfs up`)"
         if code is Code.SERVER_LATE and age_s < 0:

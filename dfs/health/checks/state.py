@@ -35,10 +35,10 @@ def check_metadata(seen: Observation) -> Iterator[Finding]:
     if (rollback := cluster.rollback) is not None:
         newer = f"chunk server {rollback.server} has seen a newer state, of {time_text(rollback.lost_ms)}"
         what = f"the masters went back in time: {newer}"
-        why = "changes since then are missing; no replica is deleted, so the disks can fill"
+        why = "changes since then are missing; the cluster is read-only, and no replica is deleted"
         todo = (
-            f"no replica is deleted; store nothing, keep every data directory, and {RECOVER_HINT}. Only if no newer"
-            " copy exists, run `dfs admin accept-rollback`"
+            f"the cluster is read-only; keep every data directory, and {RECOVER_HINT}. Only if no newer copy"
+            " exists, run `dfs admin accept-rollback`"
         )
         yield problem(Code.ROLLED_BACK, "masters", what, why, todo, summary=what)
     elif cluster.is_state_missing:
@@ -61,12 +61,12 @@ def check_metadata(seen: Observation) -> Iterator[Finding]:
 def may_be_missing(cluster: GetClusterStatusReply) -> bool:
     """Return whether the masters may prove to lack their metadata once all servers have reported their replicas."""
     has_chunks = any(server.chunk_count for server in cluster.servers)
-    return has_chunks and not cluster.space.chunk_count and not cluster.is_imported
+    return has_chunks and not cluster.space.chunk_count and not (cluster.is_imported or cluster.is_start_accepted)
 
 
 def _missing_state(seen: Observation, cluster: GetClusterStatusReply) -> Finding:
     files, strays = count_text(cluster.space.file_count, "file"), count_text(cluster.stray_count, "replica")
-    held = strays if cluster.stray_count else "a metadata backup"
+    held = strays if cluster.stray_count else "a metadata backup" if cluster.backup.foreign else "history marks"
     known = f"the masters know {files}, but the chunk servers hold {held} from a different master state"
     what = f"{known}: the masters' disks are missing"
     why = "the masters started a new, empty cluster; the file data is on the chunk servers but has no metadata"
@@ -74,8 +74,9 @@ def _missing_state(seen: Observation, cluster: GetClusterStatusReply) -> Finding
     locations = ", ".join(f"{master.name} in {master.data_dir}" for master in sections)
     expected = f" (they expect their state here: {locations})" if locations else ""
     todo = (
-        "do not store anything or erase any disk. If the masters' disks are only unmounted, stop all masters, mount"
-        f" their disks{expected}, and start them again; all files then reappear. Otherwise {RECOVER_HINT}"
+        "do not store anything or erase any disk. If the masters' disks are only unmounted, stop all masters,"
+        f" mount their disks{expected}, and start them again; all files then reappear. Otherwise {RECOVER_HINT}. To go"
+        " on without the old files, run `dfs admin accept-rollback`"
     )
     return problem(Code.STATE_MISSING, "masters", what, why, todo, summary=what)
 

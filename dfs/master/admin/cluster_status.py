@@ -15,6 +15,7 @@ from dfs.master.erasure.coordinator import ErasureCoordinator
 from dfs.master.files.chunk_locator import server_info
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.healing.monitor import ReplicationMonitor
+from dfs.master.healing.protection import protection_status
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.status import healing_status, server_mode
 from dfs.master.raft_state import MasterState
@@ -23,7 +24,7 @@ from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.rights import EVERY_KEY
 from dfs.master.state.queries.confinement import Subtree
 from dfs.master.state.queries.rejections import current_rejections
-from dfs.master.state.queries.space import space_status
+from dfs.master.state.queries.space import tallied_space
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.parts import ServerStatus
@@ -70,7 +71,8 @@ class ClusterStatusReporter:
         unclaimed, stored_size = self._reports.unclaimed.space(
             lambda handle: state.parts.chunks.view(handle) is not None
         )
-        space = space_status(state.parts, live, self._monitor.coded_tallies())
+        replicated, groups = list(state.parts.chunks.tallies(live)), self._monitor.groups
+        space = tallied_space(state.parts, replicated, self._monitor.coded_tallies())
         space = replace(space, unclaimed_count=unclaimed, unclaimed_stored_size=stored_size)
         statuses = tuple(self._server_status(one, now_s) for one in servers if one.server_id not in replaced)
         return m.GetClusterStatusReply(
@@ -90,6 +92,11 @@ class ClusterStatusReporter:
             erasure=self._erasure.status(),
             rejections=tuple(current_rejections(state.parts, now_ms)),
             delegation_count=len(set(state.parts.delegates.holders.values())),
+            has_foreign_mark=state.parts.is_untouched and self._history.has_seen_mark,
+            is_start_accepted=bool(state.parts.history.floor_ms),
+            protection=protection_status(
+                state.parts, self._monitor.server_set(), replicated, groups, self._config.replication
+            ),
         )
 
     def depends_on(self, server_id: ServerId) -> bool:
@@ -123,4 +130,6 @@ class ClusterStatusReporter:
             seen.level,
             self._clock.ahead_ms(server.server_id),
             probe_failure=seen.probes.failure if liveness is Liveness.ALIVE else "",
+            codec_error=seen.codec_error,
+            surplus_size=self._monitor.healing.trims.size_on(server.server_id),
         )

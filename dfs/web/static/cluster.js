@@ -29,9 +29,10 @@ const unknown = (title) => card(title, "", empty("Unknown until the masters have
 
 function health({ status, findings }) {
   const headline = { healthy: "Healthy", degraded: "Degraded", unreachable: "Unreachable" }[status.health];
+  const { server_losses: servers, rack_losses: racks, single_copy_count: singles } = status.protection ?? {};
+  const survives = `${singles ? "Data with redundancy" : "All data"} survives the loss of ${count(servers ?? 0, "server")}${racks > 0 ? ` or ${count(racks, "rack")}` : ""}.`;
   const fine = status.chunk_servers?.length === 1 ? "All nodes are up. With one chunk server, only one copy of the data is kept."
-    : status.erasure?.groups.length ? "All nodes are up, and every chunk has all its replicas or parity."
-    : status.space?.chunk_count ? "All nodes are up, and every chunk has all its replicas." : "All nodes are up.";
+    : servers > 0 ? `All nodes are up. ${survives}` : "All nodes are up.";
   const problems = status.problems.slice(0, OVERVIEW_ROWS_MAX).join("; ");
   const more = status.problems.length - OVERVIEW_ROWS_MAX;
   const advice = findings.slice(0, OVERVIEW_ROWS_MAX).map((finding) =>
@@ -204,6 +205,7 @@ function breakdown({ df }) {
   if (df.parity_size || df.held_size) parts.push(
     ["Parity", df.parity_size, `Protects ${size(df.coded_size)} of erasure-coded data, which saves ${size(Math.max(0, df.saved_size))}`],
     ["Held back", df.held_size, "Deleted data that its erasure groups need until they are rewritten"]);
+  if (df.surplus_stored_size) parts.push(["Surplus", df.surplus_stored_size, "Replicas that were moved or coded, and are deleted like garbage"]);
   const stored = parts.reduce((sum, [, value]) => sum + value, 0);
   const other = Math.max(0, df.used - stored);
   return [

@@ -72,7 +72,7 @@ def test_a_member_is_judged_by_its_group(case, problems, losses):
         ({}, 6, "parity on c4 and c5. Next: no repair is needed"),
         ({"goal": 3}, 6, "returns to 3 replicas"),
         ({"losses": (2, 0)}, 6, "one rack has too many members"),
-        ({"losses": (1, 0), "dead": [0]}, 6, "from the other members. Next: the group stays degraded"),
+        ({"losses": (1, 0), "dead": [0]}, 6, "from the other members. Next: no server is free for a member"),
         ({"losses": (1, 0), "dead": [5]}, 7, "rebuilt on c6, after 1m00s"),
         ({"losses": (0, 0), "dead": [4, 5]}, 7, "rebuilt on c6 immediately"),
         ({"losses": (0, 0), "dead": [1, 2, 3]}, 6, "still readable from its own replica"),
@@ -100,7 +100,8 @@ def test_space_is_reported_only_with_erasure_coding(client, run, command):
     [
         (HEALTHY, [], 0, "survives the loss of 2 servers or 1 rack"),
         (DEGRADED, ["groups_degraded"], 1, "survives the loss of 1 server, but not of a rack"),
-        (replace(HEALTHY, misplaced_count=1), ["groups_misplaced"], 0, "1 of 3 erasure groups would not survive"),
+        (replace(HEALTHY, misplaced_count=1), ["groups_misplaced"], 1, "1 of 3 erasure groups would not survive"),
+        (replace(HEALTHY, homeless_count=1), ["groups_replicated"], 0, "such a member is replicated instead"),
         (m.ErasureStatus(1, is_assessed=False), ["groups_unassessed"], 1, "has not assessed the erasure groups"),
         (m.ErasureStatus(1, problem="no backups"), ["erasure_blocked"], 0, "conversion is blocked: no backups"),
     ],
@@ -117,7 +118,7 @@ def test_status_reports_the_condition_of_the_groups(client, run, erasure, codes,
 def test_advice_for_a_dead_server_covers_erasure_groups(client, run, erasure):
     client.status_reply = replace(status_of(client, dead=[0]), erasure=erasure)
     text = run("status", "--json").stdout
-    assert ("an erasure group stays degraded unless" in text) == bool(erasure.groups)
+    assert ("rebuilt automatically on free space" in text) == bool(erasure.groups)
     assert ("its chunks are re-replicated automatically" in text) != bool(erasure.groups)
 
 

@@ -96,15 +96,13 @@ def test_single_rack_cluster_has_no_misplaced_chunks() -> None:
     assert classify_chunk(chunk, servers, {}, frozenset({"r1", "r2"})).problems == (Problem.MISPLACED,)
 
 
-def test_misplaced_chunks_leave_a_tree_healthy() -> None:
+def test_every_problem_makes_a_tree_unhealthy() -> None:
     totals = Totals()
     assert totals.is_healthy
-    totals.problems[Problem.MISPLACED] = 3
-    assert totals.is_healthy
-    for problem in (Problem.MISSING, Problem.CORRUPT, Problem.UNDER_REPLICATED):
+    for problem in Problem:
         one = replace(totals, problems={**totals.problems, problem: 1})
         assert not one.is_healthy
-        assert one.is_readable is (problem is not Problem.MISSING)
+        assert one.is_readable is (problem not in (Problem.MISSING, Problem.DAMAGED))
 
 
 # --- the command

@@ -222,6 +222,13 @@ def test_machine_inspection_leaves_no_files(tmp_path: Path) -> None:
     assert measure_sync(tmp_path / "nowhere") is None
 
 
+def test_a_hanging_disk_does_not_hang_its_measurement(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "probe.py").write_text("import signal; signal.pause()")
+    monkeypatch.setattr("dfs.local.sync_probe.__file__", str(tmp_path / "probe.py"))
+    monkeypatch.setattr("dfs.local.machine.SYNC_WAIT_S", 0.05)
+    assert measure_sync(tmp_path) == float("inf")
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a directory for another user")
 def test_other_users_directory_is_foreign_except_to_root() -> None:
     config = config_of("....", "1122", masters=".")

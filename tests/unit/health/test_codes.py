@@ -11,7 +11,7 @@ from dfs.health.codes import Code
 ROOT = Path(__file__).parents[3]
 EXPORTED = selections.MASTER_EXPORTS | selections.LEADER_EXPORTS
 CONSUMERS = {
-    "up": selections.UP_AWAITS | selections.UP_REPORTS | {Code.STATE_MISSING},
+    "up": selections.UP_AWAITS | selections.ASSESSMENT_PENDING | {Code.STATE_MISSING},
     "chaos": selections.CHAOS_AWAITS | selections.CHAOS_REFUSES,
     "metric": EXPORTED,
 }
