@@ -245,6 +245,7 @@ class MemoryCluster:
         self.run(elect())
         for server in self.chunk_servers:
             self._register(self.config.master(name).address, server)
+        self.run(self.master(name).reports.compare_next())  # as `ReportsTask` would
 
     def stop_master(self, name: str) -> None:
         """Close a master's port and take it out of the group."""

@@ -189,4 +189,5 @@ class FeatureChooser:
         key_id, owner = rng.randbytes(16), rng.choice([None, (5, 6)])
         if not self.state.parts.keys.has_name(name):
             return lambda call: m.CreateKey(call, key_id, name, path, rights, owner=owner)
-        return rng.choice([lambda call: m.RotateKey(call, name)] * 2 + [lambda call: m.RevokeKey(call, name)])
+        kind = rng.choice([m.RotateKey, m.RotateKey, m.RevokeKey, m.EnableKey])
+        return lambda call: kind(call, name)

@@ -56,6 +56,7 @@ NODE_FAULTS = tuple(
     f"{action}-{target}" for action in ("kill", "pause", "restart") for target in ("leader", "follower", "server")
 )
 MOUNT_FAULTS = ("kill-mount", "pause-mount", "restart-mount", "cut-mount")
+SERVER_FAULTS = ("hang-disk", "hide-server")  # see server_faults.py
 SILENCES = ("pause", "cut", "kill")  # of a mount, beyond the recall timeout; it does not return from an "abort"
 CONFLICTS = ("put", "delete", "chmod")  # what another client does meanwhile to a file with unsent changes
 HARMLESS = ("read", "unrelated")
@@ -187,6 +188,7 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
     shrunk += EAGER_WRITE_BACK if rng("eager write-back").random() < 0.7 else ()
     masters = rng("masters").choice((1, 3))
     faults = subset((*NODE_FAULTS, *(MOUNT_FAULTS if mounts else ())), rng("faults").choice((0, 0.2, 0.5)))
+    faults += subset(SERVER_FAULTS, 0.5)
     settings = {
         "replication": rng("replication").choice(("2", "3")),
         "encrypt": rng("encrypt").choice(("no", "no", "yes")),

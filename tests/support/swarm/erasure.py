@@ -12,7 +12,7 @@ from dfs.errors import DfsError
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.erasure.workload import WAIT_S, CodedFiles
 from tests.support.swarm import configuration as c
-from tests.support.swarm import history
+from tests.support.swarm import history, server_faults
 from tests.support.swarm.history import Error, Operation
 from tests.support.swarm.interfaces import meaning
 from tests.support.swarm.patches import BACKUPS_HELD
@@ -75,7 +75,13 @@ class Erasure:
     def _read_degraded(self, root: str) -> None:
         paths = [path for path, status in self._admin.walk(root) if stat.S_ISREG(status.mode) and status.size]
         expected = self._admin.get_many(paths)
-        victim = random.Random(f"swarm {self._seed} degraded").choice(self._cluster.config.chunk_servers).name
+        rng = random.Random(f"swarm {self._seed} degraded")
+        for fault in c.SERVER_FAULTS:  # they last until everything has been read
+            server = rng.choice(self._cluster.config.chunk_servers)
+            with server_faults.injected(self._directory, fault, server):
+                self._files.read_all()
+                assert self._admin.get_many(paths) == expected, f"with {fault} on {server.name}, files differ"
+        victim = rng.choice(self._cluster.config.chunk_servers).name
         self._cluster.kill(victim)
         try:
             self._files.read_all()

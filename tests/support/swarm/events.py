@@ -216,7 +216,8 @@ class Events:
         self._resumed_s = time.monotonic()
         self._await_fences(lost_tails)
         for path in sorted(self._directory.glob("key-*")):
-            self._dfs("key", "rotate", path.name, "--output", str(path), "--force")
+            rotation = "rotate", path.name, "--output", str(path), "--force"
+            self._dfs("key", *(rotation if self._rng.random() < 0.5 else ("enable", path.name)))
         self._stages.wait()
 
     def _await_fences(self, tails: set[Path]) -> None:

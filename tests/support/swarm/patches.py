@@ -21,7 +21,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from tests.support.swarm import probes
+from tests.support.swarm import probes, server_faults
 
 CLIENTS = "dfs.client dfs.mount"
 # The small values of each constant, by its packages and name.
@@ -166,9 +166,15 @@ def environment(
     wanted += SHORT_DAYS if has_short_days else []
     wanted += [*MOUNT_PROBES, ("dfs.master", "Recalls", "observe recalls", str(directory))]
     wanted += [("dfs.chunk", "measure_space", "allow full disks", str(directory))]
+    wanted += server_fault_patches(directory)
     environ = {name: value for name, value in os.environ.items() if not name.startswith("DFS_")}
     environ.pop("PYTHONDONTWRITEBYTECODE", None)  # each process would compile dfs again
     return environ | {"PYTHONPATH": python_path(directory, wanted), "DFS_SETTINGS": str(directory / "metadata.json")}
+
+
+def server_fault_patches(directory: Path) -> list[tuple[str, str, str, Any]]:
+    disks = [("dfs.chunk.storage", name, "allow hanging disks", str(directory)) for name in ("FileStore", "Disk")]
+    return [*disks, ("dfs.net.blocking", "Channel", "allow hidden servers", str(directory))]
 
 
 def python_path(directory: Path, wanted: list[tuple[str, str, str, Any]]) -> str:
@@ -288,4 +294,6 @@ _PATCHES: dict[str, Callable[..., None]] = {
     "allow cuts": probes.allow_cuts,
     "allow slow links": probes.allow_slow_links,
     "allow full disks": probes.allow_full_disks,
+    "allow hanging disks": server_faults.allow_hanging_disks,
+    "allow hidden servers": server_faults.allow_hidden_servers,
 }

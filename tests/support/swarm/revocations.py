@@ -132,7 +132,10 @@ class _Rounds:
         """Change a file, if possible one that an unsent change names, and return what it is afterwards."""
         if intrusion == "read":
             return {}
-        named = sorted({name for change in unsent for name in change.names if name in sequences.FILES})
+        first = {name: change for change in reversed(unsent) for name in change.names if name in sequences.FILES}
+        named = sorted(
+            name for name, it in first.items() if it.action != "append" or intrusion == "delete"
+        )  # or merged
         name = self._rng.choice(named) if named and intrusion != "unrelated" else "unrelated"
         path = f"{directory}/{name}"
         if name in tree and intrusion == "delete":

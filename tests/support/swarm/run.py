@@ -29,6 +29,7 @@ from dfs.chaos.scenario import KINDS, plan_faults
 from dfs.chaos.session import conclude
 from dfs.chaos.verdict import ExecutedFault, RunLog
 from dfs.client import DfsClient
+from dfs.config import ClusterConfig
 from dfs.errors import DeadlineExceeded
 from dfs.local.process import ProcessIdentity
 from dfs.net.key_file import KeyFile
@@ -41,7 +42,7 @@ from tests.support.chaos.run import UnrestrictedRun
 from tests.support.erasure import workload
 from tests.support.frontends.s3 import running_gateway
 from tests.support.frontends.web import running_dashboard
-from tests.support.swarm import checks, coordination, expiry, history, mirror, revocations
+from tests.support.swarm import checks, coordination, expiry, history, mirror, revocations, server_faults
 from tests.support.swarm import configuration as c
 from tests.support.swarm.checks import DAEMONS, Violation
 from tests.support.swarm.erasure import Erasure
@@ -69,6 +70,7 @@ SETTINGS = {
 CHAOS_ROOT = "/chaos"
 LOAD = Load(think_s=0.5, copy_s=2.0)
 LASTS_S, PAUSE_S = (0.3, 2.0), (0.3, 2.0)  # of a fault, and of the pause after it
+SERVER_FAULT_LASTS_S = (1.0, 3.0, 7.0)
 WAIT_S = 180.0  # for the cluster to start, and for space to return
 UNSENT_WAIT_S = 1.5  # for a moment at which a fault of a mount finds unsent changes
 QUOTA_WAIT_S = 15.0  # a lock whose commit exceeds the quota stays held, so the actors may not end by themselves
@@ -228,11 +230,12 @@ def _inject_faults(
         contextlib.closing(Journal.begin(directory / "undo", Head("swarm", config.name, (), "", 0))) as journal,
         Monitor(config) as monitor,
         Clients(lambda: cluster.client(timeout_s=c.TIMEOUT_S), CHAOS_ROOT, seed, c.DURATION_S, LOAD) as clients,
-        ThreadPoolExecutor(1) as pool,
+        ThreadPoolExecutor(2) as pool,
     ):
         run = UnrestrictedRun(nodes, plan, c.DURATION_S, 1, journal=journal, say=lambda _at_s, _words: None)
         run.recovery_s = WAIT_S
         on_mounts = pool.submit(_disturb_mounts, configuration, mounts, stop)
+        on_servers = pool.submit(_disturb_servers, configuration, config, directory)
         try:
             run_log = run.perform(clients, monitor)
         finally:
@@ -241,7 +244,7 @@ def _inject_faults(
         verdict = conclude(
             About("swarm", config.name, True, seed, 0, __version__, ""), clients, run_log, excuses
         ).verdict
-        for fault, name, *times in on_mounts.result():
+        for fault, name, *times in (*on_mounts.result(), *on_servers.result()):
             begun_s, ended_s = (at_s - run_log.began_s for at_s in times)
             run_log.moments.append(ExecutedFault(fault, (name,), begun_s, ended_s, ended_s))
     violations = [Violation(one.name, text) for one in verdict.promises for text in one.broken]
@@ -267,6 +270,20 @@ def _disturb_mounts(
         else:
             (mount.crash if fault == "kill-mount" else mount.restart)()
         done.append((fault, mount.point.name, begun_s, time.monotonic()))
+    return done
+
+
+def _disturb_servers(
+    configuration: c.Configuration, config: ClusterConfig, directory: Path
+) -> list[tuple[str, str, float, float]]:
+    """Inject one fault after another. Some outlast the time for which a reader waits for a replica."""
+    rng, done = random.Random(f"swarm {configuration.seed} server faults"), []
+    kinds, end_s = [name for name in configuration.faults if name in c.SERVER_FAULTS], time.monotonic() + c.DURATION_S
+    while kinds and (begun_s := time.monotonic()) < end_s:
+        fault, server = rng.choice(kinds), rng.choice(config.chunk_servers)
+        with server_faults.injected(directory, fault, server):
+            time.sleep(min(rng.choice(SERVER_FAULT_LASTS_S), end_s - begun_s))
+        done.append((fault, server.name, begun_s, time.monotonic()))
     return done
 
 

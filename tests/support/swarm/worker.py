@@ -87,6 +87,8 @@ def _actor(setup: Setup, number: int) -> Iterator[tuple[Actor, Losses]]:
         def renew_key() -> None:
             """S3 needs the rotated key. The library and the mounts load it by themselves."""
             s3.credentials, refused = credentials(), contextlib.suppress(AuthenticationFailed)
+            if KeyFile.load(key).key == KeyFile.load(Path(first_key)).key:  # it was enabled instead
+                return
             with contextlib.suppress(Skip), actor.record("use old key", admin, "", ""), refused:
                 connect(key_file=first_key).keys.own()
                 raise Failure(Error.WRONG, "a key from before the restore is accepted")

@@ -11,7 +11,7 @@ from dfs.ids import ChunkHandle
 from dfs.net import messages as m
 from dfs.net.copy_orders import CopyOrder, CopyResult
 from dfs.net.parts import NewChunk, NewExtent, ServerInfo
-from tests.support.sim.cluster.disk import WHOLE, report_of
+from tests.support.sim.cluster.disk import WHOLE, block_pieces, report_of
 from tests.support.sim.cluster.servers import SimServer
 
 if TYPE_CHECKING:
@@ -77,13 +77,22 @@ class Clients:
         return handle
 
     async def compact(self, order: CopyOrder) -> CopyResult:
-        cluster = self._cluster
-        for chunk in order.chunks:
-            if cluster.oracle.blocks(cluster.parts, chunk.handle, cluster.readable_copies) != WHOLE:
-                return CopyResult(
-                    error=m.ErrorReply.of(ChunkNotFound("a source is unreadable")), unreadable=chunk.handle
-                )
+        cluster, ranges = self._cluster, []
+        for extent in order.ranges:
+            chunk = order.chunks[extent.chunk]
+            readable = cluster.oracle.blocks(cluster.parts, chunk.handle, cluster.readable_copies)
+            if readable != WHOLE and not order.is_salvage:
+                ranges = []
+                break
+            pieces = block_pieces(extent.offset, extent.length, chunk.length)
+            ranges += [NewExtent(extent.chunk, *piece) for block, piece in pieces.items() if block & readable]
+        if not ranges:
+            return CopyResult(error=m.ErrorReply.of(ChunkNotFound("a source is unreadable")), unreadable=chunk.handle)
         try:
-            return CopyResult(await self._write(order.handle, sum(it.length for it in order.ranges), order.chain))
+            stored = await self._write(order.handle, sum(it.length for it in ranges), order.chain)
         except DfsError as error:
             return CopyResult(error=m.ErrorReply.of(error))
+        if not order.is_salvage:
+            return CopyResult(stored)
+        cluster.count("chunk salvaged", order.handle)
+        return CopyResult(stored, ranges=tuple(ranges))

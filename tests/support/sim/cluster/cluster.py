@@ -17,10 +17,11 @@ from unittest.mock import patch
 import msgspec
 
 from dfs.config import ClusterConfig, MasterConfig
-from dfs.errors import DfsError, NoQuorum
+from dfs.errors import DfsError, NoQuorum, Overloaded
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, new_session_id
 from dfs.log import unexpected
+from dfs.master import write_guard
 from dfs.master.assembly import Master
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.parts import StateParts
@@ -177,10 +178,15 @@ class SimCluster:
             self.replication.elect(self.rng.choice(self.replication.connected()))
 
     async def ask(self, request: m.Message, timeout_s: float = 10) -> Any:
-        """Send a request to the leader, as a client with the cluster secret."""
-        if self.leader is None:
-            raise NoQuorum("there is no leader")
-        return await call(self, None, self.leader.address, request, timeout_s)
+        """Send a request to the leader, as a client with the cluster secret. Wait for starting masters."""
+        while self.leader is not None:
+            try:
+                return await call(self, None, self.leader.address, request, timeout_s)
+            except Overloaded as error:
+                if error.message != write_guard.STARTING:
+                    raise
+            await asyncio.sleep(0.1)
+        raise NoQuorum("there is no leader")
 
     async def change(self, kind: type[m.Mutation], *arguments: Any, **keywords: Any) -> None:
         await self.ask(kind(CallId(new_session_id(), 1, 1), *arguments, **keywords))

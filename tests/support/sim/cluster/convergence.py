@@ -9,11 +9,12 @@ from collections.abc import Iterable, Iterator
 from dfs.errors import Conflict, DfsError
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, allocated_ms, id_text
+from dfs.master.compaction.survey import Survey
 from dfs.master.state.commands import BALANCE_ASKED
 from dfs.master.state.queries.listings import list_directory
 from dfs.net import messages as m
 from tests.support.sim.cluster.cluster import SimCluster
-from tests.support.sim.cluster.disk import WHOLE, Copy
+from tests.support.sim.cluster.disk import WHOLE, Copy, block_pieces
 from tests.support.sim.cluster.protection import factor_of, members_of, used_chunks
 from tests.support.sim.cluster.servers import SimServer
 
@@ -27,7 +28,7 @@ async def converge(cluster: SimCluster, events: list[asyncio.Task[None]]) -> Non
     await cluster.settle(lambda: _start_all(cluster) or [it for it in events if not it.done()] or not cluster.leader)
     for server in list(cluster.servers):
         if not server.is_destroyed and _is_leaving(cluster, server):
-            cluster.add_server(server.rack)  # a later setrep may need as many servers as before
+            cluster.add_server(server.home_rack)  # a later setrep may need as many servers as before
     write_counts = []
     for _ in range(3):  # a late server may reveal a rollback or a newer copy
         await cluster.step(2)
@@ -43,6 +44,7 @@ async def converge(cluster: SimCluster, events: list[asyncio.Task[None]]) -> Non
         if cluster.master.newer.is_searching and write_counts.count(cluster.write_count) == 10 * IDLE_S:
             cluster.spawn(_remove_destroyed(cluster))  # otherwise the leader waits an hour for their backups
         write_counts.append(cluster.write_count)
+        cluster.oracle.protection.check_verdict()
         return (
             "the servers still write"
             if write_counts.count(cluster.write_count) < IDLE_S
@@ -106,8 +108,9 @@ def _problems(cluster: SimCluster) -> Iterator[object]:
         found, parity_count = protection.tolerance(chunks, handle, cluster.holders), len(chunks.group_of(handle).parity)
         if found.servers < max(parity_count, factor_of(chunks, handle) - 1):
             yield "degraded", handle, found
-        if found.racks < protection.can_span_racks(handle):
+        if found.racks < protection.has_racks():
             yield "crowded", handle, found
+    yield from _unsaved_blocks(cluster, lost)
     status = cluster.master.erasure.status()
     if not lost and (
         status.pending_size or status.problem or status.stored_size != status.coded_size + status.parity_size
@@ -117,6 +120,16 @@ def _problems(cluster: SimCluster) -> Iterator[object]:
         yield "groups remain without a policy"
     if not lost and (cluster.master.healing.move_sources or cluster.parts.balance[0] == BALANCE_ASKED):
         yield "balancing has not ended"
+
+
+def _unsaved_blocks(cluster: SimCluster, lost: set[ChunkHandle]) -> Iterator[object]:
+    """A chunk that cannot be repaired must keep only the bytes that are lost."""
+    survey = Survey(cluster.parts, damaged=lost) if lost and cluster.level == LEVEL else None
+    for handle in sorted(it for it in lost if survey and not _is_repairable(cluster, it)):
+        readable = cluster.oracle.blocks(cluster.parts, handle, cluster.readable_copies)
+        for use in survey.uses(handle):
+            if readable & sum(block_pieces(use.offset, use.length, cluster.chunks.view(handle).length)):
+                yield "readable bytes are not saved", handle, use
 
 
 async def delete_everything(cluster: SimCluster, snapshots: Iterable[str]) -> None:

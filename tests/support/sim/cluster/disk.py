@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import NamedTuple
 
 from dfs.ids import ChunkHandle
@@ -12,6 +13,12 @@ from dfs.small_data import VOLUME_CHUNK_MAX
 
 BLOCKS = (1, 2, 4)  # every chunk has three blocks; a set of them is a bit mask
 WHOLE = sum(BLOCKS)
+
+
+def block_pieces(offset: int, length: int, chunk_length: int) -> dict[int, tuple[int, int]]:
+    """Return the offset and length of the part of a range that is in each block."""
+    cuts = [min(max(offset, chunk_length * it // len(BLOCKS)), offset + length) for it in range(len(BLOCKS) + 1)]
+    return {it: (start, stop - start) for it, (start, stop) in zip(BLOCKS, pairwise(cuts), strict=True) if start < stop}
 
 
 class Copy(NamedTuple):

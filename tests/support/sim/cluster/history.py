@@ -51,6 +51,7 @@ class History:
         while cluster.now < DURATION_S:
             run.happen()
             await cluster.step(rng.expovariate(events_per_s))
+            cluster.oracle.protection.check_verdict()
             if cluster.now > check_s:
                 cluster.check()
                 check_s = cluster.now + CHECK_EVERY_S

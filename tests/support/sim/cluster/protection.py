@@ -1,6 +1,6 @@
 """Computes from the simulated disks which losses each chunk survives. It shares no code with `GroupHealth`.
 
-Faults may weaken a chunk, but an action of the leader must leave it as strong as it was or as its files ask for. An
+Faults may weaken a chunk, but an action of the leader must leave it as strong as it was or as it is promised to be. An
 action is not blamed for a fault that the leader cannot have noticed: a stopped server counts until it can be declared
 dead, and a lost replica until the leader has been told. A replica stops counting when its deletion is ordered.
 """
@@ -8,16 +8,19 @@ dead, and a lost replica until the leader has been told. A replica stops countin
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import combinations
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
+from dfs.health.codes import Effect
+from dfs.health.diagnosis import diagnose
+from dfs.health.observation import Observation
 from dfs.ids import ChunkHandle
 from dfs.master.state.commands import FormGroups
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.handlers.relocation import RelocateExtents
+from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from tests.support.sim.cluster.servers import SimServer
 
@@ -44,6 +47,10 @@ def survived(own: frozenset[object], others: Sequence[frozenset[object]], parity
 def factor_of(chunks: ChunkMap, handle: ChunkHandle) -> int:
     chunk = chunks.view(handle)
     return chunk.replication if chunk is not None and chunk.reference_count else 0
+
+
+def parity_count_of(chunks: ChunkMap, handle: ChunkHandle) -> int:
+    return len(getattr(chunks.group_of(handle), "parity", ()))
 
 
 def used_chunks(chunks: ChunkMap) -> list[ChunkHandle]:
@@ -87,11 +94,20 @@ class Protection:
             it: holders_of(it) if it not in parity or self._oracle.decodes(it, members) else [] for it in members
         }
 
-        def losses(domain: str) -> int:
-            domains = {it: frozenset(getattr(server, domain) for server in holders[it]) for it in members}
+        def losses(domain: Callable[[SimServer], object]) -> int:
+            domains = {it: frozenset(map(domain, holders[it])) for it in members}
             return survived(domains.pop(handle), tuple(domains.values()), len(parity))
 
-        return Tolerance(losses("server_id"), losses("rack"))
+        return Tolerance(losses(lambda it: it.server_id), losses(self.rack_of))
+
+    def rack_of(self, server: SimServer) -> str:
+        return getattr(self._cluster.parts.servers.get(server.server_id), "rack", server.rack)
+
+    def has_racks(self) -> bool:
+        return (
+            len(set({it.address: it.rack for it in self._cluster.parts.servers.all() if not it.is_leaving}.values()))
+            > 1
+        )
 
     def weakest(self) -> int:
         """Return the server losses that all chunks of files survive, counting the disks of stopped servers too."""
@@ -121,7 +137,7 @@ class Protection:
         server.doomed.add(handle)
         if (chunk := chunks.view(handle)) is not None and server.server_id in chunk.servers:
             self._oracle.report(f"{action} concerns a registered replica")
-        self._compare(action, before, checks_racks=group is not None)
+        self._compare(action, before, parity_count_of(chunks, handle))
         is_alone = group is not None and handle in server.replicas and len(self.presumed_holders(handle)) < 2
         for claim in self._oracle.claims(self._cluster.now) if is_alone else ():
             kept = claim.image.parts.chunks
@@ -130,31 +146,58 @@ class Protection:
 
     @contextlib.contextmanager
     def command(self, command: m.Message) -> Iterator[None]:
-        before = {}
+        chunks, before, parity_count = self._cluster.chunks, {}, 0
         if isinstance(command, FormGroups):
             before = self._measure([*command.replaced, *(it for new in command.groups for it in new.members)])
         elif isinstance(command, RelocateExtents):
-            sources = [it.handle for it in command.sources]
-            chunks, used = self._cluster.chunks, (it for it in sources if factor_of(self._cluster.chunks, it))
-            measured = [self.tolerance(chunks, it, self._registered_holders) for it in used]
-            before = {command.chunk.handle: min(measured)} if measured else {}
+            used = [it.handle for it in command.sources if factor_of(chunks, it.handle)]
+            if used:
+                measured = [self.tolerance(chunks, it, self._registered_holders) for it in used]
+                before = {command.chunk.handle: Tolerance(*map(min, zip(*measured, strict=True)))}
+                parity_count = min(parity_count_of(chunks, it) for it in used)
         yield
-        self._compare(type(command).__name__, before, checks_racks=isinstance(command, FormGroups))
+        for handle, old in before.items():  # a policy may have asked for another code, or for none
+            self._compare(type(command).__name__, {handle: old}, parity_count or parity_count_of(chunks, handle))
 
-    def _compare(self, action: str, before: Mapping[ChunkHandle, Tolerance], *, checks_racks: bool) -> None:
+    def _compare(self, action: str, before: Mapping[ChunkHandle, Tolerance], parity_count: int) -> None:
         chunks = self._cluster.chunks
         for handle, old in before.items():
             if factor := factor_of(chunks, handle):
-                new = self.tolerance(chunks, handle, self.presumed_holders)
-                is_exposed = checks_racks and new.racks < min(old.racks, 1, factor - 1) and self.can_span_racks(handle)
-                if is_exposed or new.servers < min(old.servers, factor - 1):
+                new, promised = self.tolerance(chunks, handle, self.presumed_holders), max(factor - 1, parity_count)
+                if new.servers < min(old.servers, promised) or new.racks < min(old.racks, promised, self.has_racks()):
                     self._oracle.report(f"{action} takes {handle[:4].hex()} (factor {factor}) from {old} to {new}")
 
-    def can_span_racks(self, handle: ChunkHandle) -> bool:
-        """Whether the registered servers allow a placement that survives the loss of a rack."""
-        staying = {it.address: it.rack for it in self._cluster.parts.servers.all() if not it.is_leaving}
-        sizes, group = Counter(staying.values()).values(), self._cluster.chunks.group_of(handle)
-        return sum(min(it, len(group.parity)) for it in sizes) >= len(group.members) if group else len(sizes) > 1
+    # --- the verdict
+
+    def check_verdict(self) -> None:
+        """If the leader's status is healthy, remove every promised combination of servers and racks."""
+        cluster, parts = self._cluster, self._cluster.parts
+        if cluster.leader is None:
+            return
+        seen = Observation(cluster=cluster.master.cluster_status.current())
+        if any(it.effect is Effect.DEGRADED and it.topic != "quorum" for it in diagnose(seen).findings):
+            return
+        cluster.count("healthy verdict checked")
+        for handle in used_chunks(parts.chunks):
+            if not parts.chunks.view(handle).is_inline:
+                members = {it: set(self.presumed_holders(it)) for it in members_of(parts.chunks, handle)}
+                self._remove_all(
+                    handle, members, factor_of(parts.chunks, handle), parity_count_of(parts.chunks, handle)
+                )
+        for tail in parts.tails.all():
+            chain = {it for it in map(cluster.server_of, tail.servers) if not self.is_known_dead(it)}
+            self._remove_all(tail.handle, {tail.handle: chain}, stat_path(parts, tail.path).replication, 0)
+
+    def _remove_all(
+        self, handle: ChunkHandle, members: Mapping[ChunkHandle, set[SimServer]], factor: int, parity_count: int
+    ) -> None:
+        servers, count = sorted(set().union(*members.values()), key=str), max(factor - 1, parity_count)
+        failures = list(map(set, combinations(servers, min(count, len(servers)))))
+        for rack in sorted(set(map(self.rack_of, servers))) if count and self.has_racks() else ():
+            failures.append({it for it in servers if self.rack_of(it) == rack})
+        for failed in failures:
+            if members[handle] <= failed and sum(it <= failed for it in members.values()) > parity_count:
+                self._oracle.report(f"the status is healthy, but {handle[:4].hex()} needs {sorted(map(str, failed))}")
 
     def check_status(self, status: m.ErasureStatus) -> None:
         """The n-th weakest group of the status must not be stronger than the n-th weakest on the disks."""

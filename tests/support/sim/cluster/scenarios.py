@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
+from unittest.mock import patch
 
 from dfs.ids import ChunkHandle
 from dfs.master.files import writers
 from dfs.master.state.views import Group
+from dfs.master.write_guard import WriteGuard
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.cluster import STEPS_MAX, SimCluster
@@ -98,3 +100,8 @@ async def convert(cluster: SimCluster, code: str = "2+2", count: int = 2, replic
 def homes_of(cluster: SimCluster, group: Group) -> list[SimServer]:
     servers = {server.server_id: server for server in cluster.servers}
     return [servers[member.home] for member in cluster.chunks.members(group)]
+
+
+def unguarded():
+    """Let the masters accept changes in a wrong state, as they do before any chunk server has revealed it."""
+    return patch.object(WriteGuard, "_require_writable")

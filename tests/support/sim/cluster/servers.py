@@ -31,7 +31,7 @@ class SimServer(Node):
     def __init__(self, cluster: SimCluster, number: int, rack: str) -> None:
         super().__init__(cluster, f"c{number}", f"10.0.1.{number}:7500")
         self.number, self.rack, self.server_id = number, rack, ServerId(bytes([len(cluster.servers) + 1]) * 16)
-        self.disk, self.capacity = Disk(), CAPACITY
+        self.disk, self.capacity, self.home_rack = Disk(), CAPACITY, rack
         self.is_destroyed = False
         self.heard_s = 0.0  # when a leader last received a heartbeat, a registration or a report from it
         self.sends_reports = True

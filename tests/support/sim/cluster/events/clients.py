@@ -77,3 +77,11 @@ async def setrep(run: Run) -> None:
 async def snapshot(run: Run) -> None:
     kind = run.rng.choice((m.CreateSnapshot, m.CreateSnapshot, m.RestoreSnapshot, m.RemoveSnapshot))
     await run.cluster.change(kind, "/cold", run.rng.choice(SNAPSHOTS))
+
+
+@event(2)
+async def shrink_single(run: Run) -> None:
+    """Have the compactor rewrite data that only its erasure group protects."""
+    path = run.path()
+    await run.cluster.change(m.SetReplication, path, 1)
+    await run.cluster.change(m.Truncate, path, MIB // 3)

@@ -93,7 +93,7 @@ def _may_lose(run: Run, losses: dict[SimServer, list[ChunkHandle]], *, keeps_tai
 
 def _replace_disk(run: Run, server: SimServer) -> None:
     server.destroy()
-    run.cluster.add_server(server.rack, server.number)
+    run.cluster.add_server(server.home_rack, server.number)
 
 
 @event(1)
@@ -183,3 +183,30 @@ async def missed_seal(run: Run) -> None:
     if handle in cluster.chunks and run.rng.random() < 0.7:
         _destroy_listed(run, handle)
     await run.start_later([server], 0.1)
+
+
+@event(2)
+async def break_group(run: Run) -> None:
+    """Lose as many members of a group as it has parity, and one block of another."""
+    cluster = run.cluster
+    for group in run.some(list(cluster.chunks.groups)) if run.may_destroy_data else ():
+        damaged, *lost = run.rng.sample(group.members, len(group.parity) + 1)
+        for handle in lost:
+            for server in cluster.holders(handle):
+                server.lose(handle)
+        block = run.rng.choice(BLOCKS)
+        for server in cluster.holders(damaged):
+            server.corrupt(damaged, block)
+
+
+@event(1)
+async def change_rack(run: Run) -> None:
+    """Move a server to another rack for a while, so that the racks may not be able to hold a group."""
+    server, rack = run.server(), run.rng.choice(run.racks)
+    if server.rack == server.home_rack:
+        for new_rack, wait_s in ((rack, 25), (server.home_rack, 0)):
+            server.rack = new_rack
+            if server.is_up:
+                server.stop()
+                server.start()
+            await run.wait(wait_s)
