@@ -102,7 +102,7 @@ class Admission:
         revoked = {key_id: entry for key_id, entry in self._revoked.items() if entry.until_ms > now_ms}
         for key_id, generation, enabled_ms in reply.activated:
             if (entry := revoked.get(key_id)) is not None and entry.since_ms <= enabled_ms:
-                revoked[key_id] = entry._replace(generation=generation)
+                revoked[key_id] = entry._replace(generation=min(generation, entry.generation))
         for key_id, generation in reply.revoked:
             if (entry := revoked.get(key_id)) is None or entry.generation < generation:
                 entry = _Revocation(generation, reply.clock_ms or now_ms, 0)

@@ -153,6 +153,11 @@ def test_only_a_later_activation_undoes_a_revocation() -> None:
         server.check(ALICE, request)
     reply(activated=((ALICE.key_id, 1, now_ms + 1),))
     assert server.check(ALICE, request)
+    now_ms += 5
+    reply(revoked=((ALICE.key_id, 2),), activated=((ALICE.key_id, 2, now_ms),))  # a rotation
+    reply(activated=((ALICE.key_id, 1, now_ms - 4),))  # from a deposed leader
+    with pytest.raises(TokenInvalid):
+        server.check(ALICE, request)
 
 
 def test_stale_heartbeat_reply_does_not_undo_a_rotation() -> None:
