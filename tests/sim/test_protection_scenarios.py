@@ -7,10 +7,12 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from dfs.errors import Conflict
 from dfs.health.codes import Code, Effect
 from dfs.health.diagnosis import diagnose
 from dfs.health.observation import Observation
 from dfs.ids import id_text
+from dfs.master.erasure.plan import Job, PlannedGroup
 from dfs.master.state import file_extents
 from dfs.master.state.commands import HoldFile
 from dfs.net import messages as m
@@ -226,3 +228,25 @@ async def test_a_server_without_a_codec_is_reported_and_gets_no_member(cluster):
         await cluster.settle(lambda: not all(map(cluster.chunks.group_of, handles)))
         assert codes(cluster) == {Code.CODEC_UNUSABLE}
         assert all(broken not in homes_of(cluster, it) for it in cluster.chunks.groups)
+
+
+@simulated("aabb")
+async def test_a_salvage_without_servers_is_reported(cluster):
+    group = await convert(cluster, "2+2", 2)
+    for number in range(2):
+        await cluster.change(m.SetReplication, f"/cold/{number}", 1)
+    homes = homes_of(cluster, group)
+    homes[0].corrupt(group.data[0], BLOCKS[1])
+    homes[1].destroy()
+    homes[2].destroy()
+    await wait_until(cluster, lambda: "cannot be saved" in cluster.master.cluster_status.current().compaction.error)
+
+
+@simulated("aabbcc")
+async def test_a_chunk_that_is_deleted_during_its_regrouping_ends_the_job_cleanly(cluster):
+    group = await convert(cluster, "4+2", 4)
+    new = await cluster.put("/cold/new", [MIB])
+    builder, views = cluster.master.erasure.builder, (b"?" * 16, *new, *group.data[:2])
+    job = Job((PlannedGroup(group.code, views),), (group.id,))
+    with pytest.raises(Conflict, match="was deleted"):
+        builder._check_protection(job, [[it.server_id for it in cluster.servers]])

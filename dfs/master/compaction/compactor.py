@@ -82,6 +82,7 @@ class Run:
     skipped: set[int] = field(default_factory=set)
     task: asyncio.Task[DfsError | None] | None = None
     caller: Caller = NODE
+    blocked: str = ""  # why a salvage found no servers
 
 
 class Compactor:
@@ -267,7 +268,7 @@ class Compactor:
             self._state.on_share, self._is_in_pass, self._left_size = None, False, 0
             if self._chunk_count > count:
                 log.info("compacted", chunks=self._chunk_count - count, size=self._copied_size - size)
-        self._error = ""
+        self._error = run.blocked and f"the readable blocks of a damaged chunk cannot be saved: {run.blocked}"
         return summary.is_partial or not is_complete
 
     def chunks_to_rewrite(self) -> set[ChunkHandle]:
@@ -340,8 +341,7 @@ class Compactor:
             except NotEnoughServers as error:
                 if not job.is_salvage:
                     raise
-                log.warning("salvage_blocked", reason=error.message)  # the other jobs may free the space
-                is_complete = False
+                run.blocked = error.message  # the other jobs may free the space
                 continue
             if not changed and copied.affects(job):
                 is_complete = False

@@ -157,6 +157,8 @@ class GroupBuilder:
         chunks, server_set = self._state.parts.chunks, self._monitor.server_set()
         for group, servers in zip(job.groups, homes, strict=True):
             views, count = list(filter(None, map(chunks.view, group.data))), group.code.parity_count
+            if len(views) < len(group.data):
+                raise Conflict("a chunk was deleted while its erasure group was being formed")
             live = [[it for it in server_set.members_of(view.servers) if it.availability.is_live] for view in views]
             together = group_losses([*live, *([server_set[it]] for it in servers[-count:])], count)
             for handle, view, own in zip(group.data, views, live, strict=False):
