@@ -126,3 +126,12 @@ async def test_concurrent_requests_neither_restart_nor_undo_each_other(cluster):
     await cluster.step(20)
     assert all(task.result() for task in tasks)
     assert not cluster.parts.servers.get(cluster.servers[0].server_id).is_leaving
+
+
+@simulated("abc")
+async def test_a_task_whose_reply_was_lost_does_not_run_again(cluster):
+    request = m.SetMaintenance("c1", 600.0, b"run")
+    reply = await cluster.ask(request)
+    await follow(cluster, m.SetMaintenance("c1", 0.0))
+    assert await cluster.ask(request) == reply
+    assert not cluster.parts.servers.get(cluster.servers[0].server_id).maintenance_until_ms

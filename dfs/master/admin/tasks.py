@@ -36,7 +36,7 @@ KINDS: Final = (
 TASKS_MAX: Final = 64
 TASK_TIMEOUT_S: Final = 3600.0  # for the steps of a task that wait for the masters
 WAIT_SHARE: Final = 0.75  # of its time, which a request spends waiting for its task
-RESULT_KEPT_S: Final = 10.0  # for a client that has not fetched it yet
+RESULT_KEPT_S: Final = 10.0  # for a client that has not fetched it yet, or whose reply was lost
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,8 @@ class AdminTasks:
         await asyncio.wait([task.future], timeout=WAIT_SHARE * context.deadline.remaining_s())
         if not task.future.done():
             return m.ErrorReply.of(Overloaded(self._progress(message), **{IN_PROGRESS: how}))
-        self._forget(message.run, task.future)
+        if task.future.exception() or isinstance(task.future.result(), m.ErrorReply):  # a retry must start again
+            self._forget(message.run, task.future)
         return task.future.result()
 
     def _joinable(self, request: m.Message) -> _Task | None:
