@@ -59,7 +59,7 @@ class WriteGuard:
     async def _accept(self, message: m.AcceptRollback, context: RequestContext, serve: Handler) -> m.Message:
         """Let an administrator keep an empty start too. The old chunks and backups stay, as after a rollback."""
         reply = await serve(message, context)
-        if not (isinstance(reply, m.AcceptRollbackReply) and self._is_state_missing(self._reports.stray_count)):
+        if not (isinstance(reply, m.AcceptRollbackReply) and self._is_state_missing()):
             return reply
         if self._state.level < LEVEL_EMPTY_STARTS:
             raise Conflict("keeping an empty start needs a higher feature level; run `dfs admin finish-upgrade` first")
@@ -96,18 +96,18 @@ class WriteGuard:
         if self._history.rollback is not None:
             raise ReadOnly(ROLLED_BACK)
         is_acceptable = self._state.level >= LEVEL_EMPTY_STARTS or self._state.parts.is_untouched
-        if is_acceptable and self._is_state_missing(self._reports.foreign_count):  # a server that was away has orphans
+        if is_acceptable and self._is_state_missing():
             raise ReadOnly(STATE_MISSING)
         if self._awaits_servers():
             raise Overloaded(STARTING)
         self._open_until_s = 0.0 if self._state.parts.is_untouched else self._clock.monotonic() + RECHECK_S
 
-    def _is_state_missing(self, stray_count: int) -> bool:
+    def _is_state_missing(self) -> bool:
         """As `GetClusterStatusReply.is_state_missing`, without the cost of a status."""
         parts = self._state.parts
         if parts.writers.is_imported or parts.history.floor_ms:
             return False
-        if stray_count > len(parts.chunks):
+        if self._reports.stray_count - self._reports.orphan_count > len(parts.chunks):
             return True
         return parts.is_untouched and (self._history.has_seen_mark or self._backups.status().foreign is not None)
 

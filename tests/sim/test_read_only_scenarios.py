@@ -90,7 +90,9 @@ async def test_a_failover_does_not_wait_for_the_chunk_servers(cluster):
         server.cut_s = cluster.now + 10
     cluster.leader.stop()
     await wait_for_leader(cluster)
+    elected_s = cluster.now
     await cluster.change(m.MakeDirectory, "/new")
+    assert cluster.now < elected_s + 0.5
 
 
 @simulated("abcd")
@@ -106,7 +108,8 @@ async def test_the_orphans_of_a_server_that_was_away_do_not_stop_writes(cluster)
     with patch.object(chunk_report, "ORPHANS_MAX", 5):
         cluster.servers[0].start()
         await cluster.step(5)
-        assert (await cluster.ask(m.GetClusterStatus())).stray_count > len(cluster.chunks)
+        status = await cluster.ask(m.GetClusterStatus())
+        assert (status.stray_count > len(cluster.chunks), status.is_state_missing) == (True, False)
         await cluster.change(m.MakeDirectory, "/new")
 
 

@@ -94,6 +94,7 @@ class ClusterStatusReporter:
             delegation_count=len(set(state.parts.delegates.holders.values())),
             has_foreign_mark=state.parts.is_untouched and self._history.has_seen_mark,
             is_start_accepted=bool(state.parts.history.floor_ms),
+            orphan_count=self._reports.orphan_count,
             protection=protection_status(
                 state.parts, self._monitor.server_set(), replicated, groups, self._config.replication
             ),

@@ -137,9 +137,11 @@ class Reports:
         return sum(session.tally.stray_count for session in self.sessions.values())
 
     @property
-    def foreign_count(self) -> int:
-        """The number of strays that are older than the masters' state."""
-        return sum(session.tally.foreign_count for session in self.sessions.values())
+    def orphan_count(self) -> int:
+        """The strays that are no sign of lost metadata: this state allocated them, or a history mark would differ."""
+        if self._state.parts.history.last is None:
+            return 0
+        return sum(it.tally.stray_count - it.tally.foreign_count for it in self.sessions.values())
 
     def recount_strays(self, server_id: ServerId) -> None:
         """Presume that a server has no strays left, and request a full report that confirms it."""

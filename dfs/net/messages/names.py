@@ -69,6 +69,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     protection: p.ProtectionStatus = p.ProtectionStatus()
     has_foreign_mark: bool = False  # no file was ever created, but a chunk server has served masters that had some
     is_start_accepted: bool = False  # an administrator has decided to keep this state, or it has a long history
+    orphan_count: int = 0  # the part of `stray_count` that this state has deleted or abandoned while a server was away
 
     @property
     def is_state_missing(self) -> bool:
@@ -78,7 +79,8 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
         they hold a metadata backup or a history mark although the masters have never stored a file.
         """
         has_only_foreign_backup = self.backup.state == "empty" and self.backup.foreign is not None
-        is_suspect = has_only_foreign_backup or self.has_foreign_mark or self.stray_count > self.space.chunk_count
+        has_many_strays = self.stray_count - self.orphan_count > self.space.chunk_count
+        is_suspect = has_only_foreign_backup or self.has_foreign_mark or has_many_strays
         return is_suspect and not (self.is_imported or self.is_start_accepted)
 
 

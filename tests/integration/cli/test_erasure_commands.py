@@ -91,6 +91,7 @@ def test_a_chunk_is_missing_only_if_it_cannot_be_decoded(tmp_path, monkeypatch):
         operator.lose(homes[1], losses=0)
         cluster.wait_settled()
         operator.fsck("--verify", missing_chunks=0, bad_file_count=4)
+        assert operator.run("fsck /d --verify")["summary"]["verified_replicas"] >= 4  # extra replicas are being made
         with admin.as_key(admin.keys.create("reader", "/d", "read,list")) as keyed:
             report = operator.run("fsck /d", keyed)
         assert report["summary"]["is_readable"]

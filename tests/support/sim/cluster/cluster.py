@@ -179,11 +179,12 @@ class SimCluster:
 
     async def ask(self, request: m.Message, timeout_s: float = 10) -> Any:
         """Send a request to the leader, as a client with the cluster secret. Wait for starting masters."""
+        end_s = self.now + timeout_s
         while self.leader is not None:
             try:
                 return await call(self, None, self.leader.address, request, timeout_s)
             except Overloaded as error:
-                if error.message != write_guard.STARTING:
+                if error.message != write_guard.STARTING or self.now > end_s:
                     raise
             await asyncio.sleep(0.1)
         raise NoQuorum("there is no leader")

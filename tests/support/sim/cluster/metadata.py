@@ -11,6 +11,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.parts import StateParts
 from dfs.net.messages import BackupFile
 
+LOST_BACKUP = "the lost state's backup"  # the name of a claim
+
 
 @dataclass(frozen=True, eq=False)
 class Image:

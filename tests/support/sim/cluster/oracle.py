@@ -17,7 +17,7 @@ from dfs.master.state import commands as c
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy
-from tests.support.sim.cluster.metadata import Claim, Image
+from tests.support.sim.cluster.metadata import LOST_BACKUP, Claim, Image
 from tests.support.sim.cluster.protection import Protection, factor_of, members_of
 from tests.support.sim.cluster.servers import SimServer
 
@@ -153,7 +153,9 @@ class Oracle:
             return found + [copy for _, copy in self._faults.get(handle, ())]
 
         kept = [("the current state", self._cluster.parts)]
-        kept += [(claim.name, claim.image.parts) for claim in self.claims(self._cluster.now - 1)]
+        is_accepted = bool(self._cluster.parts.history.floor_ms)  # the lost state's chunks then stay, but do not move
+        claims = (it for it in self.claims(self._cluster.now - 1) if not (is_accepted and it.name == LOST_BACKUP))
+        kept += [(claim.name, claim.image.parts) for claim in claims]
         for handle in server.disk.handles():
             for name, parts in kept:
                 if factor_of(parts.chunks, handle) and self.blocks(parts, handle, self.copies) & ~self.blocks(

@@ -26,7 +26,7 @@ from dfs.recovery.installation import keep_newer_copies
 from dfs.recovery.inventory import Inventory
 from tests.support.sim.cluster.log import Replication
 from tests.support.sim.cluster.masters import SimMaster
-from tests.support.sim.cluster.metadata import Claim, Image
+from tests.support.sim.cluster.metadata import LOST_BACKUP, Claim, Image
 from tests.support.sim.cluster.servers import SimServer
 
 if TYPE_CHECKING:
@@ -186,9 +186,7 @@ class Recovery:
         replication = self._install(Image(), cluster.masters)
         if (backup := old.parts.backups.newest) is not None:
             image, is_findable = cluster.oracle.image_of(backup), self._is_findable(backup, replication)
-            replication.lineage.claims.append(
-                Claim("the lost state's backup", image, cluster.now, is_findable, 0, backup)
-            )
+            replication.lineage.claims.append(Claim(LOST_BACKUP, image, cluster.now, is_findable, 0, backup))
         for node in cluster.masters:
             node.start()
 
