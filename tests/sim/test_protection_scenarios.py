@@ -250,3 +250,20 @@ async def test_a_chunk_that_is_deleted_during_its_regrouping_ends_the_job_cleanl
     job = Job((PlannedGroup(group.code, views),), (group.id,))
     with pytest.raises(Conflict, match="was deleted"):
         builder._check_protection(job, [[it.server_id for it in cluster.servers]])
+
+
+@simulated("ab", garbage_grace_s=600.0)
+async def test_balancing_does_not_move_a_chunk_onto_its_surplus_replica(cluster):
+    """That replica may be on a draining disk, which would evict it again."""
+    handles = await cluster.put("/f", [MIB] * 8, 2)
+    await cluster.change(m.SetReplication, "/f", 1)
+    await wait_until(cluster, lambda: all(len(cluster.chunks.view(it).servers) == 1 for it in handles))
+    trim_count, fullest = (
+        cluster.commands["TrimReplicas"],
+        cluster.server_of(cluster.chunks.view(handles[0]).servers[0]),
+    )
+    fullest.capacity = 2 * fullest.used
+    await cluster.step(2)
+    await cluster.ask(m.BalanceServers("start", 0.05))
+    await cluster.step(20)
+    assert cluster.commands["TrimReplicas"] == trim_count

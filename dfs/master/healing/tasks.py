@@ -105,6 +105,8 @@ class CopyScheduler:
             chunk = self._state.parts.chunks.view(handle)
             if chunk is None or chunk.group is not None or handle in copies:
                 continue  # deleted, coded or already being copied; the next scan finds any remaining work
+            if bucket.work is Work.MOVE and self._healing.trims.holds(bucket.target, handle):
+                continue  # as in `Healing.move_targets`
             is_too_much = bucket.work is Work.MOVE and not (
                 budget is not None and budget.take(bucket.source, bucket.target, chunk.length)
             )
