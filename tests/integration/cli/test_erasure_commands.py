@@ -87,11 +87,12 @@ def test_a_chunk_is_missing_only_if_it_cannot_be_decoded(tmp_path, monkeypatch):
         operator.fsck("--verify", is_healthy=False, is_readable=True, corrupt_replicas=1, coded_server_losses=1)
         wait_until(lambda: operator.run("fsck /d --verify")["summary"]["is_healthy"], WAIT_S, "the parity is rebuilt")
 
+        for name in homes[:2]:  # which postpones the extra replicas
+            admin.servers.maintain(name, 3600)
         cluster.kill(homes[0])
         operator.lose(homes[1], losses=0)
         cluster.wait_settled()
-        operator.fsck("--verify", missing_chunks=0, bad_file_count=4)
-        assert operator.run("fsck /d --verify")["summary"]["verified_replicas"] >= 4  # extra replicas are being made
+        operator.fsck("--verify", missing_chunks=0, bad_file_count=4, verified_replicas=4)
         with admin.as_key(admin.keys.create("reader", "/d", "read,list")) as keyed:
             report = operator.run("fsck /d", keyed)
         assert report["summary"]["is_readable"]

@@ -19,6 +19,7 @@ from dfs.config import load_config
 from dfs.errors import DfsError
 from dfs.local.cluster import LocalCluster
 from dfs.local.ports import free_ports
+from dfs.net.key_file import KeyFile
 from dfs.net.messages import LOST_TAILS_DIRECTORY
 from dfs.net.parts import Kind
 from dfs.testing.cluster import ClusterUnderTest, wait_until
@@ -217,7 +218,9 @@ class Events:
         self._await_fences(lost_tails)
         for path in sorted(self._directory.glob("key-*")):
             rotation = "rotate", path.name, "--output", str(path), "--force"
-            self._dfs("key", *(rotation if self._rng.random() < 0.5 else ("enable", path.name)))
+            key = KeyFile.load(path).key
+            is_rotated = self._admin.keys.get(key.id).generation != key.generation  # since the copy was made
+            self._dfs("key", *(rotation if is_rotated or self._rng.random() < 0.5 else ("enable", path.name)))
         self._stages.wait()
 
     def _await_fences(self, tails: set[Path]) -> None:
