@@ -20,6 +20,7 @@ from dfs.net.security.access_key import KEY_ID_SIZE
 from dfs.net.security.auth import ClusterKey
 
 NEW_CLUSTER_POLL_S: Final = 0.1  # polling interval while a new cluster raises its feature level
+HEARTBEAT_POLL_S: Final = 0.1
 
 
 def parse_rights(rights: str | Iterable[str]) -> m.KeyRights:
@@ -77,8 +78,23 @@ class Keys(Caller):
         return self._change(lambda call: m.RotateKey(call, name, number, expires_ms), m.KeyReply).key
 
     def enable(self, name: str) -> m.KeyRecord:
-        """Enable a key that an import, a restore or a rollback has disabled. Its secret does not change."""
+        """Enable a key that an import, a restore or a rollback has disabled. Its secret does not change.
+
+        The chunk servers accept it after their next heartbeat; see `wait_for_servers`.
+        """
         return self._change(lambda call: m.EnableKey(call, name), m.KeyReply).key
+
+    def wait_for_servers(self) -> None:
+        """Wait until the running chunk servers know of the changes to keys so far."""
+        deadline = Deadline.after(self._timeout_s)
+        for _ in range(2):  # the second heartbeat shows that the reply to the first has arrived
+            begun_s = time.monotonic()
+            while not deadline.has_passed:
+                time.sleep(HEARTBEAT_POLL_S)
+                waited_s = time.monotonic() - begun_s
+                servers = self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).servers
+                if all(it.heartbeat_age_s < waited_s for it in servers if it.state in ("alive", "slow")):
+                    break
 
     def revoke(self, name: str, *, key_id: bytes = b"") -> m.KeyRecord:
         """Invalidate a key permanently and release its locks. With `key_id`, only if the key has that ID."""

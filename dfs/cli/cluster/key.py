@@ -180,6 +180,8 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
     for name in names:
         with failures.catch():
             keys.append(cli.client.keys.enable(name))
+    if keys:
+        cli.client.keys.wait_for_servers()
     if as_json:
         output.print_json_array(map(key_json, keys))
     else:

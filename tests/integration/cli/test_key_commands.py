@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
 from collections.abc import Iterator
@@ -13,12 +12,12 @@ import pytest
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import SYSTEM_CLOCK, Deadline
-from dfs.errors import AccessDenied, AuthenticationFailed, ConfigError, ConnectionFailed, DfsError, NotFound
+from dfs.errors import AccessDenied, AuthenticationFailed, ConfigError, ConnectionFailed, NotFound
 from dfs.master.access.audit import AuditLog
 from dfs.master.state.queries import confinement
 from dfs.net.blocking.channel import Channel
 from dfs.net.key_file import KeyFile
-from dfs.testing.cluster import ClusterUnderTest, wait_until
+from dfs.testing.cluster import ClusterUnderTest
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level
 
@@ -252,15 +251,9 @@ def test_real_master_disconnects_audits_and_disables_after_import(tmp_path: Path
             alice.stat("/alice")
         assert run("key", "enable", "alice") == "enabled access key alice\n"
         with DfsClient(access) as alice:  # the chunk servers have been told that it is disabled
-            wait_until(lambda: _can_put(alice), 30, "the chunk servers accept the key")
+            alice.put(bytes(100_000), "/alice/enabled", replication=1)
         run("key", "rotate", "alice", "--output", tmp_path / "key", "--force")
         with DfsClient(ClusterAccess.from_key_file(tmp_path / "key")) as alice:
             alice.put(bytes(100_000), "/alice/g", replication=1)
     finally:
         cluster.close()
-
-
-def _can_put(client: DfsClient) -> bool:
-    with contextlib.suppress(DfsError):
-        return bool(client.put(bytes(100_000), "/alice/enabled", replication=1))
-    return False
