@@ -267,3 +267,14 @@ async def test_balancing_does_not_move_a_chunk_onto_its_surplus_replica(cluster)
     await cluster.ask(m.BalanceServers("start", 0.05))
     await cluster.step(20)
     assert cluster.commands["TrimReplicas"] == trim_count
+
+
+@simulated("abc", dead_after_s=60.0)
+async def test_the_replicas_of_a_wiped_server_do_not_count_for_a_new_leader(cluster):
+    await cluster.put("/f", [MIB])
+    cluster.paused.add("repair")
+    cluster.servers[0].destroy()
+    cluster.add_server("a", 1)
+    cluster.elect()
+    await cluster.step(5)
+    assert codes(cluster) == {Code.CHUNKS_UNDER_REPLICATED}

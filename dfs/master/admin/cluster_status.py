@@ -66,8 +66,8 @@ class ClusterStatusReporter:
         """Return this master's current view of the cluster. It is only meaningful on the leader."""
         state, now_s = self._state, self._clock.monotonic()
         servers, now_ms = state.parts.servers.all(), state.parts.clock_at(self._clock.wall_ms())
-        live = self._view.offered((server.server_id for server in servers), now_s)
         replaced = replaced_servers(servers, self._view)  # hidden, because the same daemon now runs with new disks
+        live = self._view.offered((it.server_id for it in servers if it.server_id not in replaced), now_s)
         unclaimed, stored_size = self._reports.unclaimed.space(
             lambda handle: state.parts.chunks.view(handle) is not None
         )
