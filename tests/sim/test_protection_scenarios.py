@@ -278,3 +278,12 @@ async def test_the_replicas_of_a_wiped_server_do_not_count_for_a_new_leader(clus
     cluster.elect()
     await cluster.step(5)
     assert codes(cluster) == {Code.CHUNKS_UNDER_REPLICATED}
+
+
+@simulated("abc")
+async def test_a_server_that_must_register_again_is_unchecked(cluster):
+    await cluster.put("/f", [MIB])
+    await cluster.step(3)
+    assert not codes(cluster)
+    del cluster.master.reports.sessions[cluster.servers[0].server_id]  # as after a restart during a trim
+    assert codes(cluster) == {Code.REPLICAS_UNCHECKED}

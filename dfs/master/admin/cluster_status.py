@@ -67,7 +67,7 @@ class ClusterStatusReporter:
         state, now_s = self._state, self._clock.monotonic()
         servers, now_ms = state.parts.servers.all(), state.parts.clock_at(self._clock.wall_ms())
         replaced = replaced_servers(servers, self._view)  # hidden, because the same daemon now runs with new disks
-        live = self._view.offered((it.server_id for it in servers if it.server_id not in replaced), now_s)
+        live = self._view.counted(servers, now_s)
         unclaimed, stored_size = self._reports.unclaimed.space(
             lambda handle: state.parts.chunks.view(handle) is not None
         )

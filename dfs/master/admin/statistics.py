@@ -32,8 +32,7 @@ class Statistics:
     @request(m.GetStatistics, paths={}, rights=NODE_ONLY, is_audited=False, is_counted=False)
     async def reply(self, _message: m.GetStatistics, context: RequestContext) -> m.Message:
         await self.leadership.barrier(context.deadline)
-        servers = (server.server_id for server in self.state.parts.servers.all())
-        live = self.view.offered(servers, self.leadership.clock.monotonic())
+        live = self.view.counted(self.state.parts.servers.all(), self.leadership.clock.monotonic())
         counts, sizes = Counter[tuple[int, int]](), Counter[tuple[int, int]]()
         for _, live_count, wanted, count, size in self.monitor.tallies(live):
             if wanted:  # otherwise the chunks are inline

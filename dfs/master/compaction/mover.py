@@ -78,8 +78,7 @@ class Mover:
         return self._healing.partly_lost
 
     def live_servers(self) -> frozenset[ServerId]:
-        server_ids = [server.server_id for server in self._state.parts.servers.all()]
-        return frozenset(self._view.offered(server_ids, self._clock.monotonic()))
+        return frozenset(self._view.counted(self._state.parts.servers.all(), self._clock.monotonic()))
 
     def is_full(self) -> bool:
         """Whether lack of space keeps a new chunk of the default replication from getting all its replicas."""

@@ -122,7 +122,7 @@ class Reports:
 
     def unverified(self) -> frozenset[ServerId]:
         """Return the servers whose replicas may differ from the chunk map, e.g. after a restart with a disk missing."""
-        return frozenset(server_id for server_id in self.sessions if not self.sessions.is_verified(server_id))
+        return frozenset(it for it in self._state.parts.servers if not self.sessions.is_verified(it))
 
     def forget(self, server_id: ServerId) -> None:
         """Drop all soft state of a server that was removed from the registry."""

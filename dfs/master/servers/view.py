@@ -327,6 +327,10 @@ class ClusterView:
         """Return the servers among `server_ids` that are not dead, and so are offered to readers."""
         return {server_id for server_id in server_ids if self.liveness(server_id, now_s) is not Liveness.DEAD}
 
+    def counted(self, servers: Collection[RegisteredServer], now_s: float) -> set[ServerId]:
+        """Return the servers whose replicas count as protection: they are neither dead nor replaced."""
+        return self.offered((it.server_id for it in servers), now_s) - replaced_servers(servers, self)
+
     def transitions(self, server_ids: Iterable[ServerId], now_s: float) -> list[Transition]:
         """Return the liveness changes of `server_ids` (the registered servers) since the last call."""
         changes = []
