@@ -287,3 +287,16 @@ async def test_a_server_that_must_register_again_is_unchecked(cluster):
     assert not codes(cluster)
     del cluster.master.reports.sessions[cluster.servers[0].server_id]  # as after a restart during a trim
     assert codes(cluster) == {Code.REPLICAS_UNCHECKED}
+
+
+@simulated("abcdef")
+async def test_a_disk_drains_while_a_leaving_server_offers_the_same_chunk(cluster):
+    (handle,) = await cluster.put("/f", [MIB])
+    leaving, draining, _ = cluster.holders(handle)
+    await cluster.ask(m.DecommissionServer(leaving.name))
+    await cluster.settle(lambda: len(cluster.chunks.view(handle).servers) < 4)
+    for server in cluster.servers:  # a trim that knows no source takes the new copy
+        server.capacity = server.capacity if handle in server.replicas else 16 * MIB
+    leaving.evicting = draining.evicting = (handle,)
+    await cluster.step(6)
+    assert draining.server_id not in cluster.chunks.view(handle).servers

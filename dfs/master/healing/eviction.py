@@ -60,6 +60,8 @@ class EvictionTask:
         if chunk.group is not None:
             self._groups.move(chunk.group, source, server_set, load)
             return
+        if not server.is_staying:  # its replica does not count, so another server's surplus is not its to claim
+            return
         if assess(chunk.servers, chunk.goal, server_set).surplus:  # copied under an earlier leader
             self._healing.move_sources[handle] = source
             return
