@@ -171,8 +171,8 @@ def stepped_client(cluster: MemoryCluster, steps: Steps) -> Iterator[DfsClient]:
     """Yield a client whose messages are steps."""
 
     class SteppedPool(ChannelPool):
-        def take(self, address: str, deadline: Deadline, *, bulk: bool = False) -> Any:
-            channel: Any = super().take(address, deadline, bulk=bulk)
+        def take(self, address: str, deadline: Deadline, *, bulk: bool = False, verify=None) -> Any:
+            channel: Any = super().take(address, deadline, bulk=bulk, verify=verify)
             return channel if isinstance(channel, _SteppedChannel) else _SteppedChannel(channel, steps)
 
         def take_idle(self, address: str, *, bulk: bool = False) -> Any:
