@@ -400,10 +400,10 @@ def revoking_masters(cluster, monkeypatch):
     masters = cluster.masters(cluster.start(points_to(leader.address)).address, dead, leader.address)
     take = cluster.pools[-1].take
 
-    def take_unless_revoked(address, deadline):
+    def take_unless_revoked(address, deadline, **options):
         if revoked.is_set() and address != dead:
             raise AuthenticationFailed("the key was revoked")
-        return take(address, deadline)
+        return take(address, deadline, **options)
 
     monkeypatch.setattr(cluster.pools[-1], "take", take_unless_revoked)
     return masters

@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dfs.feature_level import LEVEL_ENABLED_KEYS
 from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content.extents import HOLE
@@ -189,5 +190,6 @@ class FeatureChooser:
         key_id, owner = rng.randbytes(16), rng.choice([None, (5, 6)])
         if not self.state.parts.keys.has_name(name):
             return lambda call: m.CreateKey(call, key_id, name, path, rights, owner=owner)
-        kind = rng.choice([m.RotateKey, m.RotateKey, m.RevokeKey, m.EnableKey])
+        last = m.EnableKey if self.state.level >= LEVEL_ENABLED_KEYS else m.RevokeKey  # no leader proposes it earlier
+        kind = rng.choice([m.RotateKey, m.RotateKey, m.RevokeKey, last])
         return lambda call: kind(call, name)
