@@ -171,14 +171,13 @@ def space_figures_for_key(status: GetClusterStatusReply) -> tuple[str, ...]:
 
 def withheld(document: Json, known: Container[str] = ()) -> Json:
     """Return a document in which every number and flag is None, except the `known` ones."""
-    return {
-        name: withheld(it)
-        if isinstance(it, dict)
-        else None
-        if isinstance(it, int | float) and name not in known
-        else it
-        for name, it in document.items()
-    }
+    result = dict(document)
+    for name, value in document.items():
+        if isinstance(value, dict):
+            result[name] = withheld(value)
+        elif isinstance(value, int | float) and name not in known:
+            result[name] = None
+    return result
 
 
 def disk_usage(status: GetClusterStatusReply, used: int) -> dict[str, int]:

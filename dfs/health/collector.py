@@ -45,7 +45,7 @@ class Extra(enum.Flag):
     MIRRORS = enum.auto()
     RAFT_PORTS = enum.auto()
     PINGS = enum.auto()
-    VERDICT = SCHEDULES | MIRRORS  # all that can make a cluster degraded, whoever observes it
+    VERDICT = SCHEDULES | MIRRORS  # the extras that every consumer of the verdict must request
     ALL = PROBES | ENCRYPTION | REPORT | SCHEDULES | MIRRORS | RAFT_PORTS | PINGS
 
 

@@ -149,8 +149,8 @@ class Mover:
 
     def _code(self, sources: Sequence[ChunkRange], job: Job) -> Code | None:
         """Return the code that a copy needs. A salvage cannot wait for servers, and settles for a replica on each."""
-        views = self._views(sources)
-        if job.is_salvage and all(view.replication >= len(self.live_servers()) for view in views.values()):
+        views, live_count = self._views(sources), len(self.live_servers())
+        if job.is_salvage and all(view.replication >= live_count for view in views.values()):
             return None
         return code_to_keep(self._state.parts, views)
 

@@ -123,8 +123,8 @@ class ReportTally:
 
     @property
     def stray_count(self) -> int:
-        foreign, orphans = (sum(page[index] for page in self._pages.values()) for index in (0, 1))
-        return foreign + (orphans if self.has_too_many_orphans else 0)
+        orphans = sum(page[1] for page in self._pages.values()) if self.has_too_many_orphans else 0
+        return self.foreign_count + orphans
 
 
 class HandleColumn:
