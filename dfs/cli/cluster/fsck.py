@@ -76,7 +76,8 @@ def fsck_command(
     losses than its code should. --verify also reads the parity and the other members of its group.
 
     Exit codes: 0 healthy, 1 NOT healthy but all data is readable, 7 NOT healthy and some chunk is missing or
-    damaged. Files whose replication factor is 1 are named on stderr, and count as healthy.
+    damaged. Misplaced chunks alone are reported as NOT healthy, but with exit code 0. Files whose replication factor
+    is 1 are named on stderr, and count as healthy.
     """
     found = expand(cli, cli.root if path is None else path)
     if len(found) > 1:
@@ -111,7 +112,7 @@ def fsck_command(
     if singles.count and status.replication > 1 and not as_json:
         sys.stdout.flush()
         click.echo(f"dfs: fsck: {singles.text(status.replication)}", err=True)
-    if not totals.is_healthy:
+    if any(count for problem, count in totals.problems.items() if problem is not Problem.MISPLACED):
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED if totals.is_readable else exit_codes.EXIT_DATA_MISSING)
 
 

@@ -140,6 +140,18 @@ def test_dead_server_causes_under_replication_and_exit_1(filled: MemoryClient, r
     assert lines[-1] == "/d is NOT healthy"
 
 
+def test_data_in_one_rack_is_not_healthy_but_exits_with_0(filled: MemoryClient, run: Run) -> None:
+    status = healthy_status(NO_SPACE)
+    racks = ("r1", "r1", "r1", "r2")
+    servers = tuple(
+        msgspec.structs.replace(it, info=msgspec.structs.replace(it.info, rack=rack))
+        for it, rack in zip(status.servers, racks, strict=True)
+    )
+    filled.status_reply = msgspec.structs.replace(status, servers=servers)
+    result = run("fsck", "/d")
+    assert (result.exit_code, result.output.splitlines()[-1]) == (0, "/d is NOT healthy")
+
+
 def test_missing_chunk_exits_with_7(filled: MemoryClient, run: Run) -> None:
     kill(filled, "c1", "c2", "c3")
     result = run("fsck", "/e")
