@@ -22,8 +22,7 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
 RECHECK_S: Final = 0.2  # the strays of all servers are counted at most this often
-FIRST_SERVER_WAIT_MAX_S: Final = 10.0  # after a start of all masters, well within a client's timeout
-STARTING: Final = "the masters have just started, and are waiting for the chunk servers; try again"
+STARTING: Final = "the masters have started, and accept changes once a chunk server has reported; start one, or wait"
 _DECISION: Final = "Run `dfs admin recover`, or keep this state with `dfs admin accept-rollback`"
 ROLLED_BACK: Final = f"the cluster is read-only, because the masters went back in time. {_DECISION}"
 STATE_MISSING: Final = (
@@ -47,8 +46,6 @@ class WriteGuard:
     ) -> None:
         self._state, self._view, self._history, self._reports, self._backups = state, view, history, reports, backups
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
-        self._started_ms = self._clock.own_ms()
-        self._is_cold = False  # nothing was committed between the start of this process and its election
         self._open_until_s = 0.0
 
     def component(self) -> Component:
@@ -68,11 +65,10 @@ class WriteGuard:
         return replace(reply, is_empty_start=True)
 
     def _reset(self) -> None:
-        self._is_cold = self._state.clock_ms - self._state.clock_offset_ms < self._started_ms
         self._open_until_s = 0.0
 
     def check(self, command: m.Message) -> None:
-        """Raise `ReadOnly`, or `Overloaded` for a moment after a start, if the command is a user's change."""
+        """Raise `ReadOnly`, or `Overloaded` until a chunk server has reported, if the command is a user's change."""
         if self._is_open():
             return
         key_id = b""
@@ -113,11 +109,10 @@ class WriteGuard:
 
     def _awaits_servers(self) -> bool:
         """A state can be wrong only after all masters were stopped. One server knows whether it went back in time."""
-        parts, now_s, heard = self._state.parts, self._clock.monotonic(), self._history.heard_count
-        wait_s = min(self._config.dead_after_s, FIRST_SERVER_WAIT_MAX_S)
-        awaits_first = not heard and now_s - self._view.began_s < wait_s
+        parts, history = self._state.parts, self._history
         if not parts.is_untouched:
-            return self._is_cold and parts.history.last is not None and awaits_first
-        if heard >= len(self._config.chunk_servers) or parts.writers.is_imported or parts.history.floor_ms:
+            return history.is_unconfirmed
+        is_decided = parts.writers.is_imported or parts.history.floor_ms
+        if is_decided or history.heard_count >= len(self._config.chunk_servers):
             return False
-        return awaits_first or self._view.is_new_leader(now_s)
+        return history.is_first_report_due or self._view.is_new_leader(self._clock.monotonic())

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dfs.errors import ReadOnly
+from dfs.errors import Overloaded, ReadOnly
 from dfs.ids import new_session_id
 from dfs.master.servers import chunk_report
 from dfs.net import messages as m
@@ -125,3 +125,35 @@ async def test_the_retry_of_an_applied_call_gets_its_result(cluster):
     await cluster.recovery.roll_back(image)
     await refuses_from_the_start(cluster, "went back in time")
     assert await cluster.ask(call) == reply
+
+
+@simulated("abc")
+async def test_restarted_masters_wait_for_a_chunk_server_however_long_it_takes(cluster):
+    await cluster.put("/old", [MIB])
+    await cluster.step(3)
+    image = cluster.replication.image()
+    await cluster.put("/lost", [MIB])
+    await cluster.step(3)
+    for server in cluster.servers:
+        server.stop()
+    await cluster.recovery.roll_back(image)
+    for _ in range(3):  # also under the following leaders
+        await cluster.step(60)
+        with pytest.raises(Overloaded, match="once a chunk server has reported"):
+            await cluster.change(m.MakeDirectory, "/new")
+        cluster.elect()
+    cluster.servers[0].start()
+    with pytest.raises(ReadOnly, match="went back in time"):
+        await cluster.change(m.MakeDirectory, "/new")
+
+
+@simulated("abc")
+async def test_a_restore_is_writable_without_chunk_servers(cluster):
+    await cluster.put("/old", [MIB])
+    await cluster.step(3)
+    await cluster.ask(m.TakeBackup())
+    await restore_newest(cluster)
+    for server in cluster.servers:
+        server.stop()
+    await cluster.step(30)
+    await cluster.change(m.MakeDirectory, "/new")

@@ -73,8 +73,9 @@ def _missing_state(seen: Observation, cluster: GetClusterStatusReply) -> Finding
     sections = () if seen.config is None else seen.config.masters
     locations = ", ".join(f"{master.name} in {master.data_dir}" for master in sections)
     expected = f" (they expect their state here: {locations})" if locations else ""
+    save = " Copy the new files with `dfs get -r`, because a recovery discards them." * bool(cluster.space.file_count)
     todo = (
-        "do not store anything or erase any disk. If the masters' disks are only unmounted, stop all masters,"
+        f"do not erase any disk.{save} If the masters' disks are only unmounted, stop all masters,"
         f" mount their disks{expected}, and start them again; all files then reappear. Otherwise {RECOVER_HINT}. To go"
         " on without the old files, run `dfs admin accept-rollback`"
     )

@@ -23,6 +23,7 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
 BARRIER_TIMEOUT_S = 2.0  # less than a chunk server waits for the reply to a heartbeat
+FIRST_SERVER_WAIT_S = 10.0  # for a state that knows no chunk server; well within a client's timeout
 EPOCH_MIN_S = 60.0  # between two epochs that one leader begins because a server stopped responding
 
 log = get_logger(__name__)
@@ -36,6 +37,7 @@ class RollbackGuard:
     def __init__(self, state: MasterState, view: ClusterView, leadership: Leadership) -> None:
         self.interval_s = leadership.config.heartbeat_interval_s
         self._state, self._view, self._leadership, self._clock = state, view, leadership, leadership.clock
+        self._started_ms = self._clock.own_ms()
         self.reset()
 
     def reset(self) -> None:
@@ -71,6 +73,25 @@ class RollbackGuard:
     def heard_count(self) -> int:
         """The number of chunk servers whose mark this leader has checked."""
         return len(self._heard)
+
+    @property
+    def is_first_report_due(self) -> bool:
+        """Whether no chunk server has reported to this leader, and a running one could still be on its way."""
+        wait_s = min(self._leadership.config.dead_after_s, FIRST_SERVER_WAIT_S)
+        return not self._heard and self._clock.monotonic() - self._view.began_s < wait_s
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether the state was loaded from disk and may be a rollback, which only a chunk server can reveal.
+
+        An unconfirmed leader adds no mark, so its successor is unconfirmed too.
+        """
+        parts = self._state.parts
+        last = parts.history.last
+        if self._heard or last is None or last.time_ms - parts.clock_offset_ms >= self._started_ms:
+            return False
+        is_restored = last.time_ms <= parts.incarnation_start_ms  # the operator has chosen this state
+        return self.is_first_report_due or not (is_restored or len(parts.servers) == 0)
 
     def record_change(self, command: m.Message | None) -> None:
         if not isinstance(command, AddMark):
@@ -126,7 +147,7 @@ class RollbackGuard:
             self._has_checked_all = not self._view.offered(unchecked, now_s)
         # The leader issues no marks until a file or directory has been created. The masters may have started empty
         # because their disks are not mounted, and their real state would take such a mark as evidence of a rollback.
-        if state.level < LEVEL_HISTORY or state.parts.is_untouched or self.rollback is not None:
+        if state.level < LEVEL_HISTORY or state.parts.is_untouched or self.rollback is not None or self.is_unconfirmed:
             return
         # A leader resumed from a VM snapshot continues its epoch, and must not count past an absent server's mark.
         is_old = now_s - self._epoch_s >= EPOCH_MIN_S
