@@ -22,7 +22,10 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
 RECHECK_S: Final = 0.2  # the strays of all servers are counted at most this often
-STARTING: Final = "the masters have started, and accept changes once a chunk server has reported; start one, or wait"
+STARTING: Final = (
+    "the masters have started, and accept changes once the chunk servers have confirmed their state. "
+    "Start those, or if they are lost, run `dfs admin accept-rollback`"
+)
 _DECISION: Final = "Run `dfs admin recover`, or keep this state with `dfs admin accept-rollback`"
 ROLLED_BACK: Final = f"the cluster is read-only, because the masters went back in time. {_DECISION}"
 STATE_MISSING: Final = (
@@ -54,9 +57,15 @@ class WriteGuard:
         return Component(interceptors=[early, accept], on_leadership=self._reset)
 
     async def _accept(self, message: m.AcceptRollback, context: RequestContext, serve: Handler) -> m.Message:
-        """Let an administrator keep an empty start too. The old chunks and backups stay, as after a rollback."""
+        """Let an administrator keep an unconfirmed or empty start too. The old chunks and backups stay."""
         reply = await serve(message, context)
-        if not (isinstance(reply, m.AcceptRollbackReply) and self._is_state_missing()):
+        if not isinstance(reply, m.AcceptRollbackReply):
+            return reply
+        if self._history.is_unconfirmed:
+            self._history.confirm()
+            log.warning("unconfirmed_state_accepted", asked_by=context.peer)
+            reply = replace(reply, was_unconfirmed=True)
+        if not self._is_state_missing():
             return reply
         if self._state.level < LEVEL_EMPTY_STARTS:
             raise Conflict("keeping an empty start needs a higher feature level; run `dfs admin finish-upgrade` first")
@@ -68,7 +77,7 @@ class WriteGuard:
         self._open_until_s = 0.0
 
     def check(self, command: m.Message) -> None:
-        """Raise `ReadOnly`, or `Overloaded` until a chunk server has reported, if the command is a user's change."""
+        """Raise `ReadOnly`, or `Overloaded` while servers are awaited, if the command is a user's change."""
         if self._is_open():
             return
         key_id = b""
@@ -91,8 +100,8 @@ class WriteGuard:
     def _require_writable(self) -> None:
         if self._history.rollback is not None:
             raise ReadOnly(ROLLED_BACK)
-        is_acceptable = self._state.level >= LEVEL_EMPTY_STARTS or self._state.parts.is_untouched
-        if is_acceptable and self._is_state_missing():
+        is_enforced = self._state.level >= LEVEL_EMPTY_STARTS or self._state.parts.is_untouched
+        if (is_enforced or self._history.has_foreign_marks) and self._is_state_missing():
             raise ReadOnly(STATE_MISSING)
         if self._awaits_servers():
             raise Overloaded(STARTING)
@@ -105,7 +114,7 @@ class WriteGuard:
             return False
         if self._reports.stray_count - self._reports.orphan_count > len(parts.chunks):
             return True
-        return parts.is_untouched and (self._history.has_seen_mark or self._backups.status().foreign is not None)
+        return self._history.has_foreign_marks or (parts.is_untouched and self._backups.status().foreign is not None)
 
     def _awaits_servers(self) -> bool:
         """A state can be wrong only after all masters were stopped. One server knows whether it went back in time."""

@@ -12,7 +12,7 @@ from dfs import paths
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
-from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, ReadOnly
+from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, Overloaded, ReadOnly
 from dfs.health.observation import is_running
 from dfs.local.cluster import STOP_GRACE_S, dfs_command, node_command
 from dfs.local.health import check_started, wait_until_healthy
@@ -115,7 +115,11 @@ def _are_running(config: ClusterConfig, servers: Iterable[str]) -> bool:
 def _create_bucket(client: DfsClient, name: str) -> None:
     path = paths.join(paths.ROOT, name)
     with contextlib.suppress(AlreadyExists, ReadOnly):  # the reason for that was logged
-        client.make_directory(path)
-        log.info("bucket_created", bucket=name)
+        while not client.exists(path):
+            try:
+                client.make_directory(path)
+                log.info("bucket_created", bucket=name)
+            except Overloaded as error:  # the chunk servers of other machines may start later
+                log.warning("waiting_for_cluster", why=error.message)
     if client.stat(path).kind is not Kind.DIRECTORY:
         raise ConfigError(f"cannot create the bucket {name}: {path} exists and is not a directory")

@@ -49,6 +49,7 @@ async def issue_after(cluster, recovery):
     await recovery
     await wait_until(cluster, lambda: cluster.leader and cluster.master.clock.is_trusted)
     await cluster.master.upgrade.raise_level("a new cluster")
+    await cluster.ask(m.AcceptRollback())
     return await issue(cluster, "/new")
 
 

@@ -12,7 +12,7 @@ from dfs.master.servers import chunk_report
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from tests.support.in_process.masters import MIB
-from tests.support.sim.cluster.scenarios import restore_newest, simulated, wait_for_leader
+from tests.support.sim.cluster.scenarios import restore_newest, simulated, step_wall_clock, wait_for_leader
 
 
 async def refuses_from_the_start(cluster, reason):
@@ -127,8 +127,7 @@ async def test_the_retry_of_an_applied_call_gets_its_result(cluster):
     assert await cluster.ask(call) == reply
 
 
-@simulated("abc")
-async def test_restarted_masters_wait_for_a_chunk_server_however_long_it_takes(cluster):
+async def roll_back_without_servers(cluster, clock_error_s=0):
     await cluster.put("/old", [MIB])
     await cluster.step(3)
     image = cluster.replication.image()
@@ -136,15 +135,72 @@ async def test_restarted_masters_wait_for_a_chunk_server_however_long_it_takes(c
     await cluster.step(3)
     for server in cluster.servers:
         server.stop()
+    step_wall_clock(cluster, clock_error_s)
     await cluster.recovery.roll_back(image)
+    step_wall_clock(cluster, -clock_error_s)
+
+
+async def waits_for(cluster, witness):
     for _ in range(3):  # also under the following leaders
         await cluster.step(60)
-        with pytest.raises(Overloaded, match="once a chunk server has reported"):
+        with pytest.raises(Overloaded, match="dfs admin accept-rollback"):
             await cluster.change(m.MakeDirectory, "/new")
         cluster.elect()
-    cluster.servers[0].start()
+    witness.start()
     with pytest.raises(ReadOnly, match="went back in time"):
         await cluster.change(m.MakeDirectory, "/new")
+
+
+@simulated("abc")
+async def test_restarted_masters_wait_for_a_chunk_server_although_their_clock_was_behind(cluster):
+    await roll_back_without_servers(cluster, clock_error_s=-600)
+    await waits_for(cluster, cluster.servers[0])
+
+
+@simulated("abcd")
+async def test_a_new_server_and_one_that_was_down_confirm_nothing(cluster):
+    await cluster.put("/first", [MIB])
+    await cluster.step(3)
+    cluster.servers[3].stop()
+    await cluster.step(90)
+    await roll_back_without_servers(cluster)
+    cluster.servers[3].start()
+    cluster.add_server("a")
+    await waits_for(cluster, cluster.servers[0])
+
+
+@simulated("abc")
+async def test_an_administrator_ends_the_wait_for_lost_servers(cluster):
+    await roll_back_without_servers(cluster)
+    await cluster.step(30)
+    assert (await cluster.ask(m.AcceptRollback())).was_unconfirmed
+    for name in "/one", "/two":
+        await cluster.change(m.MakeDirectory, name)
+        await cluster.step(3)
+        cluster.elect()
+
+
+@simulated("abc")
+async def test_an_early_write_does_not_hide_an_empty_start_beside_small_files(cluster):
+    await cluster.change(m.MakeDirectory, "/only-metadata")
+    await cluster.step(3)
+    for server in cluster.servers:
+        server.stop()
+    await cluster.recovery.start_empty()
+    await cluster.step(15)
+    await cluster.change(m.MakeDirectory, "/early")
+    for server in cluster.servers:
+        server.start()
+    for _ in range(2):
+        await cluster.step(15)
+        assert (await cluster.ask(m.GetClusterStatus())).is_state_missing
+        with pytest.raises(ReadOnly, match="started empty"):
+            await cluster.change(m.MakeDirectory, "/late")
+        cluster.elect()
+    await cluster.step(5)
+    await cluster.master.upgrade.raise_level("finish-upgrade")
+    assert (await cluster.ask(m.AcceptRollback())).is_empty_start
+    await cluster.change(m.MakeDirectory, "/late")
 
 
 @simulated("abc")

@@ -85,6 +85,7 @@ async def test_servers_that_were_down_reveal_a_rollback_after_many_new_entries(c
     for server in cluster.servers:
         server.stop()
     await roll_back(cluster, image)
+    assert (await cluster.ask(m.AcceptRollback())).was_unconfirmed
     for number in range(40):
         await cluster.change(m.MakeDirectory, f"/d{number}")
         await cluster.step()

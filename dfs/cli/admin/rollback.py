@@ -20,6 +20,7 @@ def admin_accept_rollback(cli: Cli, as_json: bool) -> None:
     snapshot, or if a restore or import passed over a newer backup, data directory or export. `dfs status` then reports
     it, and the chunks that it may reference are not deleted. To return to it, run `dfs admin recover` instead of this
     command. Masters that went back in time, or started empty beside existing data, are read-only until then.
+    After a restart of all masters, this command also ends their wait for chunk servers that are lost.
 
     This command resumes garbage collection, so the newer state may afterwards refer to deleted chunks. It deletes no
     backup, and the chunks that only the newer state references are kept as strays.
@@ -32,7 +33,7 @@ def admin_accept_rollback(cli: Cli, as_json: bool) -> None:
             {
                 "rollback": accepted,
                 "newer_copies": [asdict(copy) for copy in copies],
-                **output.fields(reply, "is_empty_start"),
+                **output.fields(reply, "is_empty_start was_unconfirmed"),
             }
         )
         return
@@ -43,6 +44,8 @@ def admin_accept_rollback(cli: Cli, as_json: bool) -> None:
         )
     elif reply.is_empty_start:
         output.line("accepted the masters' new namespace; the chunks and backups of the earlier one are kept")
+    elif reply.was_unconfirmed:
+        output.line("accepted the masters' current state without waiting for the chunk servers; writes resume")
     elif not copies:
         output.line("nothing to do: no rollback of the masters was detected, and no newer copy of the metadata is kept")
     for copy in copies:

@@ -75,7 +75,7 @@ def _missing_state(seen: Observation, cluster: GetClusterStatusReply) -> Finding
     expected = f" (they expect their state here: {locations})" if locations else ""
     save = " Copy the new files with `dfs get -r`, because a recovery discards them." * bool(cluster.space.file_count)
     todo = (
-        f"do not erase any disk.{save} If the masters' disks are only unmounted, stop all masters,"
+        f"do not store anything or erase any disk.{save} If the masters' disks are only unmounted, stop all masters,"
         f" mount their disks{expected}, and start them again; all files then reappear. Otherwise {RECOVER_HINT}. To go"
         " on without the old files, run `dfs admin accept-rollback`"
     )

@@ -92,7 +92,7 @@ class ClusterStatusReporter:
             erasure=self._erasure.status(),
             rejections=tuple(current_rejections(state.parts, now_ms)),
             delegation_count=len(set(state.parts.delegates.holders.values())),
-            has_foreign_mark=state.parts.is_untouched and self._history.has_seen_mark,
+            has_foreign_mark=self._history.has_foreign_marks,
             is_start_accepted=bool(state.parts.history.floor_ms),
             orphan_count=self._reports.orphan_count,
             protection=protection_status(

@@ -16,7 +16,7 @@ from dfs.ids import ServerId, id_text, new_nonzero_id
 from dfs.log import get_logger
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.servers.view import ClusterView, Liveness
+from dfs.master.servers.view import ClusterView, Liveness, replaced_servers
 from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
 from dfs.net import messages as m
@@ -24,6 +24,7 @@ from dfs.net.aio.server import RequestContext
 
 BARRIER_TIMEOUT_S = 2.0  # less than a chunk server waits for the reply to a heartbeat
 FIRST_SERVER_WAIT_S = 10.0  # for a state that knows no chunk server; well within a client's timeout
+CLOCK_SKEW_MS = 5000  # a mark from further in the future does not show when it was added
 EPOCH_MIN_S = 60.0  # between two epochs that one leader begins because a server stopped responding
 
 log = get_logger(__name__)
@@ -37,13 +38,16 @@ class RollbackGuard:
     def __init__(self, state: MasterState, view: ClusterView, leadership: Leadership) -> None:
         self.interval_s = leadership.config.heartbeat_interval_s
         self._state, self._view, self._leadership, self._clock = state, view, leadership, leadership.clock
-        self._started_ms = self._clock.own_ms()
+        self._started_s = self._clock.monotonic()
         self.reset()
 
     def reset(self) -> None:
         self._found: m.RollbackStatus | None = None  # detected, but not in the replicated state yet
         self._checked: set[ServerId] = set()
         self._heard: set[ServerId] = set()  # the same, with those that are not registered
+        self._witnesses: set[ServerId] = set()  # the same, if their mark is in the history
+        self._strangers: set[ServerId] = set()  # the same, if their mark is from before this state began
+        self._is_confirmed = False
         self._is_caught_up = False  # this leader has applied all entries from earlier terms
         self._has_checked_all = False
         self.has_seen_mark = False
@@ -82,16 +86,37 @@ class RollbackGuard:
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether the state was loaded from disk and may be a rollback, which only a chunk server can reveal.
+        """Whether the state was loaded from disk and may be a rollback, which only the chunk servers can reveal.
 
         An unconfirmed leader adds no mark, so its successor is unconfirmed too.
         """
-        parts = self._state.parts
+        parts, now_s = self._state.parts, self._clock.monotonic()
         last = parts.history.last
-        if self._heard or last is None or last.time_ms - parts.clock_offset_ms >= self._started_ms:
+        if self._is_confirmed or last is None:
             return False
-        is_restored = last.time_ms <= parts.incarnation_start_ms  # the operator has chosen this state
-        return self.is_first_report_due or not (is_restored or len(parts.servers) == 0)
+        age_ms = self._clock.wall_ms() + parts.clock_offset_ms - last.time_ms
+        if -CLOCK_SKEW_MS <= age_ms <= 1000 * (now_s - self._started_s):
+            return False
+        servers = [*parts.servers.all()]
+        if not servers or last.time_ms <= parts.incarnation_start_ms:  # the operator has chosen a restored state
+            return self.is_first_report_due
+        awaited = {server.server_id for server in servers} - replaced_servers(servers, self._view)
+        self._is_confirmed = awaited <= self._heard or 2 * len(self._witnesses) >= len(awaited)
+        return not self._is_confirmed
+
+    def confirm(self) -> None:
+        """Trust the state without the chunk servers, at an administrator's request."""
+        self._is_confirmed = True
+
+    @property
+    def has_foreign_marks(self) -> bool:
+        """Whether the chunk servers have served a state that these masters lack, although nobody has replaced it."""
+        parts = self._state.parts
+        if parts.writers.is_imported or parts.history.floor_ms or self.rollback is not None:
+            return False
+        if parts.is_untouched:
+            return self.has_seen_mark
+        return 2 * len(self._strangers) >= max(1, len(parts.servers))
 
     def record_change(self, command: m.Message | None) -> None:
         if not isinstance(command, AddMark):
@@ -112,8 +137,21 @@ class RollbackGuard:
                 log.error("masters_rolled_back", server=name, lost_ms=mark.time_ms, action="see `dfs status`")
                 await self._record()
         self._heard.add(server_id)
+        if mark is not None and not self._is_confirmed:
+            self._count_witness(server_id, mark)
+        if mark is not None and mark.time_ms < self._state.parts.began_ms and mark not in self._state.parts.history:
+            self._strangers.add(server_id)
+        else:
+            self._strangers.discard(server_id)
         if self._state.parts.servers.get(server_id) is not None:
             self._checked.add(server_id)
+
+    def _count_witness(self, server_id: ServerId, mark: m.HistoryMark) -> None:
+        """One server suffices if it was running when the state ended. One that stopped earlier knows nothing later."""
+        history = self._state.parts.history
+        if mark in history and (last := history.last) is not None:
+            self._witnesses.add(server_id)
+            self._is_confirmed = mark.epoch == last.epoch and mark.count >= last.count - 1
 
     def _is_lost(self, mark: m.HistoryMark) -> bool:
         """Return whether the history should contain a mark but does not. One from before an import does not count."""
@@ -129,9 +167,11 @@ class RollbackGuard:
     def mark_for(self, server_id: ServerId) -> m.HistoryMark | None:
         """Return the mark that a server should store, after `check` has accepted its current one.
 
-        After a rollback, servers keep their marks, which the newer state accepts if it is restored.
+        After a rollback or an empty start, servers keep their marks, which the newer state accepts if it is restored.
         """
-        if self.rollback is not None:
+        if self.rollback is not None or self.has_foreign_marks or self.is_unconfirmed:
+            return None
+        if server_id in self._strangers and not self._has_checked_all:
             return None
         self._holders.add(server_id)
         return self._state.parts.history.last

@@ -49,3 +49,4 @@ class AcceptRollbackReply(Message, frozen=True, array_like=True):
     rollback: RollbackStatus | None  # the rollback that was accepted; None if there was none
     newer_copies: tuple[NewerCopy, ...] = ()  # the newer copies of the metadata that were given up
     is_empty_start: bool = False  # the masters had started empty beside existing data, and that was accepted
+    was_unconfirmed: bool = False  # the masters were waiting for the chunk servers to confirm their state

@@ -168,7 +168,7 @@ def test_empty_metadata_with_populated_servers_is_never_healthy(client: MemoryCl
     assert "mount their disks" in second
     assert "`dfs admin recover`" in second
     assert f"m1 in {tmp_path}/dfs-data/m1" in second
-    assert "do not erase any disk. If" in second
+    assert "do not store anything" in second
 
 
 def test_chunks_newer_than_an_imported_export_are_a_note(client: MemoryClient, run: Run) -> None:
