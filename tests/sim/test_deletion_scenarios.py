@@ -293,6 +293,19 @@ async def test_the_state_of_a_master_that_returns_is_kept(cluster):
     assert "m1 returned" in cluster.parts.kept_copies.newer[0].description
 
 
+@simulated("abcd")
+async def test_a_drain_waits_while_an_absent_master_may_refer_to_strays(cluster):
+    await cluster.put("/old", [MIB])
+    await cluster.ask(m.TakeBackup())
+    (handle,) = await cluster.put("/newer", [MIB], 1)
+    (holder,) = cluster.holders(handle)
+    await cluster.recovery.restore(cluster.parts.backups.newest, absent=cluster.masters[0])
+    await cluster.step(5)
+    await cluster.ask(m.DecommissionServer(holder.name))
+    await cluster.step(120)
+    assert (await cluster.ask(m.DecommissionServer(holder.name, is_plan=True))).mode == "draining"
+
+
 @detects_that("a search ends before a returning master is compared")
 @simulated("abc")
 async def test_the_search_goes_on_if_a_master_answers_before_it_has_met_the_others(cluster):

@@ -206,7 +206,7 @@ class BackupCoordinator:
         """
         table, usage, servers, earlier = self._state.parts.backups, self._usage, self._servers(), self._pins.earlier()
         holds_newer_backup = any(map(self._newer.is_newer, self._copies.on(server_id)))
-        if holds_newer_backup or (self._newer.copies and self._reports.stray_count):
+        if holds_newer_backup or (earlier is not None and self._reports.stray_count):
             return True
         if earlier is None and not any(table.pins()):
             return False
