@@ -250,6 +250,22 @@ groups:
           summary: 'The mirror {{ $labels.directory | printf "%q" }} is {{ $value | humanizeDuration }} old'
           action: "Check the log of dfs snapshot pull, and run dfs snapshot schedule ls on the source cluster"
 
+      - alert: DfsMirrorPartial
+        expr: max by (job, directory) (dfs_mirror_missing_entries) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The mirror {{ $labels.directory | printf "%q" }} lacks {{ $value }} entries'
+          action: "Run dfs snapshot mirrors, which lists them with the causes"
+
+      - alert: DfsMirrorSourceLost
+        expr: max by (job, directory) (dfs_mirror_kept_snapshots) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The source of the mirror {{ $labels.directory | printf "%q" }} has lost changes'
+          action: "Copy what the source needs from the lost-at-source snapshots, then remove them"
+
       # --- S3 gateway
       - alert: DfsS3ExpiryStalled
         expr: time() - dfs_s3_expiry_last_pass_timestamp_seconds > 2 * 86400

@@ -65,3 +65,5 @@ LEVEL_WORKING_SETS: Final = 5  # narrowed delegations, and conflicts per change 
 LEVEL_CODED_COPIES: Final = 5  # the compactor's copy of coded data joins an erasure group before any file uses it
 LEVEL_EMPTY_STARTS: Final = 5  # an administrator can accept that the masters started empty beside existing data
 LEVEL_ENABLED_KEYS: Final = 5  # a disabled key can be enabled with its old secret
+LEVEL_PULL_NOTES: Final = 5  # a pull records the source's position and what it lacks, and keeps what the source lost
+LEVEL_ANY_SNAPSHOT: Final = 5  # neither long paths nor large sparse files in a directory prevent its snapshot

@@ -22,7 +22,7 @@ def _row(mirror: MirrorStatus, now_ms: int) -> tuple[str, ...]:
         f"{state}, incomplete" if mirror.is_incomplete and state != "incomplete" else state,
         "-" if mirror.is_promoted else duration_text(mirror_age_s(mirror, now_ms)),
         "-" if mirror.is_promoted else duration_text(mirror.max_age_s),
-        str(mirror.saved_count),
+        str(mirror.saved_count + mirror.kept_count),
         display(mirror.snapshot) or "-",
         display(mirror.source),
     )

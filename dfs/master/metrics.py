@@ -231,6 +231,10 @@ def mirror_families(mirrors: Sequence[MirrorStatus], now_ms: int) -> Iterator[Fa
     yield gauge("dfs_mirror_incomplete", "1 if a pull is running or was interrupted.", *incomplete)
     saved = _by("directory", {it.directory: it.saved_count for it in mirrors})
     yield gauge("dfs_mirror_saved_snapshots", "Snapshots that save local changes of the mirror.", *saved)
+    kept = _by("directory", {it.directory: it.kept_count for it in mirrors})
+    yield gauge("dfs_mirror_kept_snapshots", "Snapshots that keep a state which the source has lost.", *kept)
+    missing = _by("directory", {it.directory: it.missing_count for it in active})
+    yield gauge("dfs_mirror_missing_entries", "Entries that the last pulled snapshot lacks.", *missing)
 
 
 def compaction_families(status: CompactionStatus) -> Iterator[Family]:

@@ -12,14 +12,19 @@ from dfs.errors import Conflict, LimitExceeded
 from dfs.formatting import shell_quote
 from dfs.mirror import plan
 from dfs.mirror.drafts import Drafts
-from dfs.mirror.history import Base, History
+from dfs.mirror.history import Base, History, original_id
+from dfs.mirror.items import Divider
+from dfs.mirror.omissions import LOST_DATA, Omissions
 from dfs.mirror.reader import SourceReader
+from dfs.mirror.reuse import Matcher
 from dfs.mirror.site import Site
-from dfs.mirror.transfer import Transfer
+from dfs.mirror.transfer import SLICES_PER_BATCH, Transfer
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 
-SAVED_MAX = 100  # snapshots with local changes; they never expire, and a cluster's snapshots are limited
+SAVED_MAX = (
+    100  # snapshots with local changes, or lost at the source; they never expire, and a cluster's snapshots are limited
+)
 CTIME_AHEAD_MS: Final = 2000  # how far the ctime of a file in a snapshot can be after the snapshot's time
 
 
@@ -34,26 +39,52 @@ class Attempt:
     wanted: m.IdentifiedSnapshot
     base: Base | None
     damaged: Collection[str]
+    position: m.Position | None  # of the source, no earlier than `wanted`
+    omissions: Omissions
     on_saved: Callable[[str], None]
     change_count: int = 0
 
     def run(self, origin: m.Origin) -> str:
-        """Return the name of the new snapshot."""
+        """Return the name of the new snapshot, or of the last one if that lacks the same entries."""
         _, root = self.source.differ("", self.wanted.status.name).roots()
-        transfer = self._transfer(self._begin(origin))
-        transfer.apply([plan.put_directory("", root), *transfer.drafts.stale])
+        transfer, omitted = self._transfer(self._begin(origin)), self.omissions.errors
+        transfer.apply([plan.put_directory("", root), *transfer.divider.drafts.stale])
         if self.base is None or not self._apply_changes(transfer, self.base):
             transfer.apply(self._counted(self._planner(transfer, "", "").steps()))
-        if (staging := self.target.status(m.PULL_PROGRESS, transfer.drafts.directory)) is not None:
-            removal = plan.remove(self.target.differ("", m.PULL_PROGRESS), transfer.drafts.directory, staging)
-            transfer.apply([*removal, plan.put_directory("", root)])
+        if removals := [*self._clear_staging(transfer.divider.drafts)]:
+            transfer.apply([*removals, plan.put_directory("", root)])
         if not self.has_snapshots():
             raise Conflict("a snapshot was removed during the pull")
-        if _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
+        if not omitted and _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
             raise Conflict(f"the copy of {paths.shown(root.path)} has other totals than its original; report this bug")
+        if omitted and (same := self._equal_copy()):
+            self.target.client.snapshots.remove(self.target.directory, m.PULL_PROGRESS)
+            return same
         directory, name = self.target.directory, self.target.history().free_name(self.wanted.status.name)
-        self.target.core.change(lambda call: m.FinishPull(call, directory, transfer.serial, name), m.SnapshotReply)
+        missing = len(omitted), self.omissions.recorded()
+        self.target.core.change(
+            lambda call: m.FinishPull(call, directory, transfer.serial, name, *missing), m.SnapshotReply
+        )
         return name
+
+    def _clear_staging(self, drafts: Drafts) -> Iterator[plan.Step]:
+        """The draft of a damaged file stays, so that the next pull need not send those bytes again."""
+        differ = self.target.differ("", m.PULL_PROGRESS)
+        if kept := drafts.of({path for path, it in self.omissions.errors.items() if isinstance(it, LOST_DATA)}):
+            for entry in drafts.entries():
+                if entry.status.path not in kept:
+                    yield from plan.remove(differ, f"{drafts.directory}/{entry.status.path}", entry.status)
+        elif (staging := self.target.status(m.PULL_PROGRESS, drafts.directory)) is not None:
+            yield from plan.remove(differ, drafts.directory, staging)
+
+    def _equal_copy(self) -> str:
+        """Return the name of the last pulled snapshot if this attempt has added nothing to it."""
+        for last in self.history.pulled()[-1:]:
+            origin, is_repeated = last.origin, original_id(last) == self.wanted.snapshot_id
+            is_alike = origin is not None and not origin.is_promoted and not self.damaged
+            if is_repeated and is_alike and last.notes.missing_count == len(self.omissions.errors):
+                return "" if self.target.differs(last.status.name, m.PULL_PROGRESS) else last.status.name
+        return ""
 
     def has_snapshots(self) -> bool:
         """Return whether the snapshots that this attempt reads still exist."""
@@ -67,8 +98,8 @@ class Attempt:
         directory, serial = target.directory, 0 if known is None else known.serial
 
         def begin(expected: str) -> int:
-            reply = target.core.change(lambda call: m.BeginPull(call, directory, serial, expected, origin), m.PullReply)
-            return reply.serial
+            fields = directory, serial, expected, origin, self.position if target.takes_notes else None
+            return target.core.change(lambda call: m.BeginPull(call, *fields), m.PullReply).serial
 
         unchanged = [
             "" if latest is None else latest.status.name,
@@ -80,13 +111,13 @@ class Attempt:
             except Conflict as error:
                 if m.MODIFIED_LOCALLY not in error.details:
                     raise
-        if self.history.saved_count >= SAVED_MAX:
+        if self.history.count(m.LOCAL_CHANGES) >= SAVED_MAX:
             raise LimitExceeded(
                 f"the mirror {paths.shown(directory)} has local changes, and {SAVED_MAX} snapshots with earlier ones; "
                 f"stop writing to it, and remove some: dfs snapshot ls {shell_quote(directory)}"
             )
         saved = target.client.snapshots.create(directory, self.history.free_name(name_for_now(m.LOCAL_CHANGES))).name
-        if latest is None or target.differs(latest.status.name, saved):
+        if all(not name or target.differs(name, saved) for name in unchanged):
             self.on_saved(saved)
             return begin(saved)
         try:
@@ -96,16 +127,22 @@ class Attempt:
 
     def _transfer(self, serial: int) -> Transfer:
         name, cluster = self.wanted.status.name, self.target.client.cluster_status()
-        return Transfer(
+        divider = Divider(
             source=self.source,
-            target=self.target,
-            reader=self.reader,
             snapshot_path=self.source.path(name),
             base_path="" if self.base is None else self.source.path(self.base.source.status.name),
             drafts=Drafts(self.source, name, self.target),
-            chunk_size=cluster.chunk_size,
+            matcher=Matcher(self.source, self.target, self.reader) if self.target.takes_notes else None,
+            batch_size=min(cluster.chunk_size, SLICES_PER_BATCH * self.reader.slice_size),
+        )
+        return Transfer(
+            target=self.target,
+            reader=self.reader,
+            divider=divider,
+            omissions=self.omissions,
             replication=self.target.core.replication or cluster.replication,
             serial=serial,
+            checks_quotas=any(it.notes.missing_count for it in self.history.pulled()[-1:]),
         )
 
     def _apply_changes(self, transfer: Transfer, base: Base) -> bool:
@@ -113,8 +150,8 @@ class Attempt:
         planner = self._planner(transfer, base.source.status.name, base.target.status.name)
         planner.base_us = (base.source.status.created_ms + CTIME_AHEAD_MS) * 1000
         planner.renames = plan.find_renames(planner.source)
-        moves = plan.move_directories(planner.renames, planner.base_name, transfer.drafts.directory, transfer.serial)
-        transfer.apply(moves)
+        moves = plan.move_directories(planner.renames, planner.base_name, planner.staging, transfer.serial)
+        transfer.apply(moves, are_optional=True)
         self.change_count += sum(old.entry.status.kind is Kind.DIRECTORY for old in planner.renames.values())
         transfer.apply(self._counted(planner.steps()))
         return not planner.may_lack_links
@@ -123,7 +160,7 @@ class Attempt:
         return plan.Planner(
             source=self.source.differ(source_base, self.wanted.status.name),
             target=self.target.differ(target_base, m.PULL_PROGRESS),
-            staging=transfer.drafts.directory,
+            staging=transfer.divider.drafts.directory,
             base_name=target_base,
             damaged=self.damaged,
         )

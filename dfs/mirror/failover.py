@@ -21,6 +21,8 @@ class Promotion:
     taken_ms: int  # when the source took it
     rolled_back_to: str = ""  # the snapshot with the state before an unfinished pull, or ""
     saved: str = ""  # a new snapshot with the local changes that the rollback reverted, or ""
+    missing_count: int = 0  # the entries that `snapshot` lacks
+    missing: tuple[str, ...] = ()  # the first of their paths
 
 
 def promote(target: DfsClient, directory: AnyPath) -> Promotion:
@@ -35,8 +37,9 @@ def promote(target: DfsClient, directory: AnyPath) -> Promotion:
     history = site.history()
     names = {it.status.name for it in history.snapshots}
     previous = history.origin.previous if history.origin and history.origin.previous in names else status.snapshot
+    missing = status.missing_count, tuple(it.path for it in status.missing)
     if not status.is_incomplete or not previous:
-        return Promotion(status.snapshot, status.taken_ms)
+        return Promotion(status.snapshot, status.taken_ms, "", "", *missing)
     saved = history.free_name(name_for_now(m.LOCAL_CHANGES))
     try:
         snapshots.restore(site.directory, previous, safety_name=saved)
@@ -50,4 +53,4 @@ def promote(target: DfsClient, directory: AnyPath) -> Promotion:
         snapshots.remove(site.directory, saved)
         saved = ""
     snapshots.remove(site.directory, m.PULL_PROGRESS)
-    return Promotion(status.snapshot, status.taken_ms, previous, saved)
+    return Promotion(status.snapshot, status.taken_ms, previous, saved, *missing)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from itertools import chain, count
 from typing import Final, NamedTuple
@@ -11,6 +12,8 @@ from dfs.net import messages as m
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS
 MONDAY_MS: Final = 4 * DAY_MS  # the first Monday of 1970
+_SCHEDULED: Final = re.compile(r"(.+)-[0-9]{8}-[0-9]{4}(\.[0-9]+)?")  # the period is the first group
+_SAVED: Final = (m.LOCAL_CHANGES, m.LOST_AT_SOURCE)
 _STEM_MAX: Final = 60  # characters of a name that leave room for a suffix
 
 
@@ -23,17 +26,20 @@ class Base(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """The snapshots of one directory at the cluster time `time_ms`."""
+    """The snapshots of one directory at the cluster time `time_ms`. Masters of 0.4.0 report no `position`."""
 
     snapshots: tuple[m.IdentifiedSnapshot, ...] = ()
     time_ms: int = 0
+    position: m.Position | None = None
 
     def complete(self) -> list[m.IdentifiedSnapshot]:
         """Return the snapshots that can be pulled or serve as a base, oldest first.
 
         One from the future was taken before the cluster time was reset, so it counts as old.
         """
-        found = [it for it in self.snapshots if not (it.status.name == m.PULL_PROGRESS or _has_local_changes(it))]
+        found = [
+            it for it in self.snapshots if not (it.status.name == m.PULL_PROGRESS or it.status.name.startswith(_SAVED))
+        ]
         return sorted(found, key=lambda it: (it.status.created_ms <= self.time_ms, it.status.created_ms, _serial(it)))
 
     def pulled(self) -> list[m.IdentifiedSnapshot]:
@@ -55,9 +61,43 @@ class History:
         latest = self.latest
         return latest.snapshot_id if latest is not None and latest.status.name == m.PULL_PROGRESS else None
 
-    @property
-    def saved_count(self) -> int:
-        return sum(map(_has_local_changes, self.snapshots))
+    def count(self, prefix: str) -> int:
+        return sum(it.status.name.startswith(prefix) for it in self.snapshots)
+
+    def scheduled(self) -> list[tuple[str, m.IdentifiedSnapshot]]:
+        """Return the snapshots that have the name of a schedule's, each with its period, oldest first."""
+        named = ((_SCHEDULED.fullmatch(it.status.name), it) for it in self.complete())
+        return [(match[1], it) for match, it in named if match and m.period_length_s(match[1])]
+
+    def stages(self, source: History) -> list[m.IdentifiedSnapshot]:
+        """Return the source's snapshots to pull before its newest, in order.
+
+        These are one that was interrupted, and the newest of each schedule, which outlives an outage or a slow pull.
+        """
+        theirs, held = source.complete(), {original_id(it) for it in self.complete()}
+        newest_ms, origin = theirs[-1].status.created_ms, self.origin
+        recent = {
+            m.period_kind(period): it
+            for period, it in source.scheduled()
+            if newest_ms - it.status.created_ms <= 2000 * m.period_length_s(period)  # its schedule still runs
+        }
+        start = max((n + 1 for n, it in enumerate(theirs) if it.snapshot_id in held), default=0)
+        after_ms = -1 if origin is None else origin.taken_ms
+        return [
+            *(it for it in theirs[:-1] if it.snapshot_id == self.unfinished_id),
+            *(it for it in theirs[start:-1] if it in recent.values() and taken_ms(it) >= after_ms),
+        ]
+
+    def unconfirmed(self, source: History) -> list[m.IdentifiedSnapshot]:
+        """Return the last finished and the unfinished pull, unless the source has that snapshot or a later one."""
+        theirs = {it.snapshot_id for it in source.complete()}
+        confirmed = [it.status.created_ms for it in self.complete() if it.origin is None and it.snapshot_id in theirs]
+        last = [*self.pulled()[-1:], *(it for it in self.snapshots if it.status.name == m.PULL_PROGRESS)]
+        return [
+            it
+            for it in last
+            if original_id(it) not in theirs and all(time_ms <= it.status.created_ms for time_ms in confirmed)
+        ]
 
     def has(self, snapshot: m.IdentifiedSnapshot) -> bool:
         return any((it.status, it.snapshot_id) == (snapshot.status, snapshot.snapshot_id) for it in self.snapshots)
@@ -78,15 +118,20 @@ class History:
         taken = {it.status.name for it in self.snapshots}
         return next(it for it in chain([name], (f"{name[:_STEM_MAX]}.{n}" for n in count(1))) if it not in taken)
 
-    def expired(self, retention: m.Retention) -> list[str]:
-        """Return the names of the pulled snapshots that `retention` does not keep. The last and the newest stay.
+    def expired(self, retention: m.Retention, source: History | None = None) -> list[str]:
+        """Return the names of the pulled snapshots that `retention` does not keep.
 
+        The last, the newest and the last that lacks nothing stay, and so does the newest common one of each schedule.
         A period keeps its first snapshot, by this cluster's clock, so the source cannot displace it with later ones.
         """
         pulled = [it.status for it in self.pulled()]
         kept = {status.name for status in pulled[-max(1, retention.last) :]}
         by_age = sorted(self.pulled(), key=lambda it: 0 if it.origin is None else it.origin.taken_ms)
         kept.update(it.status.name for it in by_age[-1:])  # not the last one if the source went back in time
+        whole = {it.snapshot_id: it.status.name for it in self.pulled() if not it.notes.missing_count}
+        kept.update([it.status.name for it in self.pulled() if not it.notes.missing_count][-1:])
+        common = ((period, it.snapshot_id) for period, it in (source or History()).scheduled())
+        kept.update({m.period_kind(period): whole[id_] for period, id_ in common if id_ in whole}.values())
         for number, length_ms in (retention.hourly, HOUR_MS), (retention.daily, DAY_MS), (retention.weekly, 7 * DAY_MS):
             firsts: dict[int, str] = {}
             for status in pulled:
@@ -99,5 +144,10 @@ def _serial(snapshot: m.IdentifiedSnapshot) -> int:
     return 0 if snapshot.origin is None else snapshot.origin.serial
 
 
-def _has_local_changes(snapshot: m.IdentifiedSnapshot) -> bool:
-    return snapshot.status.name.startswith(m.LOCAL_CHANGES)
+def original_id(snapshot: m.IdentifiedSnapshot) -> str:
+    """Return the ID of the snapshot that was pulled. A partial copy has a suffix."""
+    return snapshot.snapshot_id.rpartition("/")[0] if snapshot.notes.missing_count else snapshot.snapshot_id
+
+
+def taken_ms(snapshot: m.IdentifiedSnapshot) -> int:
+    return snapshot.status.created_ms if snapshot.origin is None else snapshot.origin.taken_ms

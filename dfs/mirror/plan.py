@@ -19,6 +19,7 @@ from dfs.net import messages as m
 from dfs.net.parts import TRUSTED_XATTRS, FileStatus, NewAttributes, split_time
 
 Action = m.PullAction
+Links = tuple[tuple[int, int], ...]  # (file, number of names) of the files with hard links that a step changes
 
 
 class Write(NamedTuple):
@@ -26,16 +27,17 @@ class Write(NamedTuple):
 
     path: str
     entry: m.DiffEntry
-    link_count: int  # of the file that it replaces
+    links: Links
     donor: str = ""  # a file of the target with the content of `earlier`, or else of `entry`; relative to `.snapshot`
     earlier: Located | None = None
+    present: m.DiffEntry | None = None  # an intact file at `path` that may have some of the bytes that `donor` lacks
 
 
 class Edit(NamedTuple):
-    """A change that needs no data. It updates up to `link_count` names."""
+    """A change that needs no data."""
 
     change: m.PulledChange
-    link_count: int = 1
+    links: Links = ()
 
 
 Step = Write | Edit
@@ -76,10 +78,14 @@ def remove(target: Differ, path: str, status: FileStatus) -> Iterator[Step]:
 
     Hard links go one by one. In a removed tree they would count until it is freed, which changes the other names.
     """
-    for inner, entry in entries_below(target, path) if status.file_count else ():
-        if entry.status.link_count > 1:
-            yield Edit(m.PulledChange(Action.REMOVE, inner), entry.status.link_count)
-    yield Edit(m.PulledChange(Action.REMOVE, path), status.link_count)
+    below = entries_below(target, path) if status.file_count else ()
+    linked = [(links, inner) for inner, entry in below if (links := _links(entry.status))]
+    yield from (Edit(m.PulledChange(Action.REMOVE, inner), links) for links, inner in sorted(linked))
+    yield Edit(m.PulledChange(Action.REMOVE, path), _links(status))
+
+
+def _links(status: FileStatus) -> Links:
+    return ((status.inode, status.link_count),) if status.link_count > 1 else ()
 
 
 class _Directory(NamedTuple):
@@ -99,8 +105,8 @@ class _Name(NamedTuple):
     is_untouched: bool  # the same on both sides
 
     @property
-    def present_links(self) -> int:
-        return 0 if self.present is None else self.present.status.link_count
+    def present_links(self) -> Links:
+        return () if self.present is None else _links(self.present.status)
 
 
 @dataclass(kw_only=True)
@@ -171,25 +177,28 @@ class Planner:
             self._linked[wanted.status.inode].append(name)
             return
         self.may_lack_links |= wanted.status.link_count > 1
-        if not self._is_current(name) or (name.present_links > 1 and not name.is_untouched):
+        if not self._is_current(name) or (name.present_links and not name.is_untouched):
             yield self._write([name])
 
     def _write(self, names: Sequence[_Name]) -> Write:
         """Return the cheapest way to store a file under the first of its names."""
         path, wanted = names[0].path, names[0].wanted
         versions = [name.earlier for name in names if name.earlier is not None]
-        link_count = names[0].present_links
+        links = names[0].present_links
         for name in names:
             present = self._intact(name)
             if present and _has_same_content(present, wanted) and present.status.mtime_ns == wanted.status.mtime_ns:
-                return Write(path, wanted, link_count, f"{m.PULL_PROGRESS}/{name.path}")
+                return Write(path, wanted, links, f"{m.PULL_PROGRESS}/{name.path}")
         for earlier in versions:
             if _has_same_content(earlier.entry, wanted):
-                return Write(path, wanted, link_count, f"{self.base_name}/{earlier.path}")
+                return Write(path, wanted, links, f"{self.base_name}/{earlier.path}")
+        present = self._intact(names[0])
         for earlier in versions:
             if earlier.entry.status.extent_count:
-                return Write(path, wanted, link_count, f"{self.base_name}/{earlier.path}", earlier)
-        return Write(path, wanted, link_count)
+                is_newer = present is not None and not _has_same_content(present, earlier.entry)
+                donor = f"{self.base_name}/{earlier.path}"
+                return Write(path, wanted, links, donor, earlier, present if is_newer else None)
+        return Write(path, wanted, links, present=present)
 
     def _intact(self, name: _Name) -> m.DiffEntry | None:
         return None if name.path in self.damaged else name.present
@@ -213,9 +222,11 @@ class Planner:
         if not done:
             yield self._write(names)
             done = [names[0].path]
+        is_done = set(done)
         for name in names:
-            if name.path not in done:
-                yield Edit(m.PulledChange(Action.LINK, name.path, done[0]), status.link_count + name.present_links)
+            if name.path not in is_done:
+                links = ((-status.inode, status.link_count), *name.present_links)  # negative for the source's files
+                yield Edit(m.PulledChange(Action.LINK, name.path, done[0]), links)
 
 
 def _has_same_content(one: m.DiffEntry, other: m.DiffEntry) -> bool:

@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
-from msgspec.structs import astuple
+from msgspec.structs import asdict, replace
 
 from dfs import errors
 from dfs.client import DfsClient
+from dfs.client.snapshots import name_for_now
 from dfs.formatting import shell_quote
 from dfs.log import get_logger
 from dfs.mirror import guards
-from dfs.mirror.attempt import Attempt
-from dfs.mirror.history import History
+from dfs.mirror.attempt import SAVED_MAX, Attempt
+from dfs.mirror.history import History, taken_ms
+from dfs.mirror.omissions import Omissions, summary
 from dfs.mirror.reader import SourceReader
 from dfs.mirror.site import Site
 from dfs.mirror.verification import Verification
 from dfs.net import messages as m
-from dfs.net.parts import NewAttributes, SnapshotStatus
+from dfs.net.parts import CallId, NewAttributes, SnapshotStatus
 from dfs.paths import AnyPath, shown
 
 RETENTION: Final = m.Retention(last=12, hourly=24, daily=30, weekly=12)
@@ -48,6 +51,12 @@ class PullEvents:
     def saved(self, snapshot: str) -> None:
         """Local changes were saved in this snapshot of the target, and are about to be reverted."""
 
+    def kept(self, snapshot: str) -> None:
+        """The source has lost a state that was pulled. This snapshot of the target keeps it, and never expires."""
+
+    def omitted(self, path: str, reason: str) -> None:
+        """The pulled snapshot lacks this entry, or has an older version. `pull` raises after the last such call."""
+
 
 @dataclass(slots=True)
 class PullResult:
@@ -62,6 +71,7 @@ class PullResult:
     saved: tuple[str, ...] = ()  # new snapshots with local changes
     removed: tuple[str, ...] = ()  # snapshots that have expired
     differences: tuple[str, ...] = ()  # paths that failed verification; `snapshot` has new copies of them
+    kept: tuple[str, ...] = ()  # new snapshots with a state that the source has lost
 
 
 def pull(
@@ -72,7 +82,7 @@ def pull(
     *,
     verify: bool = False,
     rate: int = 0,
-    retention: m.Retention | None = None,
+    retention: m.Retention | Mapping[str, int] | None = None,
     max_age_s: int | None = None,
     force: bool = False,
     events: PullEvents | None = None,
@@ -80,23 +90,31 @@ def pull(
     """Make the target directory equal to the source's newest snapshot, and take the same snapshot there.
 
     `source` needs the rights read and list, and `target` the cluster secret. After an error, call this again to resume.
-    `rate` limits file data, in bytes per second. `retention` and `max_age_s` stay in effect for later pulls. `force`
-    allows a target that was promoted, has another source or has unrelated files. Raise `NotFound` if the source has no
-    snapshots, and `Fenced` if `force` is needed or another pull takes over.
+    `rate` limits file data, in bytes per second. `retention` and `max_age_s` stay in effect for later pulls; a mapping
+    such as `{"weekly": 52}` changes only its periods. `force` allows a target that was promoted, has another source or
+    has unrelated files. Raise `NotFound` if the source has no snapshots, and `Fenced` if `force` is needed or another
+    pull takes over. If some entries cannot be pulled or verified, finish the others, and then raise the first error.
     """
-    numbers = rate, max_age_s or 0, *astuple(retention or RETENTION)
+    counts = dict(asdict(retention) if isinstance(retention, m.Retention) else retention or {})
+    if unknown := counts.keys() - asdict(RETENTION).keys():
+        raise errors.InvalidArgument(f"unknown retention {min(unknown)!r}; use last, hourly, daily or weekly")
+    numbers = rate, max_age_s or 0, *counts.values()
     if not all(isinstance(number, int) and 0 <= number < 1 << 53 for number in numbers) or max_age_s == 0:
         raise errors.InvalidArgument(
             "the rate and retention must be integers from 0, and the maximum age from 1 second"
         )
     puller = _Puller(Site(source, source_directory, "source"), Site(target, target_directory, "target"), rate, events)
-    puller.prepare(retention, max_age_s, force=force)
+    puller.prepare(counts, max_age_s, force=force)
     return puller.run(verify=verify)
 
 
 def _concerns_snapshot(error: errors.DfsError) -> bool:
     """Whether a newer snapshot may avoid an error, such as an exceeded quota or an unreadable chunk."""
     return "handle" in error.details or not (isinstance(error, _GENERAL) or m.MODIFIED_LOCALLY in error.details)
+
+
+def _keep_request(directory: str, name: str, new_name: str, call: CallId) -> m.KeepPulled:
+    return m.KeepPulled(call, directory, name, new_name)
 
 
 class _Puller:
@@ -106,9 +124,9 @@ class _Puller:
         self._name = f"{source.client.access.cluster}:{source.directory}"
         self._retention, self._max_age_s = RETENTION, MAX_AGE_S
         self._overridden = 0  # the serial of the state that `force` was given for
-        self._result = PullResult()
+        self._result, self._omissions = PullResult(), Omissions(are_allowed=False)  # of the last attempt
 
-    def prepare(self, retention: m.Retention | None, max_age_s: int | None, *, force: bool) -> None:
+    def prepare(self, retention: Mapping[str, int], max_age_s: int | None, *, force: bool) -> None:
         """Refuse what cannot work before anything changes, then create the target and choose its settings."""
         source, target = self._source, self._target
         guards.check_sites(source, target)
@@ -121,21 +139,29 @@ class _Puller:
             target.client.make_directory(target.directory, parents=True, attributes=NewAttributes(drops_xattrs=True))
             if not force:
                 guards.check_related(source, newest.status.name, target)
-        self._retention = retention or (RETENTION if known is None else known.retention)
+        self._retention = replace(RETENTION if known is None else known.retention, **retention)
         self._max_age_s = max_age_s or (MAX_AGE_S if known is None else known.max_age_s)
         self._overridden = known.serial if known is not None and force else 0
 
     def run(self, *, verify: bool) -> PullResult:
         result = self._result
-        self._resume()
-        self._pull()
+        self._pull_stages()
+        source = self._pull()
+        unverified: Mapping[str, errors.DfsError] = {}
         if verify:
             self._events.verifying()
             check = Verification(self._source, result.source_snapshot, self._target, result.snapshot, self._reader)
-            result.differences = tuple(check.run())
+            result.differences, unverified = tuple(check.run(self._omissions)), check.unreadable
             if result.differences:
-                self._pull(damaged=frozenset(result.differences))
-        self._apply_settings()
+                source = self._pull(damaged=frozenset(result.differences))
+        self._apply_settings(source)
+        for path, error in self._omissions.errors.items():
+            self._events.omitted(path, error.message)
+        if self._omissions.errors:
+            raise summary(self._omissions.errors, "pull", f"snapshot {result.snapshot!r} has everything else")
+        if unverified:
+            repaired = f"; {len(result.differences)} differed, and were copied again" * bool(result.differences)
+            raise summary(unverified, "verify", f"all other entries were compared{repaired}")
         return result
 
     def _source_history(self) -> History:
@@ -159,27 +185,31 @@ class _Puller:
                 )
         return history
 
-    def _resume(self) -> None:
-        """Finish an interrupted pull of an older snapshot, because a newer one can invalidate its partial files."""
-        unfinished = self._target_history().unfinished_id
-        if unfinished and any(it.snapshot_id == unfinished for it in self._source_history().complete()[:-1]):
+    def _pull_stages(self) -> None:
+        for stage in self._target_history().stages(self._source_history()):
             try:
-                self._pull(unfinished)
+                self._pull(stage.snapshot_id)
             except errors.DfsError as error:
                 if not _concerns_snapshot(error):
                     raise
-                log.warning("pull_not_resumed", directory=self._target.directory, reason=error.message)
+                log.warning("pull_stage_failed", snapshot=stage.status.name, reason=error.message)
 
-    def _pull(self, preferred_id: str = "", damaged: Collection[str] = ()) -> None:
-        """Pull the preferred snapshot while it exists, and otherwise the newest."""
+    def _pull(self, stage_id: str = "", damaged: Collection[str] = ()) -> History:
+        """Pull the newest snapshot, or an older one if it still exists. Return the source's snapshots."""
         result, uses_base = self._result, not damaged
         for attempts_left in reversed(range(ATTEMPTS_MAX)):
             theirs, ours = self._source_history(), self._target_history()
-            wanted = next((it for it in theirs.complete() if it.snapshot_id == preferred_id), theirs.complete()[-1])
-            result.source_snapshot = wanted.status.name
+            self._keep_lost(theirs, ours)
+            wanted = next((it for it in reversed(theirs.complete()) if stage_id in ("", it.snapshot_id)), None)
+            if wanted is None:
+                break
+            result.source_snapshot, self._omissions = (
+                wanted.status.name,
+                Omissions(are_allowed=self._target.takes_notes),
+            )
             if not damaged and (copy := ours.current_copy(wanted, self._name)) is not None:
                 result.snapshot = copy.status.name
-                return
+                break
             attempt = Attempt(
                 source=self._source,
                 target=self._target,
@@ -188,6 +218,8 @@ class _Puller:
                 wanted=wanted,
                 base=ours.base(theirs) if uses_base else None,
                 damaged=damaged,
+                position=theirs.position,
+                omissions=self._omissions,
                 on_saved=self._report_saved,
             )
             try:
@@ -201,12 +233,28 @@ class _Puller:
                     log.warning("pull_base_rejected", directory=self._target.directory, reason=error.message)
                     uses_base = False
             else:
-                return
+                break
+        return theirs
+
+    def _keep_lost(self, theirs: History, ours: History) -> None:
+        """Keep what the source has lost since it was pulled, before a pull deletes it and retention forgets it."""
+        target = self._target
+        for snapshot in ours.unconfirmed(theirs):
+            if (position := snapshot.notes.position) is None or not self._source.has_lost(position):
+                continue
+            if ours.count(m.LOST_AT_SOURCE) >= SAVED_MAX:
+                raise errors.LimitExceeded(
+                    f"the source has lost changes again, and {SAVED_MAX} snapshots keep earlier ones; remove some: "
+                    f"dfs snapshot ls {shell_quote(target.directory)}"
+                )
+            names = snapshot.status.name, target.history().free_name(name_for_now(m.LOST_AT_SOURCE))
+            target.core.change(partial(_keep_request, target.directory, *names), m.SnapshotReply)
+            self._result.kept += (names[1],)
+            self._events.kept(names[1])
 
     def _run(self, attempt: Attempt) -> None:
         result, wanted, received_size = self._result, attempt.wanted, self._reader.received_size
-        taken_ms = wanted.status.created_ms if wanted.origin is None else wanted.origin.taken_ms
-        origin = m.Origin(self._name, wanted.snapshot_id, taken_ms, self._retention, self._max_age_s)
+        origin = m.Origin(self._name, wanted.snapshot_id, taken_ms(wanted), self._retention, self._max_age_s)
         result.base = "" if attempt.base is None else attempt.base.source.status.name
         self._events.started(wanted.status, result.base, attempt.history.latest is None and attempt.base is None)
         try:
@@ -219,11 +267,11 @@ class _Puller:
         self._result.saved += (name,)
         self._events.saved(name)
 
-    def _apply_settings(self) -> None:
+    def _apply_settings(self, source: History) -> None:
         target, history, settings = self._target, self._target_history(), (self._retention, self._max_age_s)
         if history.origin is not None and (history.origin.retention, history.origin.max_age_s) != settings:
             target.core.change(lambda call: m.SetMirror(call, target.directory, *settings), m.ListMirrorsReply)
-        for name in history.expired(self._retention):
+        for name in history.expired(self._retention, source):
             if name != self._result.snapshot:
                 with suppress(errors.NotFound):
                     target.client.snapshots.remove(target.directory, name)

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Final, TypeVar
+
+from msgspec.structs import replace
 
 from dfs.client.batch_reads import ManyReader
 from dfs.client.core import Core
 from dfs.client.parallel import Cancellation
-from dfs.client.read.open_file import DfsFile
-from dfs.errors import Conflict, DfsError
+from dfs.client.plan import Located
+from dfs.client.read.open_file import DfsFile, extent_at
+from dfs.errors import ChunkNotFound, Conflict, ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.paths import shown
@@ -34,25 +38,28 @@ class SourceReader:
         self._bucket, self._lock = TokenBucket(rate), threading.Lock()
         self.slice_size = min(SLICE_SIZE_MAX, max(SLICE_SIZE_MIN, int(rate * SLICE_S))) if rate else SLICE_SIZE_MAX
         self.received_size = 0
+        self._has_lost_chunks = False  # after one timeout, chunks without a live replica fail at once
 
-    def read_files(self, files: Mapping[str, FileStatus], cancellation: Cancellation) -> Iterator[bytes]:
-        """Yield the content of small files in order."""
+    def read_files(
+        self, files: Mapping[str, FileStatus], cancellation: Cancellation
+    ) -> Generator[bytes | DfsError, None, None]:
+        """Yield the content or the error of each of some small files, in order."""
 
         def locate(batch: Sequence[str]) -> m.LocateManyReply:
             page = self._core.ask(m.LocateFiles(tuple(batch)), m.LocateManyReply)
             for file in page.files:
                 _require_version(file.path, files[file.path], file.version, file.size)
-            return page
+            lost = set(without_replicas(page)) if self._has_lost_chunks else ()
+            return replace(
+                page, files=tuple(replace(it, is_partial=True) if it.path in lost else it for it in page.files)
+            )
 
         def read_alone(path: str) -> bytes:
-            with self._open(path, files[path], range(files[path].size)) as file:
+            with self._reading(path, files[path], [range(files[path].size)]) as file:
                 return file.read_at(0, file.size)
 
         for group in self._slices(files, lambda path: files[path].size, cancellation):
-            for _, content in ManyReader(self._core.reader, locate, read_alone).run(group):
-                if isinstance(content, DfsError):
-                    raise content
-                yield content
+            yield from (content for _, content in ManyReader(self._core.reader, locate, read_alone).run(group))
 
     def read_ranges(
         self, path: str, status: FileStatus, ranges: Sequence[range], cancellation: Cancellation
@@ -60,11 +67,33 @@ class SourceReader:
         """Yield the bytes of the ranges in order."""
         size = self.slice_size
         pieces = (whole[start : start + size] for whole in ranges for start in range(0, len(whole), size))
-        with self._open(path, status, ranges[0]) as file:
+        with self._reading(path, status, ranges) as file:
             for group in self._slices(pieces, len, cancellation):
                 yield from file.read_ranges([(piece.start, len(piece)) for piece in group])
 
-    def _open(self, path: str, status: FileStatus, wanted: range) -> DfsFile:
+    @contextmanager
+    def _reading(self, path: str, status: FileStatus, ranges: Sequence[range]) -> Iterator[DfsFile]:
+        """Raise `ChunkNotFound` if the source has lost the servers of a chunk, as opposed to a failure of the link."""
+        try:
+            with self.open(path, status, ranges[0]) as file:
+                if self._has_lost_chunks:
+                    self._require_replicas(path, file, ranges)
+                yield file
+        except (ConnectionFailed, DeadlineExceeded, ChunkNotFound) as error:
+            if "handle" in error.details:
+                with self.open(path, status, ranges[0]) as file:
+                    self._require_replicas(path, file, ranges)
+            raise
+
+    def _require_replicas(self, path: str, file: DfsFile, ranges: Sequence[range]) -> None:
+        for located, _ in (piece for whole in ranges for piece in by_extent(file, whole)):
+            if any(located.extent.handle) and not (
+                located.extent.content or any(it.is_alive for it in located.replicas)
+            ):
+                self._has_lost_chunks = True
+                raise ChunkNotFound(f"a chunk of {shown(path)} has no live replica; run `dfs fsck` at the source")
+
+    def open(self, path: str, status: FileStatus, wanted: range) -> DfsFile:
         """Locate only `wanted`, because the reply would include the inline data of unchanged extents."""
         file = self._core.download.open(path, wanted)
         try:
@@ -89,6 +118,24 @@ class SourceReader:
         cancellation.check()
         with self._lock:
             return self._bucket.take(size, time.monotonic())
+
+
+def by_extent(file: DfsFile, whole: range) -> Iterator[tuple[Located, range]]:
+    """Divide a range of a file among its extents."""
+    offset = whole.start
+    while offset < whole.stop:
+        located = extent_at(file, offset)
+        yield located, range(offset, min(whole.stop, located.end))
+        offset = located.end
+
+
+def without_replicas(page: m.LocateManyReply) -> Iterator[str]:
+    """Yield the files that no live server holds. Reading each would take a whole timeout.
+
+    For an erasure-coded chunk without a live replica, the leader lists the servers that can decode it, if any can.
+    """
+    held = [bool(it.content) or any(page.servers[n].is_alive for n in it.replicas) for it in page.chunks]
+    return (file.path for file in page.files if not all(held[it.chunk] for it in file.extents))
 
 
 def grouped(items: Iterable[T], costs_of: Callable[[T], Sequence[int]], limits: Sequence[int]) -> Iterator[list[T]]:

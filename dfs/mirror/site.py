@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from functools import cached_property
+
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.diff.pages import MasterDiffer
 from dfs.client.diff.trees import by_path
 from dfs.client.namespace import core_of
 from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
-from dfs.feature_level import LEVEL_MIRRORS
+from dfs.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES
 from dfs.mirror.history import History
 from dfs.mirror.plan import is_equal
 from dfs.net import messages as m
@@ -51,7 +53,16 @@ class Site:
             reply = self.core.ask(request, m.ListOriginsReply)
             found += reply.entries
             if not reply.has_more:
-                return History(tuple(found), reply.time_ms)
+                return History(tuple(found), reply.time_ms, reply.position)
+
+    def has_lost(self, position: m.Position) -> bool:
+        """Return whether the cluster was restored, rolled back or replaced since it was at `position`."""
+        return self.core.ask(m.ListOrigins(self.directory, earlier=position), m.ListOriginsReply).has_lost_earlier
+
+    @cached_property
+    def takes_notes(self) -> bool:
+        """Whether the cluster can record what a pull lacks, and the other facts of `LEVEL_PULL_NOTES`."""
+        return self.core.has_feature_level(LEVEL_PULL_NOTES)
 
     def differs(self, old: str, new: str) -> bool:
         """Return whether two snapshots differ in anything that a pull reverts."""

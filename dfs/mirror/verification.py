@@ -5,7 +5,6 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
-from typing import Final
 
 from dfs import paths
 from dfs.checksum import combine, crc32c
@@ -13,15 +12,17 @@ from dfs.client.batch_reads import located_pages
 from dfs.client.diff.trees import Differ, entries_below
 from dfs.client.parallel import Cancellation
 from dfs.client.read.open_file import extent_at
-from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError
+from dfs.errors import DfsError
+from dfs.health.fsck import Problem, classify_chunk
+from dfs.ids import id_text
+from dfs.mirror.drafts import STAGING_PREFIX
+from dfs.mirror.omissions import LOST_DATA, Omissions
 from dfs.mirror.plan import attributes_of
-from dfs.mirror.reader import SourceReader, grouped
+from dfs.mirror.reader import SourceReader, grouped, without_replicas
 from dfs.mirror.site import Site
 from dfs.net.messages import LOCATE_FILES_MAX, LocateFiles, LocateManyReply
 from dfs.net.parts import CRC_HIDDEN, FileStatus, Kind
 from dfs.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
-
-_LOST: Final = (ChunkCorrupt, ChunkNotFound)
 
 
 class Verification:
@@ -31,25 +32,31 @@ class Verification:
         self._source, self._target, self._reader = source, target, reader
         self._original, self._copy = source.differ("", original), target.differ("", copy)
         self._found: list[str] = []
+        self._lost_chunks: set[str] = set()  # the handles of those that could not be read at the target
+        self.unreadable: dict[str, DfsError] = {}  # the files that the source has lost
 
-    def run(self) -> list[str]:
-        """Return the sorted relative paths that differ, or whose data the target has lost."""
+    def run(self, omitted: Omissions) -> list[str]:
+        """Return the sorted relative paths that differ, or that use a chunk which the target has lost."""
         if _facts(self._original.roots()[1]) != _facts(self._copy.roots()[1]):
             self._found.append(".")
         size_max = min(PACKED_FILE_SIZE_MAX, self._reader.slice_size)
-        for group in grouped(self._compare_entries(), lambda file: (1, file[1].size), (LOCATE_FILES_MAX, PACK_SIZE)):
+        for group in grouped(
+            self._compare_entries(omitted), lambda file: (1, file[1].size), (LOCATE_FILES_MAX, PACK_SIZE)
+        ):
             lost = {path[len(self._copy.new) + 1 :] for path in self._without_replicas(dict(group))}
             self._found += lost
             files = [(path, status) for path, status in group if path not in lost]
             self._compare_small({path: status for path, status in files if status.size <= size_max})
             self._found += [path for path, it in files if it.size > size_max and not self._has_checksum(path, it)]
-        return sorted(self._found)
+        return sorted({*self._found, *self._in_damaged_chunks()})
 
-    def _compare_entries(self) -> Iterator[tuple[str, FileStatus]]:
+    def _compare_entries(self, omitted: Omissions) -> Iterator[tuple[str, FileStatus]]:
         """Compare names, attributes and hard links; yield the files whose content remains to be compared."""
-        merged = heapq.merge(_entries(self._original, 0), _entries(self._copy, 1))
+        merged = heapq.merge(_entries(self._original, 0, omitted), _entries(self._copy, 1, omitted))
         for (_, names), group in groupby(merged, key=lambda item: item[0]):
             (*_, status, first_name), *others = group
+            if omitted.errors and ("/".join(names) in omitted or names[0].startswith(STAGING_PREFIX)):
+                continue
             if [(_facts(it[2]), it[3]) for it in others] != [(_facts(status), first_name)]:
                 self._found.append("/".join(names))
             elif status.extent_count:
@@ -61,23 +68,37 @@ class Verification:
         for path, original, (_, copy) in zip(
             files, self._reader.read_files(wanted, Cancellation()), copies, strict=True
         ):
-            if isinstance(copy, DfsError) and not isinstance(copy, _LOST):
-                raise copy
-            if copy != original:
+            if isinstance(copy, DfsError):
+                self._record_loss(path, copy)
+            elif isinstance(original, DfsError):
+                self._record_unreadable(path, original)
+            elif copy != original:
                 self._found.append(path)
 
+    def _record_loss(self, path: str, error: DfsError) -> None:
+        if not isinstance(error, LOST_DATA):
+            raise error
+        self._found.append(path)
+        self._lost_chunks.add(error.details.get("handle", ""))
+
+    def _record_unreadable(self, path: str, error: DfsError) -> None:
+        if not isinstance(error, LOST_DATA):
+            raise error
+        self.unreadable[path] = error
+
     def _without_replicas(self, files: Iterable[str]) -> Iterator[str]:
-        """Yield the full paths of the copies that no live server holds. Reading each would take a whole timeout.
-
-        For an erasure-coded chunk without a live replica, the leader lists the servers that can decode it, if any can.
-        """
-
         def locate(batch: Sequence[str]) -> LocateManyReply:
             return self._target.core.ask(LocateFiles(tuple(batch)), LocateManyReply)
 
         for _, page in located_pages(locate, (paths.join(self._copy.new, path) for path in files)):
-            held = [bool(it.content) or any(page.servers[n].is_alive for n in it.replicas) for it in page.chunks]
-            yield from (file.path for file in page.files if not all(held[it.chunk] for it in file.extents))
+            yield from without_replicas(page)
+
+    def _in_damaged_chunks(self) -> Iterator[str]:
+        """Yield the files that `fsck` would reject, although their own part of a damaged chunk may be intact."""
+        for page in self._target.client.inspection.survey(self._copy.new):
+            found = (classify_chunk(chunk, page.servers, {}, frozenset()) for chunk in page.chunks)
+            is_lost = [id_text(it.chunk.handle) in self._lost_chunks or Problem.DAMAGED in it.problems for it in found]
+            yield from (file.path for file in page.files if any(is_lost[extent.chunk] for extent in file.extents))
 
     def _has_checksum(self, path: str, status: FileStatus) -> bool:
         """Read the target's data, except for holes, which can be of any size."""
@@ -89,9 +110,14 @@ class Verification:
                         total = crc32c(piece, total)
                 else:
                     total = combine(total, crc, len(run))
-        except _LOST:
+        except DfsError as error:
+            self._record_loss(path, error)
             return False
-        return total == self._source_checksum(paths.join(self._original.new, path), status)
+        try:
+            return total == self._source_checksum(paths.join(self._original.new, path), status)
+        except DfsError as error:
+            self._record_unreadable(path, error)
+            return True
 
     def _source_checksum(self, path: str, status: FileStatus) -> int:
         total = 0
@@ -117,12 +143,16 @@ def _extents(site: Site, path: str) -> Iterator[tuple[range, int | None, bool]]:
             offset = run.stop
 
 
-def _entries(differ: Differ, side: int) -> Iterator[tuple[tuple[int, list[str]], int, FileStatus, str]]:
+def _entries(
+    differ: Differ, side: int, omitted: Omissions
+) -> Iterator[tuple[tuple[int, list[str]], int, FileStatus, str]]:
     """Yield (sort key, `side`, status, first name of the inode) for each entry of a snapshot, in order."""
     first_names: dict[int, str] = {}
     for path, entry in entries_below(differ):
         status = entry.status
-        first_name = first_names.setdefault(status.inode, path) if status.link_count > 1 else path
+        first_name = (
+            first_names.setdefault(status.inode, path) if status.link_count > 1 and path not in omitted else path
+        )
         yield (path.count("/"), path.split("/")), side, status, first_name
 
 

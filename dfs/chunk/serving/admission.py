@@ -42,6 +42,7 @@ RULES: Final[dict[type[m.Message], Rule]] = {
     m.Ping: Rule(None),
     m.ReadChunk: Rule(Rights.READ, Operation.READ),
     m.ReadRanges: Rule(Rights.READ, Operation.READ),
+    m.DigestRanges: Rule(Rights.READ, Operation.READ),
     m.VerifyReplica: Rule(Rights.READ, Operation.READ),
     m.WriteChunk: Rule(Rights.WRITE, Operation.WRITE, forwarded=Operation.WRITE),  # includes WriteData and FinishChunk
     m.StoreChunk: Rule(Rights.WRITE, Operation.WRITE, forwarded=Operation.WRITE),
@@ -180,7 +181,7 @@ class Admission:
         match request:
             case m.ReadChunk():
                 return [(self._reads, 1)]
-            case m.ReadRanges():
+            case m.ReadRanges() | m.DigestRanges():
                 return [(self._reads, 1), (self._ranges, min(max(0, sum(request.lengths)), m.RANGES_SIZE_MAX))]
             case m.VerifyReplica():
                 return [(self._verifications, 1), (self._reads, 1)]

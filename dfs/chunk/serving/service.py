@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from dfs import __version__
-from dfs.checksum import BLOCK_SIZE, EDGES_SIZE, Buffer, covering
+from dfs.checksum import BLOCK_SIZE, EDGES_SIZE, Buffer, covering, first_bad_range_block
 from dfs.chunk.drain import DiskDrain
 from dfs.chunk.erasure.decoder import Decoder
 from dfs.chunk.erasure.layouts import LayoutCache, Lookup
@@ -40,8 +40,8 @@ from dfs.chunk.streams import (
 )
 from dfs.chunk.tails.service import TAIL_MESSAGES, TailService
 from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
-from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, Overloaded, ProtocolError
-from dfs.ids import ID_SIZE, ChunkHandle
+from dfs.errors import ChunkCorrupt, DeadlineExceeded, DfsError, DiskFailed, Overloaded, ProtocolError
+from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received
@@ -57,7 +57,7 @@ SMALL_READ_SIZE = BLOCK_SIZE  # reads up to this size are copied into the reply,
 # Range reads up to this size bypass the memory budget. In the worst case, they double the memory in use.
 UNBUDGETED_SIZE_MAX = RANGES_MEMORY_MAX // READS_MAX
 
-_READS: Final = frozenset({m.ReadChunk, m.ReadRanges})
+_READS: Final = frozenset({m.ReadChunk, m.ReadRanges, m.DigestRanges})
 _WITH_PAYLOAD: Final = (m.StoreChunk, m.StoreMany, m.AppendRecords, m.ReplicateRecords)
 
 log = get_logger(__name__)
@@ -207,7 +207,9 @@ class ChunkService:
             if isinstance(received.message, m.ReadChunk):
                 self._read(channel, received, received.message, partial)
                 return
-            if isinstance(received.message, ConversionRequest):
+            if isinstance(received.message, m.DigestRanges):
+                reply = self._digest(received.message, partial)
+            elif isinstance(received.message, ConversionRequest):
                 reply = self._convert(received.message, received.deadline(CONVERSION_TIME_MAX_S))
             else:
                 reply = self._reply(received.message)
@@ -369,6 +371,21 @@ class ChunkService:
                 raise
         channel.send(reply, received.deadline(READ_TIME_MAX_S), request_id=received.request_id, payload=data)
 
+    def _digest(self, request: m.DigestRanges, partial: Grant | None) -> m.Message:
+        size, begun_s = ranges_size(request.handle, request.offsets, request.lengths), time.perf_counter()
+        with self._reads, self._ranges.reserved(size), self._store.open(request.handle) as opened:
+            digests = []
+            for offset, length in zip(request.offsets, request.lengths, strict=True):
+                one = m.ReadRanges(request.handle, request.token, (offset,), (length,))
+                reply, data = _ranges_reply(opened, one, partial)
+                bad = first_bad_range_block(memoryview(data), offset, reply.chunk_length, reply.checksums, reply.edges)
+                if bad is not None:
+                    raise ChunkCorrupt(f"bytes at {offset} of chunk {id_text(request.handle)} are corrupt")
+                digests.append(m.range_digest(data))
+        self.meter.read(size, begun_s)
+        self.meter.record_client_request()
+        return m.DigestRangesReply(reply.chunk_length, reply.chunk_crc, tuple(digests))
+
     def _suspect(self, handle: ChunkHandle, error: DiskFailed) -> None:
         """Verify a replica after a read error. A persistent error quarantines it or marks its disk failed."""
         log.error("replica_unreadable", handle=handle, reason=error.message)
@@ -444,7 +461,9 @@ class ChunkService:
             raise
 
 
-def _ranges_reply(opened: ReplicaReader, request: m.ReadRanges, partial: Grant | None) -> tuple[m.Message, Buffer]:
+def _ranges_reply(
+    opened: ReplicaReader, request: m.ReadRanges, partial: Grant | None
+) -> tuple[m.ReadRangesReply, Buffer]:
     """Return the reply to a read of byte ranges, and its payload."""
     footer = opened.footer
     if partial is None:

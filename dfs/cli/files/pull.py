@@ -67,23 +67,29 @@ def pull_command(
     """Mirror the newest snapshot of SOURCE in another cluster to TARGET, and take the same snapshot there.
 
     Only changes are transferred, and an interrupted pull resumes. Local changes in TARGET are saved in a snapshot and
-    then reverted. The retention and --max-age stay in effect for later pulls. The default retention is --keep 12
-    --hourly 24 --daily 30 --weekly 12; if you give any of these, the others are 0.
+    then reverted. An entry that cannot be pulled is listed and fails the command, after the rest is finished. The
+    retention and --max-age stay in effect for later pulls, and each option changes only its own value. The default
+    retention is --keep 12 --hourly 24 --daily 30 --weekly 12.
     """
     if follow and force:
         raise click.UsageError("--force cannot be used with --follow, which would undo a promotion; pull once first")
     given = {name: count for name, count in counts.items() if count is not None}
-    options: dict[str, Any] = {"rate": rate, "force": force, "retention": mirror.Retention(**given) if given else None}
+    options: dict[str, Any] = {"rate": rate, "force": force, "retention": given}
+    listed: set[str] = set()  # the missing entries that were reported
     options["max_age_s"] = None if max_age_s is None else int(max_age_s)
 
     def pull_once(verifies: bool) -> mirror.PullResult:
         started_s = time.monotonic()
         if follow:
             _require_mirror(cli.client, cli.resolve(target))
-        with DfsClient.connect(key_file=source_key, timeout_s=cli.timeout_s) as remote, _Events(cli, quiet) as events:
+        with (
+            DfsClient.connect(key_file=source_key, timeout_s=cli.timeout_s) as remote,
+            _Events(cli, quiet, listed) as events,
+        ):
             directory = paths.normalise(paths.from_local(without_address(source)), remote.access.root)
             sites = remote, directory, cli.client, cli.resolve(target)
             result = mirror.pull(*sites, verify=verifies, events=events, **options)
+            listed.clear()
             if is_same_cluster(remote, cli.client):
                 cli.warn_once("the source is in this cluster, so the mirror does not protect against its loss")
         if result.is_new or verifies or not follow:
@@ -165,9 +171,9 @@ def _print(
 class _Events(mirror.PullEvents, ExitStack):
     """Shows a progress bar on a terminal, and otherwise one line per minute."""
 
-    def __init__(self, cli: Cli, is_quiet: bool) -> None:
+    def __init__(self, cli: Cli, is_quiet: bool, listed: set[str]) -> None:
         super().__init__()
-        self._command, self._is_quiet = cli.command, is_quiet
+        self._command, self._is_quiet, self._listed = cli.command, is_quiet, listed
         self._progress = self.enter_context(Progress("", None))
         self._size, self._reported_s = 0, time.monotonic()
 
@@ -193,6 +199,14 @@ class _Events(mirror.PullEvents, ExitStack):
 
     def saved(self, snapshot: str) -> None:
         self._note(f"warning: the target has local changes; they are saved in snapshot {snapshot}, and reverted")
+
+    def kept(self, snapshot: str) -> None:
+        self._note(f"warning: the source has lost changes that were pulled; snapshot {snapshot} keeps them")
+
+    def omitted(self, path: str, reason: str) -> None:
+        if path not in self._listed:
+            self._listed.add(path)
+            self._note(output.escape_controls(f"missing {paths.shown(path)}: {reason}"))
 
     def _note(self, text: str) -> None:
         self._progress.note(f"dfs: {self._command}: {text}")
@@ -220,5 +234,9 @@ def promote_command(cli: Cli, directory: str, as_json: bool) -> None:
         _warn_if_changed(cli, path, done.snapshot)
     elif not done.rolled_back_to:
         cli.warn_once("no pull was finished, so the directory has only a part of the source's files")
+    if done.missing_count:
+        count, names = output.count_text(done.missing_count, "entry is", "entries are"), map(paths.shown, done.missing)
+        more = ", and others" * (done.missing_count > len(done.missing))
+        cli.warn_once(f"{count} missing or out of date: {', '.join(names)}{more}")
     if done.saved:
         cli.warn_once(f"the rollback reverted local changes; they are saved in snapshot {done.saved}")

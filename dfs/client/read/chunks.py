@@ -29,7 +29,7 @@ from dfs.client.read.requests import Asked, ChunkRead, RangeReading, Slice, chec
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, stalled
 from dfs.clock import Deadline, random_fraction
 from dfs.errors import DfsError, Retry
-from dfs.ids import id_text
+from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
 from dfs.net.blocking.channel import Channel, expect, first_readable
 from dfs.net.messages import ReadChunk, ReadRanges, ReadRangesReply, VerifyReplica, VerifyReplicaReply
@@ -43,6 +43,7 @@ READ_TIME_S = 600.0  # the deadline sent to the server for a whole read; the cli
 AHEAD_TIME_S = 30.0  # the same for readahead; a reader that resumes later sends a new request
 VERIFY_TIMEOUT_S = 5.0  # for a server to verify a suspect replica; it continues after the client stops waiting
 RELOCATE_TIMEOUT_S = 1.0  # for a lookup before a read, which can also proceed with the known locations
+DAMAGED_S: Final = 10.0  # after a read of corrupt data has timed out, others in that chunk try each replica only once
 DECODER_DISTANCE: Final = 3
 QUANTILE: Final = 0.95  # of recent first-byte latencies
 SAMPLES_MAX: Final = 200  # latencies kept for each size class
@@ -89,6 +90,7 @@ class ReplicaReader:
         self._pool = pool
         self._health = health
         self._missing = MissingReplicas()
+        self._damaged_until_s: dict[ChunkHandle, float] = {}
         self._local = local
         self._timeout_s = timeout_s
         self._rack = rack
@@ -133,18 +135,28 @@ class ReplicaReader:
                 return
             if reading.verified and reading.left < before:
                 continue  # a replica that failed at an earlier corrupt block may have the next one
-            if not is_retryable:
+            is_corrupt, handle = isinstance(reading.last_error, errors.ChunkCorrupt), reading.extent.handle
+            if not is_retryable or (is_corrupt and time.monotonic() < self._damaged_until_s.get(handle, 0.0)):
                 raise _unreadable(reading, path)
             rounds += 1
             time.sleep(min(backoff_s(rounds, random_fraction()), reading.deadline.remaining_s()))
             reading.cancellation.check()
             if reading.deadline.has_passed:  # before or during the backoff
+                if is_corrupt:
+                    self._record_damaged(handle)
                 raise _unreadable(reading, path)
             try:
                 reading.extent, reading.replicas = relocate(reading.plan, reading.deadline)
             except (errors.ConnectionFailed, errors.NoQuorum, errors.DeadlineExceeded) as error:
                 reading.reasons.setdefault("the masters", error.message)
                 raise _unreadable(reading, path) from None
+
+    def _record_damaged(self, handle: ChunkHandle) -> None:
+        """Spare the other files in a chunk the wait for a repair that has just failed to come."""
+        now_s = time.monotonic()
+        with self._lock:
+            recent = {known: until_s for known, until_s in self._damaged_until_s.items() if until_s > now_s}
+            self._damaged_until_s = recent | {handle: now_s + DAMAGED_S}
 
     def _have_all_failed(self, extent: LocatedExtent, servers: Sequence[ServerInfo], now_s: float) -> bool:
         """Return whether each known server with a replica has recently failed or did not have the chunk."""

@@ -9,16 +9,20 @@ from dfs.formatting import count_text, duration_text, shell_quote
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
-from dfs.net.messages import LOCAL_CHANGES, MirrorStatus
+from dfs.net.messages import LOCAL_CHANGES, LOST_AT_SOURCE, MirrorStatus
 from dfs.paths import shown
 
 
 def check_mirrors(seen: Observation) -> Iterator[Finding]:
-    """Check that each mirror is within its maximum age, unless it was promoted, and has no saved local changes."""
+    """Check that each mirror is current and whole, unless it was promoted, and has no snapshots that need a review."""
     now_ms = seen.now_ms
     for mirror in seen.mirrors or ():
         if not mirror.is_promoted:
             yield _age_finding(mirror, now_ms)
+            if mirror.missing_count:
+                yield _partial_finding(mirror)
+        if mirror.kept_count:
+            yield _source_lost_finding(mirror)
         if mirror.saved_count:
             yield _local_changes_finding(mirror)
 
@@ -38,6 +42,28 @@ def _age_finding(mirror: MirrorStatus, now_ms: int) -> Finding:
     )
     summary = f"mirror {shown(mirror.directory)} {state}"
     return problem(Code.MIRROR_STALE, mirror.directory, what, why, todo, summary=summary)
+
+
+def _partial_finding(mirror: MirrorStatus) -> Finding:
+    lacks = f"lacks {count_text(mirror.missing_count, 'entry', 'entries')}"
+    what = "".join(
+        [f"the last pulled snapshot {lacks}", *(f"; {shown(it.path)}: {it.reason}" for it in mirror.missing[:1])]
+    )
+    why = "after a failover, those entries would be missing or out of date"
+    todo = f"`dfs snapshot mirrors {shell_quote(mirror.directory)}` lists the causes; remove them, and pull again"
+    summary = f"mirror {shown(mirror.directory)} {lacks}"
+    return problem(Code.MIRROR_PARTIAL, mirror.directory, what, why, todo, summary=summary)
+
+
+def _source_lost_finding(mirror: MirrorStatus) -> Finding:
+    what = f"the source has lost changes, which are kept in {count_text(mirror.kept_count, 'snapshot')}"
+    why = "the source was restored or rolled back, so the mirror may have the only copy of some files"
+    todo = (
+        f"copy what the source needs from the {LOST_AT_SOURCE}* snapshots, "
+        f"then remove them with `dfs snapshot rm {shell_quote(mirror.directory)} NAME`"
+    )
+    summary = f"mirror {shown(mirror.directory)}: {what}; {todo}"
+    return problem(Code.MIRROR_SOURCE_LOST, mirror.directory, what, why, todo, summary=summary)
 
 
 def _local_changes_finding(mirror: MirrorStatus) -> Finding:

@@ -57,7 +57,7 @@ from dfs.master.state.tree.nodes import Directory, File, Node, node_below, store
 from dfs.master.state.tree.quotas import QUOTAS, REMOVED_QUOTAS, QuotaTable, growths
 from dfs.master.state.tree.restore import Restore, RestoreStep
 from dfs.master.state.tree.sharing import Sharing
-from dfs.master.state.tree.snapshots import SNAPSHOT_ORIGINS, SNAPSHOT_ROOTS, SnapshotTable
+from dfs.master.state.tree.snapshots import SNAPSHOT_NOTES, SNAPSHOT_ORIGINS, SNAPSHOT_ROOTS, SnapshotTable
 from dfs.master.state.tree.tails import APPENDERS, TAIL_SERIALS, TAILS
 from dfs.master.state.tree.trash import TRASH, TRASH_CHARGES, TRASH_EXCESSES, ReleaseQueue, Trash
 from dfs.master.state.tree.unlinked import RETAINED_FILES, UNLINKED, UnlinkedList
@@ -116,6 +116,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("erasure_policies", ERASURE_POLICIES),
     owned_by("delegates.working_sets", WORKING_SETS),
     owned_by("rejections", REJECTIONS),
+    owned_by("snapshots", SNAPSHOT_NOTES),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint

@@ -5,6 +5,7 @@ Sizes are in bytes.
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import Final
 
 from dfs.errors import ChunkExists, InvalidArgument, LimitExceeded, TokenExpired, TokenInvalid
@@ -166,6 +167,32 @@ class ReadRangesReply(Message, frozen=True, array_like=True):
     chunk_crc: int
     checksums: bytes
     edges: bytes
+
+
+DIGEST_SIZE: Final = 16  # leading bytes of SHA-256
+
+
+@message(0x042E)
+class DigestRanges(Message, frozen=True, array_like=True):
+    """Verify the ranges that a ReadRanges would return, and return their digests instead."""
+
+    handle: ChunkHandle
+    token: bytes
+    offsets: tuple[int, ...]
+    lengths: tuple[int, ...]
+
+
+@message(0x042F)
+class DigestRangesReply(Message, frozen=True, array_like=True):
+    """`chunk_length` and `chunk_crc` are as in ReadChunkReply."""
+
+    chunk_length: int
+    chunk_crc: int
+    digests: tuple[bytes, ...]
+
+
+def range_digest(data: bytes | bytearray | memoryview) -> bytes:
+    return sha256(data).digest()[:DIGEST_SIZE]
 
 
 @message(0x042A)

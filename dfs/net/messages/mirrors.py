@@ -92,6 +92,8 @@ class DiffFileReply(Message, frozen=True, array_like=True):
 
 PULL_PROGRESS: Final = "pull-incomplete"  # the snapshot that exists until a pull is finished
 LOCAL_CHANGES: Final = "local-changes-"  # prefix of the snapshots that save what other clients changed in a mirror
+LOST_AT_SOURCE: Final = "lost-at-source-"  # prefix of the snapshots that keep a state which the source has lost
+MISSING_SIZE_MAX: Final = 4096  # characters of the missing entries that a snapshot records
 MIRRORS_PAGE_MAX: Final = 250  # entries in a ListMirrorsReply or ListOriginsReply
 
 
@@ -118,12 +120,35 @@ class Origin(p.Part, frozen=True, array_like=True):
     previous: str = ""  # set by the masters: the snapshot with the state before that attempt, or ""
 
 
+class Position(p.Part, frozen=True, array_like=True):
+    """A point in the history of a cluster: a change, and the start of a master that preceded it."""
+
+    change_count: int
+    branch: int
+
+
+class MissingEntry(p.Part, frozen=True, array_like=True):
+    """A relative path at which a pulled snapshot differs from its original, and why."""
+
+    path: str
+    reason: str
+
+
+class PullNotes(p.Part, frozen=True, array_like=True):
+    """What a pull records beside the origin. A snapshot with missing entries is *partial*, and has an ID of its own."""
+
+    position: Position | None = None  # of the source when the pull began; None once it is known to be lost
+    missing_count: int = 0
+    missing: tuple[MissingEntry, ...] = ()  # the first of them
+
+
 class IdentifiedSnapshot(p.Part, frozen=True, array_like=True):
     """A snapshot with an ID that only its mirrored copies share. A name can recur."""
 
     status: p.SnapshotStatus
     snapshot_id: str
     origin: Origin | None
+    notes: PullNotes = PullNotes()
 
 
 @message(0x0C04)
@@ -132,6 +157,7 @@ class ListOrigins(Message, frozen=True, array_like=True):
 
     path: str
     after: str = ""
+    earlier: Position | None = None  # from an earlier reply
 
 
 @message(0x0C05)
@@ -139,6 +165,8 @@ class ListOriginsReply(Message, frozen=True, array_like=True):
     entries: tuple[IdentifiedSnapshot, ...]
     has_more: bool
     time_ms: int  # the cluster time; a snapshot is later only if that was reset
+    position: Position | None = None
+    has_lost_earlier: bool = False  # the cluster's history does not pass through `ListOrigins.earlier`
 
 
 class MirrorStatus(p.Part, frozen=True, array_like=True):
@@ -146,13 +174,16 @@ class MirrorStatus(p.Part, frozen=True, array_like=True):
 
     directory: str
     source: str
-    snapshot: str  # the last one that was pulled completely, or ""
+    snapshot: str  # the last one whose pull has finished, or ""
     taken_ms: int  # when the source took it; without one, when pulling began
     pulled_ms: int  # 0 without a snapshot
     max_age_s: int
     is_incomplete: bool  # a pull is running or was interrupted
     is_promoted: bool
     saved_count: int  # snapshots with local changes
+    kept_count: int = 0  # snapshots with a state that the source has lost
+    missing_count: int = 0  # entries that `snapshot` lacks
+    missing: tuple[MissingEntry, ...] = ()  # the first of them
 
 
 @message(0x0C06)
@@ -190,7 +221,8 @@ class PulledChange(p.Part, frozen=True, array_like=True, gc=False):
     """One change of a mirror. `path` and `source` are relative to its directory, and `donor` to its `.snapshot`.
 
     A file consists of the content of `source`, which is removed, followed by `extents`. An extent with KEPT_NUMBER
-    stands for the bytes at the same offset of the file `donor`, which must have `donor_content_id`.
+    stands for the bytes at the same offset of the file `donor`, which must have `donor_content_id`. If its
+    `offset` is not 0, the file is `ApplyPull.donors[offset - 1]` instead.
     """
 
     action: PullAction
@@ -202,6 +234,13 @@ class PulledChange(p.Part, frozen=True, array_like=True, gc=False):
     extents: tuple[p.NewExtent, ...] = ()
     donor: str = ""
     donor_content_id: int = 0
+
+
+class Donor(p.Part, frozen=True, array_like=True, gc=False):
+    """A file whose bytes a pulled file can share. `path` is relative to the mirror's `.snapshot`."""
+
+    path: str
+    content_id: int
 
 
 @message(0x0C08)
@@ -216,13 +255,15 @@ class BeginPull(Mutation, frozen=True, array_like=True):
     serial: int
     expected: str
     origin: Origin
+    position: Position | None = None
 
 
 @message(0x0C09)
 class ApplyPull(Mutation, frozen=True, array_like=True):
     """Apply changes in order, up to the first that fails. Reply: PullReply.
 
-    Fails with `Fenced` unless `serial` is that of the last reply.
+    With `goes_on`, a failure stops only the changes whose `source` is its path, and a chunk may be unused. Fails with
+    `Fenced` unless `serial` is that of the last reply.
     """
 
     path: str
@@ -230,12 +271,15 @@ class ApplyPull(Mutation, frozen=True, array_like=True):
     changes: tuple[PulledChange, ...]
     chunks: tuple[p.NewChunk, ...]
     replication: int
+    goes_on: bool = False
+    donors: tuple[Donor, ...] = ()
 
 
 @message(0x0C0A)
 class PullReply(Message, frozen=True, array_like=True):
     serial: int
     failure: p.FileFailure | None = None
+    later_failures: tuple[p.FileFailure, ...] = ()
 
 
 @message(0x0C0B)
@@ -245,6 +289,8 @@ class FinishPull(Mutation, frozen=True, array_like=True):
     path: str
     serial: int
     name: str
+    missing_count: int = 0
+    missing: tuple[MissingEntry, ...] = ()
 
 
 @message(0x0C0C)
@@ -255,3 +301,12 @@ class SetMirror(Mutation, frozen=True, array_like=True):
     retention: Retention | None = None
     max_age_s: int = 0
     promote: bool = False
+
+
+@message(0x0C0D)
+class KeepPulled(Mutation, frozen=True, array_like=True):
+    """Copy the pulled snapshot `name`, which the source has lost, to an ordinary snapshot. Reply: SnapshotReply."""
+
+    path: str
+    name: str
+    new_name: str

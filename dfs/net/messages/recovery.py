@@ -36,12 +36,16 @@ class StateSummary(Part, frozen=True, array_like=True):
 
     def branch_of(self, number: int) -> int:
         """Return the ID of the last start of a master before the change with this number, or 0 if none is known."""
-        return next((branch for count, branch in reversed(self.branches) if count < number), 0)
+        return branch_of(self.branches, number)
 
     @property
     def changed_date_ms(self) -> int:
         """The calendar time of the last change, for display; 0 if there was none."""
         return self.changed_ms and self.changed_ms - self.clock_offset_ms
+
+
+def branch_of(branches: tuple[tuple[int, int], ...], number: int) -> int:
+    return next((branch for count, branch in reversed(branches) if count < number), 0)
 
 
 @message(0x0AA0)

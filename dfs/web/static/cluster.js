@@ -179,9 +179,11 @@ function background({ status: { healing, compaction, backup } }) {
 
 function mirrors({ status }) {
   if (!status.mirrors?.length) return null;
-  const isStale = (mirror) => mirror.state === "stale";
-  const rows = status.mirrors.toSorted((a, b) => isStale(b) - isStale(a)).map((mirror) => [
+  const isBad = (mirror) => ["stale", "partial"].includes(mirror.state);
+  const rows = status.mirrors.toSorted((a, b) => isBad(b) - isBad(a)).map((mirror) => [
     [h("a", { href: link("snapshots", { path: mirror.directory }) }, wrapped(mirror.directory)), h("p.note", "From ", wrapped(mirror.source)),
+      mirror.missing_count > 0 && h("p.note", `The last snapshot lacks ${count(mirror.missing_count, "entry", "entries")}`),
+      mirror.kept_count > 0 && h("p.note", `Changes that the source has lost are kept in ${count(mirror.kept_count, "snapshot")}`),
       mirror.saved_count > 0 && h("p.note", `Local changes are saved in ${count(mirror.saved_count, "snapshot")}`)],
     badge(mirror.state),
     mirror.snapshot ? name(mirror.snapshot) : h("span.muted", "None yet"),

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import stat
 import struct
 from collections import Counter
+from unittest import mock
 
 from dfs import acl, errors
 from dfs.client import DfsClient, Kind, NewAttributes
 from dfs.client.core import Core
 from dfs.client.namespace import core_of
 from dfs.client.rpc.interceptors import Interceptor
+from dfs.master.state.cluster.lineage import SKIP_MIN
+from dfs.master.state.commands import SkipIdentifiers
+from dfs.master.state.handlers.history_commands import skip_identifiers
 from dfs.mirror import pull
+from dfs.mirror.reader import SourceReader
 from dfs.net import messages as m
 
 NAMES = ("a", "b", "c", "d", "é\n")
@@ -66,14 +72,56 @@ class Requests(Interceptor):
 class Sites:
     """The directory `root` in both clusters. `source` and `target` have the cluster secrets."""
 
-    def __init__(self, source, target, root):
-        self.source, self.target, self.root = source, target, root
+    def __init__(self, source, target, root, clusters=()):
+        self.source, self.target, self.root, self.clusters = source, target, root, clusters
+        self.timeout_s = self.target_timeout_s = 30  # of a pull's clients
         self.key = source.keys.create(root[1:], root, "read,list")
         self.requests = Requests()
         self._numbers = itertools.count(1000)
 
     def snapshot(self):
         return self.source.snapshots.create(self.root, f"s{next(self._numbers)}").name
+
+    def scheduled(self, period):
+        """Take a snapshot with the name that a schedule would give it."""
+        return self.source.snapshots.create(self.root, f"{period}-20260101-{next(self._numbers)}").name
+
+    def back_up_source(self):
+        """Return a function that rolls the source's masters back to their present state, as a VM snapshot would."""
+        master = self.clusters[0].masters[0]
+        pieces = [*master.state.dump()]
+
+        def roll_back():
+            parts = master.state.parts
+            sessions, next_id, history = parts.sessions, parts.namespace.next_id, parts.history
+            master.state.load(pieces)
+            parts = master.state.parts
+            parts.sessions, parts.history = sessions, history  # the chunk servers go back too; the clients go on
+            skip_identifiers(parts, SkipIdentifiers(next_id + SKIP_MIN, SKIP_MIN))  # as at each start
+
+        return roll_back
+
+    @contextlib.contextmanager
+    def damaged(self, *names, offset=0):
+        """Make the source's reads of some files fail from `offset` on, as after the loss of a block."""
+        inodes = {self.source.lstat(f"{self.root}/{name}").inode for name in names}
+        read_files, read_ranges = SourceReader.read_files, SourceReader.read_ranges
+        error = errors.ChunkCorrupt("damaged", handle="00")
+
+        def files(reader, wanted, cancellation):
+            for status, content in zip(wanted.values(), read_files(reader, wanted, cancellation), strict=True):
+                yield error if status.inode in inodes else content
+
+        def ranges(reader, path, status, wanted, cancellation):
+            if status.inode in inodes and wanted[-1].stop > offset:
+                raise error
+            yield from read_ranges(reader, path, status, wanted, cancellation)
+
+        with mock.patch.multiple(SourceReader, read_files=files, read_ranges=ranges):
+            yield
+
+    def status(self):
+        return next(self.target.snapshots.mirrors(self.root))
 
     def names(self):
         return [snapshot.name for snapshot in self.target.snapshots.list(self.root)]
@@ -82,17 +130,17 @@ class Sites:
         self.requests.counts.clear()
         with (
             self.source.as_key(self.key) as keyed,
-            self._observed(keyed) as source,
-            self._observed(self.target) as target,
+            self._observed(keyed, self.timeout_s) as source,
+            self._observed(self.target, self.target_timeout_s) as target,
         ):
             try:
                 return pull(source, self.root, target, self.root, **options)
             finally:
                 self.requests.before = lambda _message: None
 
-    def _observed(self, like):
+    def _observed(self, like, timeout_s):
         client = DfsClient.__new__(DfsClient)
-        client._attach(Core(like.access, timeout_s=30, interceptors=[self.requests]))
+        client._attach(Core(like.access, timeout_s=timeout_s, interceptors=[self.requests]))
         return client
 
     def mirror(self, **options):
@@ -106,6 +154,13 @@ class Sites:
         assert not [*self.target.snapshots.changes(self.root, result.snapshot)]
         assert m.PULL_PROGRESS not in self.names()
         return result
+
+
+def zero_block(cluster, client, path):
+    """Overwrite the beginning of a file in the store of a cluster's only chunk server."""
+    extent = core_of(client).ask(m.Locate(path), m.LocateReply).extents[0]
+    _, fd, _ = cluster.chunk_servers[0].store._held[extent.handle]
+    os.pwrite(fd, bytes(min(extent.length, 64 * 1024)), extent.chunk_offset)
 
 
 def picture(client, root):

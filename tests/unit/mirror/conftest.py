@@ -25,4 +25,4 @@ def clusters(tmp_path_factory):
 @pytest.fixture
 def sites(clusters):
     with clusters[0].client() as source, clusters[1].client() as target:
-        yield Sites(source, target, f"/m{next(_numbers)}")
+        yield Sites(source, target, f"/m{next(_numbers)}", clusters)

@@ -11,12 +11,12 @@ import pytest
 from click.testing import CliRunner
 
 from dfs.cli.context import Cli
+from dfs.cli.exit_codes import exit_code_of
 from dfs.cli.group import cli
 from dfs.client.namespace import core_of
+from dfs.errors import QuotaExceeded
 from dfs.mirror import promote
 from dfs.net import messages as m
-from tests.support.deployment.guide import GUIDE, blocks
-from tests.support.in_process.mirror import picture
 
 
 @pytest.fixture
@@ -80,31 +80,6 @@ def test_follow_retries_reports_once_and_ends_at_a_promotion(sites, run, monkeyp
     assert (result.stderr.count("has no snapshots"), result.stderr.count("was promoted")) == (1, 1)
 
 
-def test_the_manual_fails_over_and_back(sites, run):
-    a, b = sites.source, sites.target
-    at_source, at_target = blocks("set-up", GUIDE.with_name("mirror.md"))
-    a.put(bytes(500_000), "/projects/large", parents=True)
-    run(a, *at_source, "dfs snapshot create /projects first")
-    assert "first" in run(b, *at_target).stdout
-    a.put(b"only at A", "/projects/late")
-    run(b, *blocks("fail-over")[0])
-    b.write_at("/mirrors/projects/large", 5, b"at B")
-    steps = blocks("fail-back")
-    run(b, *steps[0])
-    back = run(a, *steps[1])
-    assert ", 4 B in" in back.stdout
-    (saved,) = [it.name for it in a.snapshots.list("/projects") if it.name in back.stderr]
-    assert a.exists(f"/projects/.snapshot/{saved}/late")
-    b.put(b"last", "/mirrors/projects/last")
-    expected = picture(b, "/mirrors/projects")
-    run(b, *steps[2])
-    run(a, *steps[3])
-    resumed = run(b, *steps[4])
-    assert (", 0 B in" in resumed.stdout, resumed.stderr) == (True, "")
-    assert picture(a, "/projects") == picture(b, "/mirrors/projects") == expected
-    assert not next(b.snapshots.mirrors("/mirrors")).is_promoted
-
-
 def test_local_changes_that_stay_are_reported(sites, run):
     root = sites.root
     run(sites.source, f"dfs key create idle --path {root} --rights read,list --output k")
@@ -123,3 +98,27 @@ def test_follow_does_not_take_over_a_directory_with_files(sites, run):
     sites.target.put(b"mine", f"{root}/f", parents=True)
     assert "without --follow" in run(sites.target, f"dfs snapshot pull --from k {root} {root} --follow", code=1).stderr
     assert sites.target.exists(f"{root}/f")
+
+
+def test_a_retention_option_changes_only_its_period(sites, run):
+    root = sites.root
+    run(sites.source, f"dfs key create periods --path {root} --rights read,list --output k")
+    sites.snapshot()
+    for options, expected in ("--daily 3", (12, 24, 3, 12)), ("--weekly 52 --hourly 0", (12, 0, 3, 52)):
+        run(sites.target, f"dfs snapshot pull --from k {root} {root} {options}")
+        (entry,) = core_of(sites.target).ask(m.ListOrigins(root), m.ListOriginsReply).entries
+        assert entry.origin.retention == m.Retention(*expected)
+
+
+def test_what_a_pull_lacks_is_listed_until_the_failover(sites, run):
+    root = sites.root
+    run(sites.source, f"dfs key create partial --path {root} --rights read,list --output k")
+    sites.source.put_many({f"{root}/big\n": bytes(2000), f"{root}/small": b"x"})
+    sites.snapshot()
+    sites.target.quotas.set(sites.target.make_directory(root).path, stored_size=1000)
+    pulled = run(sites.target, f"dfs snapshot pull --from k {root} {root}", code=exit_code_of(QuotaExceeded("")))
+    assert "missing 'big\\n': " in pulled.stderr
+    listed = run(sites.target, f"dfs snapshot mirrors {root}").stdout
+    assert (" partial " in listed, f"missing '{root}/big\\n': " in listed) == (True, True)
+    assert f"mirror '{root}' lacks 1 entry" in run(sites.target, "dfs status", code=1).stdout.splitlines()[0]
+    assert "1 entry is missing or out of date: 'big\\n'" in run(sites.target, f"dfs snapshot promote {root}").stderr

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from dfs.master.state.queries import differences
+from dfs.master.state.tree.namespace import Namespace
 from dfs.mirror import reader
 from dfs.net import messages as m
 from tests.support.in_process.mirror import Killed
@@ -107,3 +108,25 @@ def test_the_bandwidth_limit_covers_small_and_large_files(sites, monkeypatch):
     sites.source.put_many({f"{sites.root}/{n}": bytes(10_000 if n else 300_000) for n in range(31)})
     assert sites.mirror(rate=100_000).received_size == 600_000
     assert 6 - reader.SLICE_S <= sum(waits) <= 6
+
+
+def test_hard_links_cost_the_masters_linear_time(sites, monkeypatch):
+    walks, walk = [], Namespace._walk
+    names = [sites.source.touch(f"{sites.root}/0").path]
+    for number in range(1, 100):
+        names.append(sites.source.link(names[0], f"{sites.root}/{number}").path)
+    changes = [
+        lambda: None,
+        lambda: sites.source.chmod(names[0], 0o600),
+        lambda: sites.source.put_many(dict.fromkeys(names[:50], b""), overwrite=True),
+        lambda: [sites.source.delete(name) for name in names[1:]],
+    ]
+    for change in changes:
+        change()
+        sites.snapshot()
+        with monkeypatch.context() as patched:
+            patched.setattr(Namespace, "_walk", lambda *given: walks.append(None) or walk(*given))
+            result = sites.pull()
+        sites.checked(result)
+        assert len(walks) < 10 * len(names)
+        walks.clear()

@@ -1,4 +1,7 @@
-"""Mirrors of generated histories, with interruptions, expired bases and local changes. SEEDS=500 runs more."""
+"""Mirrors of generated histories, with interruptions, outages, rollbacks, damage and local changes.
+
+SEEDS=500 runs more.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +11,12 @@ from random import Random
 
 import pytest
 
+from dfs import errors
 from dfs.client.diff import trees
 from dfs.client.snapshots import ChangeKind
 from dfs.master.state.queries import differences
 from dfs.master.state.tree import nodes
-from dfs.mirror import attempt, transfer
+from dfs.mirror import PullEvents, attempt, items
 from dfs.net import messages as m
 from tests.support.in_process.mirror import Killed, change_randomly, picture
 
@@ -26,7 +30,7 @@ def lower_limits(monkeypatch, rng):
         (m, "MIRRORS_PAGE_MAX", 2),
         (differences, "COMPARED_MAX", 3),
         (differences, "EXTENT_STEPS_MAX", 1),
-        (transfer, "EXTENTS_PER_CHANGE", 2),
+        (items, "EXTENTS_PER_CHANGE", 2),
         (attempt, "CTIME_AHEAD_MS", 1),
         (nodes, "BLOCK_MAX", 2),
         (trees, "SMALL_TREE", 0),
@@ -62,6 +66,87 @@ def test_each_pull_equals_its_source(sites, seed, monkeypatch, caplog):
         if local != before:
             assert picture(sites.target, f"{sites.root}/.snapshot/{result.saved[0]}") == local
     assert not [record for record in caplog.records if record.name.startswith("dfs.mirror")]  # no fallback hid a bug
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_outages_rollbacks_and_damage_lose_nothing(sites, seed, monkeypatch, caplog):
+    rng, source, target, root = Random(seed), sites.source, sites.target, sites.root
+    lower_limits(monkeypatch, rng)
+    monkeypatch.setattr(items, "UNCOMPARED_SIZE_MAX", 0)
+    change_randomly(source, root, rng, 30)
+    sites.scheduled("daily")
+    sites.checked(sites.pull(retention=m.Retention(last=1)))
+    kept = {}
+    for event in rng.sample([after_outage, after_rollback, with_damage, with_quota] * 2, 6):
+        change_randomly(source, root, rng, rng.choice([4, 15]))
+        if rng.random() < 0.3:
+            sites.scheduled("hourly")
+        kept |= event(sites, rng)
+        result = sites.mirror(verify=rng.random() < 0.3)
+        assert (result.differences, result.saved, result.kept, sites.status().missing) == ((), (), (), ())
+        assert result.base
+    assert {name: picture(target, f"{root}/.snapshot/{name}") for name in kept} == kept
+    assert not [it for it in caplog.records if it.name.startswith("dfs.mirror")]
+
+
+def after_outage(sites, rng):
+    """The link fails during a pull, and returns when only the daily snapshot is left."""
+    sites.scheduled("every-5m")
+    sites.requests.kill_at(rng.randrange(1, 8), m.ApplyPull | m.FinishPull)
+    with contextlib.suppress(Killed):
+        sites.pull()
+    change_randomly(sites.source, sites.root, rng, 10)
+    for snapshot in [*sites.source.snapshots.list(sites.root)]:
+        if not snapshot.name.startswith("daily"):
+            sites.source.snapshots.remove(sites.root, snapshot.name)
+    return {}
+
+
+def after_rollback(sites, rng):
+    roll_back = sites.back_up_source()
+    change_randomly(sites.source, sites.root, rng, 10)
+    sites.mirror()
+    lost = picture(sites.target, sites.root)
+    roll_back()
+    change_randomly(sites.source, sites.root, rng, rng.choice([0, 20]))
+    (name,) = sites.mirror().kept
+    return {name: lost}
+
+
+def with_damage(sites, rng):
+    files = [path[len(sites.root) + 1 :] for path, it in sites.source.walk(sites.root) if it.extent_count]
+    damaged = rng.sample(files, min(3, len(files)))
+    with sites.damaged(*damaged, offset=rng.choice([0, 150_000])):
+        omitted = pull_the_rest(sites, errors.ChunkCorrupt)
+    inodes = [{sites.source.lstat(f"{sites.root}/{name}").inode for name in it} for it in (omitted, damaged)]
+    assert inodes[0] <= inodes[1]
+    return {}
+
+
+def with_quota(sites, rng):
+    usage = sites.target.stat(sites.root)
+    names = 1 + usage.file_count + usage.directory_count + rng.randrange(3)
+    sites.target.quotas.set(sites.root, names=names, stored_size=1 + usage.stored_size + rng.randrange(200_000))
+    for _ in range(2):
+        pull_the_rest(sites, errors.QuotaExceeded)
+    sites.target.quotas.clear(sites.root)
+    return {}
+
+
+def pull_the_rest(sites, error):
+    """Pull a new snapshot, check that it differs only where the pull says so, and return those paths."""
+    omitted, events, name = [], PullEvents(), sites.snapshot()
+    events.omitted = lambda path, _: omitted.append(path)
+    with contextlib.suppress(error):
+        sites.pull(events=events)
+    assert (sites.status().snapshot, sites.status().missing_count) == (name, len(omitted))
+    trees = [picture(client, f"{sites.root}/.snapshot/{name}") for client in (sites.source, sites.target)]
+    skipped = tuple(f"/{path}/" for path in omitted) + ("/.dfs-pull-",) * bool(omitted)
+    original, copy = (
+        {path: it[::2] for path, it in tree.items() if not f"{path}/".startswith(skipped)} for tree in trees
+    )
+    assert copy == original
+    return omitted
 
 
 @pytest.mark.parametrize("seed", SEEDS)

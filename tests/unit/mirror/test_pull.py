@@ -176,7 +176,7 @@ def test_verification_finds_and_replaces_wrong_and_lost_data(sites, clusters, mo
     source.put_many({f"{root}/small": b"x" * 5000, f"{root}/large": os.urandom(1_100_000)})
     sites.snapshot()
     with monkeypatch.context() as patched:
-        patched.setattr(SourceReader, "read_files", lambda *_: [bytes(5000)])
+        patched.setattr(SourceReader, "read_files", lambda _, files, __: (bytes(5000) for _ in files))
         patched.setattr(SourceReader, "read_ranges", lambda *given: [bytes(len(it)) for it in given[3]])
         sites.pull()
     assert sites.checked(sites.pull(verify=True)).differences == ("large", "small")
@@ -300,27 +300,6 @@ def test_equal_versions_in_two_clusters_are_different_content(sites, clusters):
     namespaces[0].next_id = namespaces[1].next_id = max(it.next_id for it in namespaces)  # as in two new clusters
     assert source.put(b"one", path, mtime_ms=1).version == target.put(b"two", path, mtime_ms=1).version
     assert sites.mirror().received_size == 3
-
-
-def test_replacing_hard_links_counts_towards_the_size_of_a_batch(sites, monkeypatch):
-    names, sizes = [f"{sites.root}/{number}" for number in range(40)], []
-    sites.source.touch(names[0])
-    for name in names[1:]:
-        sites.source.link(names[0], name)
-    sites.mirror()
-    sites.source.put_many(dict.fromkeys(names, b""), overwrite=True)
-    monkeypatch.setattr(m, "PULLED_CHANGES_MAX", 50)
-    sites.requests.before = lambda it: sizes.append(len(getattr(it, "changes", ())))
-    sites.mirror()
-    assert max(sizes) == 4
-
-
-def test_a_path_that_no_snapshot_could_hold_does_not_block_a_promotion(mirrored):
-    path = (mirrored.root + f"/{'x' * 200}" * 21)[: 4096 - len("/.snapshot/s1000")]
-    mirrored.source.put(b"x", path, parents=True)
-    with pytest.raises(errors.InvalidName, match="cannot pull 'xxx"):
-        mirrored.mirror()
-    assert promote(mirrored.target, mirrored.root).rolled_back_to == "s1000"
 
 
 @SAVES

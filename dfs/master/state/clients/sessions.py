@@ -47,6 +47,7 @@ _LEVEL_1_STATUS_FIELDS = 11  # fields of a FileStatus at feature level 1
 _LEVEL_1_DELETE_FIELDS = 5  # fields of a DeleteReply at feature level 1
 _LEVEL_3_FAILURE_FIELDS = 3  # fields of a FileFailure up to feature level 3
 _LEVEL_4_WRITE_BACK_FIELDS = 5  # fields of a WriteBackReply at feature level 4
+_LEVEL_4_MIRROR_FIELDS = 9
 _MANY = m.CommitManyReply.type_code.to_bytes(TYPE_SIZE, "big")
 _FILES = m.CommitFilesReply.type_code.to_bytes(TYPE_SIZE, "big")
 
@@ -224,6 +225,10 @@ def _earlier_result(reply: m.Message, level: int) -> bytes | None:
     fields: tuple[object, ...]
     if isinstance(reply, m.WriteBackReply):
         fields = msgspec.structs.astuple(reply)[:_LEVEL_4_WRITE_BACK_FIELDS]
+    elif isinstance(reply, m.PullReply):
+        fields = reply.serial, reply.failure
+    elif isinstance(reply, m.ListMirrorsReply):
+        fields = [msgspec.structs.astuple(it)[:_LEVEL_4_MIRROR_FIELDS] for it in reply.entries], reply.has_more
     elif isinstance(reply, m.CommitManyReply | m.CommitFilesReply) and reply.failures and level < LEVEL_FAILURE_DETAILS:
         failures = [msgspec.structs.astuple(failure)[:_LEVEL_3_FAILURE_FIELDS] for failure in reply.failures]
         fields = tuple(failures if field is reply.failures else field for field in msgspec.structs.astuple(reply))

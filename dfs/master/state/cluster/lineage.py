@@ -15,6 +15,7 @@ import msgspec
 from dfs.master.state.table import UNCHANGED, IncarnationEnd, Table
 from dfs.master.state.tree.namespace import FIRST_ID
 from dfs.master.state.tree.nodes import File
+from dfs.net.messages import Position, branch_of
 
 IDS_PER_MS: Final = 1000  # ten times the fastest rate of allocation; the result is exact in JSON until the year 2255
 SKIP_MIN: Final = 1 << 32
@@ -49,6 +50,13 @@ class Lineage:
         self.skipped = (*self.skipped, *end.reserved[-SKIPPED_MAX // 2 :])[-SKIPPED_MAX:]
         self.gaps = ((gaps[0][0], gaps[1][1]), *gaps[2:]) if len(gaps) > GAPS_MAX else gaps
         self.base_ms = end.base_ms
+
+    def position(self, change_count: int) -> Position:
+        """Return the position of a change. Copies of the state that have parted before it give different results."""
+        return Position(change_count, branch_of(self.branches, change_count))
+
+    def has_passed(self, position: Position) -> bool:
+        return position.change_count <= self.change_count and self.position(position.change_count) == position
 
     def choose_salt(self, clock_ms: int, incarnation: int) -> None:
         digest = blake2b(f"{clock_ms} {incarnation}".encode(), digest_size=8).digest()

@@ -68,15 +68,7 @@ def link(parts: StateParts, command: m.Link) -> m.StatReply:
     if is_same_file(parts, file, target.node):
         return stat_reply(target)
     count = len(source.aliases) + 1 + (not is_nameless)
-    if count > m.LINKS_MAX or count * extents.weight(file.extents) > extents.EXTENTS_MAX:
-        raise errors.LimitExceeded(
-            f"{shown(command.source)} cannot have {count} hard links: the limit is {m.LINKS_MAX} links, and "
-            f"{extents.EXTENTS_MAX} extents summed over all links",
-            links="full",
-        )
-    replaced_size = stored_size_of(target.node) if target.node else 0
-    parts.quotas.check((Growth(target, int(target.node is None), stored_size_of(file) - replaced_size),))
-    parts.require_total(int(target.node is None), stored_size_of(file) - replaced_size)
+    check_new_name(parts, file, count, command.source, target)
     if target.node is not None:
         parts.namespace.discard(target, parts.now_us)
     if is_nameless:
@@ -86,6 +78,19 @@ def link(parts: StateParts, command: m.Link) -> m.StatReply:
     else:
         parts.namespace.add_name(source, target, parts.now_us)
     return stat_reply(target)
+
+
+def check_new_name(parts: StateParts, file: File, count: int, source: str, target: ResolvedPath) -> None:
+    """Raise unless the limits and quotas allow `target` as one of `count` names of the file at `source`."""
+    if count > m.LINKS_MAX or count * extents.weight(file.extents) > extents.EXTENTS_MAX:
+        raise errors.LimitExceeded(
+            f"{shown(source)} cannot have {count} hard links: the limit is {m.LINKS_MAX} links, and "
+            f"{extents.EXTENTS_MAX} extents summed over all links",
+            links="full",
+        )
+    replaced_size = stored_size_of(target.node) if target.node else 0
+    parts.quotas.check((Growth(target, int(target.node is None), stored_size_of(file) - replaced_size),))
+    parts.require_total(int(target.node is None), stored_size_of(file) - replaced_size)
 
 
 @mutation(

@@ -22,7 +22,7 @@ from dfs.errors import (
     LimitExceeded,
     NotADirectory,
 )
-from dfs.feature_level import LEVEL_FIRST, LEVEL_INODES, LEVEL_NAMES
+from dfs.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_FIRST, LEVEL_INODES, LEVEL_NAMES
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.tree_commands import stat_reply
 from dfs.master.state.operations.declarations import Change, mutation
@@ -163,11 +163,13 @@ def check_new_snapshot(parts: StateParts, path: str, name: str, directory: Direc
     snapshot_dir = parts.snapshots.snapshot_dir(path)
     if snapshot_dir is not None and name in snapshot_dir.created_ms:
         raise AlreadyExists(f"{shown(path)} has a snapshot {shown(name)} already; choose another name, or remove it")
-    if parts.level >= LEVEL_NAMES:
+    if parts.level >= LEVEL_ANY_SNAPSHOT:  # a restore reaches the entries whose paths in the snapshot are too long
+        split(join(join(path, SNAPSHOTS), name))
+    elif parts.level >= LEVEL_NAMES:
         check_names(join(join(path, SNAPSHOTS), name), directory)
     if parts.snapshots.count - replaced >= SNAPSHOTS_MAX:
         raise LimitExceeded(error_texts.TOO_MANY_SNAPSHOTS(limit=SNAPSHOTS_MAX))
-    if parts.snapshots.stored_size + directory.stored_size > SIZE_TOTAL_MAX:
+    if parts.level < LEVEL_ANY_SNAPSHOT and parts.snapshots.stored_size + directory.stored_size > SIZE_TOTAL_MAX:
         raise LimitExceeded(error_texts.SNAPSHOTS_TOO_LARGE(limit=SIZE_TOTAL_MAX))
 
 

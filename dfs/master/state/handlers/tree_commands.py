@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from dfs import errors
 from dfs.feature_level import (
+    LEVEL_ANY_SNAPSHOT,
     LEVEL_ATTRIBUTES,
     LEVEL_EARLY_TIMES,
     LEVEL_EMPTIED_DIRECTORIES,
@@ -51,7 +52,7 @@ from dfs.master.state.tree.quotas import Growth
 from dfs.net import messages as m
 from dfs.net.attributes import DIRECTORY_MODE, WHITEOUT_MODE, copied, new_entry, new_file
 from dfs.net.parts import TIME_MS_MIN, TIME_NOW, Kind, NewAttributes, split_time
-from dfs.paths import ROOT, SNAPSHOTS, join, shown
+from dfs.paths import ROOT, SNAPSHOTS, join, shown, split
 
 EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
 
@@ -238,7 +239,11 @@ def check_movable(parts: StateParts, source: str, target: str, node: Node, *, is
     if parts.level >= LEVEL_NAMES and isinstance(node, Directory):
         check_names(target, node)
         for path, content in parts.snapshots.below(source):
-            check_names(join(target + path, SNAPSHOTS), content)
+            if parts.level < LEVEL_ANY_SNAPSHOT:
+                check_names(join(target + path, SNAPSHOTS), content)
+            else:
+                for name, _ in content.directories():
+                    split(join(join(target + path, SNAPSHOTS), name))
 
 
 def _needs_to_copy(request: m.Copy) -> Sequence[Need]:

@@ -9,7 +9,7 @@ from itertools import islice
 from dfs.errors import NotADirectory
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import File
-from dfs.master.state.tree.snapshots import SnapshotDirectory
+from dfs.master.state.tree.snapshots import NO_NOTES, SnapshotDirectory
 from dfs.net import messages as m
 from dfs.paths import is_below, shown
 
@@ -17,17 +17,19 @@ from dfs.paths import is_below, shown
 def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
     if isinstance(parts.find(query.path), File):
         raise NotADirectory(f"{shown(query.path)} is a file; only directories have snapshots")
-    snapshots = parts.snapshots.snapshot_dir(query.path)
+    snapshots, lineage = parts.snapshots.snapshot_dir(query.path), parts.lineage
+    history = lineage.position(lineage.change_count), not (query.earlier is None or lineage.has_passed(query.earlier))
     if snapshots is None:
-        return m.ListOriginsReply((), False, parts.calendar_ms)
+        return m.ListOriginsReply((), False, parts.calendar_ms, *history)
     roots, has_more = snapshots.content.entries.page(query.after, m.MIRRORS_PAGE_MAX)
     found = []
     for name, root in roots:
         status, origin = parts.snapshots.status(query.path, name), snapshots.origins.get(name)
         facts = f"{name}/{status.created_ms}/{root.inode}/{root.ctime_us}/{status.file_count}/{status.size}"
         own_id = blake2b(facts.encode(), digest_size=16).hexdigest()
-        found.append(m.IdentifiedSnapshot(status, own_id if origin is None else origin.snapshot_id, origin))
-    return m.ListOriginsReply(tuple(found), has_more, parts.calendar_ms)
+        snapshot_id = own_id if origin is None else origin.snapshot_id
+        found.append(m.IdentifiedSnapshot(status, snapshot_id, origin, parts.snapshots.notes(query.path, name)))
+    return m.ListOriginsReply(tuple(found), has_more, parts.calendar_ms, *history)
 
 
 def mirror_statuses(parts: StateParts) -> Iterator[m.MirrorStatus]:
@@ -45,7 +47,7 @@ def mirror_status(path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:
     origins = snapshots.origins
     latest = max(origins.values(), key=lambda origin: origin.serial)
     name = max(origins.keys() - {m.PULL_PROGRESS}, key=lambda name: origins[name].serial, default="")
-    pulled_ms = snapshots.created_ms.get(name, 0)
+    pulled_ms, notes = snapshots.created_ms.get(name, 0), snapshots.notes.get(name, NO_NOTES)
     return m.MirrorStatus(
         directory=path,
         source=latest.source,
@@ -56,4 +58,7 @@ def mirror_status(path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:
         is_incomplete=m.PULL_PROGRESS in origins,
         is_promoted=latest.is_promoted,
         saved_count=sum(name.startswith(m.LOCAL_CHANGES) for name in snapshots.created_ms),
+        kept_count=sum(name.startswith(m.LOST_AT_SOURCE) for name in snapshots.created_ms),
+        missing_count=notes.missing_count,
+        missing=notes.missing,
     )

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from dfs.ids import ServerId
 from dfs.master.state.content.chunkmap import Tally
 from dfs.master.state.parts import NODES_MAX, StateParts
-from dfs.net.parts import SpaceStatus
+from dfs.net.parts import SIZE_TOTAL_MAX, SpaceStatus
 
 
 def space_status(parts: StateParts, live: Collection[ServerId] | None, coded: Iterable[Tally] = ()) -> SpaceStatus:
@@ -43,7 +43,7 @@ def tallied_space(parts: StateParts, replicated: Collection[Tally], coded: Itera
         under_replicated_live=under_live,
         missing=missing,
         snapshot_count=parts.snapshots.count,
-        snapshot_size=parts.snapshots.size,
+        snapshot_size=min(parts.snapshots.size, SIZE_TOTAL_MAX),
         single=single,
         inline_count=len(parts.chunks.inline),
         inline_size=parts.chunks.inline.size,

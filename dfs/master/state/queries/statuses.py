@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from dfs.master.state.content.extents import count as extent_count
 from dfs.master.state.tree.nodes import File, Node
-from dfs.net.parts import SYSTEM_XATTRS, FileStatus, Kind
+from dfs.net.parts import SIZE_TOTAL_MAX, SYSTEM_XATTRS, FileStatus, Kind
 from dfs.paths import (
     INODE_MARK,
 )
@@ -16,6 +16,8 @@ from dfs.paths import (
 
 def status_of(path: str, node: Node, *, with_xattrs: bool = False) -> FileStatus:
     status = statuses_of(((path, node),), with_xattrs=with_xattrs)[0]
+    if status.stored_size > SIZE_TOTAL_MAX:  # only the sum of a directory's snapshots can be
+        return replace(status, size=min(status.size, SIZE_TOTAL_MAX), stored_size=SIZE_TOTAL_MAX)
     return replace(status, link_count=0) if path.startswith(INODE_MARK) else status
 
 

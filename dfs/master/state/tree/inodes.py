@@ -57,10 +57,11 @@ class InodeIndex:
 
     def _split(self, number: int, added: int) -> None:
         """Split an index block between two inodes. Inodes added in ascending order leave full blocks behind."""
-        rows = [(int(row[: row.index(b"/")], 16), row) for row in self._blocks[number].split(b"\0")[1:-1]]
-        inodes = sorted({inode for inode, _ in rows})
-        if len(inodes) == 1:
+        block = self._blocks[number]
+        if block.count(b"\0%x/" % added) == block.count(b"\0") - 1:  # all are hard links of one file
             return
+        rows = [(int(row[: row.index(b"/")], 16), row) for row in block.split(b"\0")[1:-1]]
+        inodes = sorted({inode for inode, _ in rows})
         first = added if added == inodes[-1] and number == len(self._blocks) - 1 else inodes[len(inodes) // 2]
         self._firsts.insert(number + 1, first)
         self._blocks[number : number + 1] = [

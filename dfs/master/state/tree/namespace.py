@@ -302,6 +302,9 @@ class Namespace:
             detached = detached or path
         return detached
 
+    def has_other_live_path(self, inode: int, path: str) -> bool:
+        return any(other != path and not is_detached(other) for other in self._paths(inode))
+
     def _paths(self, inode: int) -> Iterator[str]:
         """Yield the paths of an inode, oldest name first."""
         if inode == ROOT_INODE:

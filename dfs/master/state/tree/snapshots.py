@@ -16,11 +16,12 @@ from dfs.errors import NotFound
 from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.master.state.tree.namespace import descend
 from dfs.master.state.tree.nodes import Directory, Node, account
-from dfs.net.messages.mirrors import Origin
+from dfs.net.messages.mirrors import Origin, PullNotes
 from dfs.net.parts import SnapshotStatus
 from dfs.paths import check_name, is_below, shown
 
 SNAPSHOTS_MAX = 10_000  # per cluster; in the worst case each one ends up holding a full copy of its tree's metadata
+NO_NOTES: Final = PullNotes()
 
 
 @dataclass(slots=True, eq=False)
@@ -30,6 +31,7 @@ class SnapshotDirectory:
     content: Directory
     created_ms: dict[str, int] = field(default_factory=dict)
     origins: dict[str, Origin] = field(default_factory=dict)  # of those that were pulled from another cluster
+    notes: dict[str, PullNotes] = field(default_factory=dict)  # of some of the pulled ones
 
 
 class SnapshotTable:
@@ -119,6 +121,14 @@ class SnapshotTable:
     def set_origin(self, path: str, name: str, origin: Origin) -> None:
         self._snapshot_dirs[path].origins[name] = origin
 
+    def notes(self, path: str, name: str) -> PullNotes:
+        return self._snapshot_dirs[path].notes.get(name, NO_NOTES)
+
+    def set_notes(self, path: str, name: str, notes: PullNotes) -> None:
+        self._snapshot_dirs[path].notes.pop(name, None)
+        if notes != NO_NOTES:
+            self._snapshot_dirs[path].notes[name] = notes
+
     def remove(self, path: str, name: str, now_ms: int) -> Directory:
         """Remove a snapshot and return its root. The snapshot directory is removed with its last snapshot."""
         root, snapshot_dir = self.get(path, name), self._snapshot_dirs[path]
@@ -127,6 +137,7 @@ class SnapshotTable:
         snapshot_dir.content.entries_changed(now_ms * 1000)
         del snapshot_dir.created_ms[name]
         snapshot_dir.origins.pop(name, None)
+        snapshot_dir.notes.pop(name, None)
         if not snapshot_dir.created_ms:
             del self._snapshot_dirs[path]
         self._count(root, -1)
@@ -258,4 +269,47 @@ SNAPSHOT_ORIGINS: Final = Table[SnapshotTable, OriginRow](
     on_rollback=UNCHANGED,
     on_incarnation_end=UNCHANGED,
     on_directory_rename=UNCHANGED,  # an origin is stored with its snapshot, which `SNAPSHOT_ROOTS` moves
+)
+
+
+class NotesRow(msgspec.Struct, frozen=True, array_like=True):
+    """What the pull of a snapshot has recorded."""
+
+    directory: str
+    name: str
+    notes: PullNotes
+
+
+class NotesRows(msgspec.Struct, frozen=True, array_like=True, tag=210):
+    rows: list[NotesRow]  # sorted by directory and name; absent before LEVEL_PULL_NOTES
+
+
+def _notes_rows(snapshots: SnapshotTable) -> Iterator[tuple[int, NotesRow]]:
+    for path, snapshot_dir in snapshots.snapshot_dirs():
+        for name, notes in sorted(snapshot_dir.notes.items()):
+            size = sum(len(it.path) + len(it.reason) for it in notes.missing)
+            yield 48 + len(path) + len(name) + size, NotesRow(path, name, notes)
+
+
+def _restore_notes(snapshots: SnapshotTable, row: NotesRow) -> None:
+    require(row.name in snapshots.origins(row.directory), "notes of a snapshot that was not pulled")
+    snapshots.set_notes(row.directory, row.name, row.notes)
+
+
+def _check_notes(snapshots: SnapshotTable) -> None:
+    for path, snapshot_dir in snapshots.snapshot_dirs():
+        assert snapshot_dir.notes.keys() <= snapshot_dir.origins.keys(), f"{path}: notes have no pulled snapshot"
+
+
+SNAPSHOT_NOTES: Final = Table[SnapshotTable, NotesRow](
+    piece=NotesRows,
+    export_name="snapshot_notes",
+    export_fields={},
+    rows=_notes_rows,
+    restore=_restore_notes,
+    check_invariants=_check_notes,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,  # as for an origin
 )

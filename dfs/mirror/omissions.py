@@ -1,0 +1,53 @@
+"""The entries that a pull leaves out, so that they stop nothing else. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import accumulate
+from typing import Final
+
+from dfs import errors
+from dfs.formatting import count_text
+from dfs.net import messages as m
+from dfs.paths import shown
+
+LOST_DATA: Final = (errors.ChunkCorrupt, errors.ChunkNotFound, errors.StaleReplica, errors.DiskFailed)
+ENTRY_ERRORS: Final = (*LOST_DATA, errors.QuotaExceeded, errors.LimitExceeded, errors.InvalidName, errors.HasSnapshots)
+_TEXT_MAX: Final = 500  # characters of a recorded path or reason
+
+
+class Omissions:
+    """The errors by relative path. A directory stands for its contents. Unless `are_allowed`, each error is raised."""
+
+    def __init__(self, *, are_allowed: bool) -> None:
+        self._are_allowed = are_allowed
+        self.errors: dict[str, errors.DfsError] = {}
+
+    def __contains__(self, path: object) -> bool:
+        return isinstance(path, str) and self.cause(path) is not None
+
+    def cause(self, path: str) -> errors.DfsError | None:
+        """Return the error of an entry, or of a directory above it."""
+        above = accumulate(path.split("/"), "{}/{}".format) if self.errors else ()
+        return next((self.errors[it] for it in above if it in self.errors), None)
+
+    def add(self, path: str, error: errors.DfsError) -> None:
+        """Record the failure of an entry. Raise it if it concerns the whole pull."""
+        if path in self:
+            return
+        if not isinstance(error, ENTRY_ERRORS) or not (self._are_allowed and path):
+            raise type(error)(f"cannot pull {shown(path or '.')}: {error.message}", **error.details)
+        self.errors[path] = error
+
+    def recorded(self) -> tuple[m.MissingEntry, ...]:
+        """Return the first entries, as many as a snapshot can record."""
+        entries = [m.MissingEntry(path[:_TEXT_MAX], it.message[:_TEXT_MAX]) for path, it in self.errors.items()]
+        sizes = accumulate(1 + len(it.path) + len(it.reason) for it in entries)
+        return tuple(it for it, size in zip(entries, sizes, strict=True) if size <= m.MISSING_SIZE_MAX)
+
+
+def summary(failures: Mapping[str, errors.DfsError], verb: str, outcome: str) -> errors.DfsError:
+    """Return the first error, with the number of the others."""
+    (path, error), *others = failures.items()
+    more = f" and {count_text(len(others), 'other entry', 'other entries')}" if others else ""
+    return type(error)(f"cannot {verb} {shown(path)}{more}; {outcome}: {error.message}", **error.details)

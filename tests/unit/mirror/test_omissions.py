@@ -1,0 +1,188 @@
+"""One entry that cannot be pulled stops nothing else."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from dfs import errors
+from dfs.client.namespace import core_of
+from dfs.health.fsck import classify_chunk
+from dfs.mirror import PullEvents, Retention, promote
+from dfs.mirror.omissions import LOST_DATA
+from dfs.mirror.site import Site
+from dfs.net import messages as m
+from dfs.net.parts import SIZE_TOTAL_MAX
+from tests.support.in_process.mirror import picture, zero_block
+
+pytestmark = pytest.mark.guarantee("One bad entry stops nothing else")
+KIB = 1024
+
+
+class Events(PullEvents):
+    def __init__(self):
+        self.paths, self.size = [], 0
+
+    def omitted(self, path, reason):
+        self.paths.append(path)
+
+    def received(self, size):
+        self.size += size
+
+
+def pull_partly(sites, error, **options):
+    events = Events()
+    with pytest.raises(error, match="has everything else"):
+        sites.pull(events=events, **options)
+    status = sites.status()
+    assert ([it.path[:400] for it in status.missing], status.is_incomplete) == (
+        [it[:400] for it in events.paths],
+        False,
+    )
+    return events
+
+
+def content(sites, name):
+    return sites.target.read_file(f"{sites.root}/{name}")[1]
+
+
+def test_a_damaged_file_keeps_its_older_version_and_the_rest_survives_a_failover(sites, clusters):
+    source, root = sites.source, sites.root
+    source.put(b"old", f"{root}/log")
+    whole = sites.mirror(retention=Retention(last=1)).snapshot
+    source.link(source.put(os.urandom(100 * KIB), f"{root}/log", overwrite=True).path, f"{root}/same")
+    source.put(b"signed", f"{root}/contract")
+    name, sites.timeout_s = sites.snapshot(), 0.5
+    zero_block(clusters[0], source, f"{root}/log")
+    for _ in range(2):
+        assert pull_partly(sites, LOST_DATA, verify=True).paths == ["log", "same"]
+        assert sites.names() == [whole, name]
+    assert promote(sites.target, root).missing == ("log", "same")
+    assert (content(sites, "log"), content(sites, "contract")) == (b"old", b"signed")
+
+
+def test_files_without_a_replica_cost_one_timeout(sites, clusters):
+    source, root, state = sites.source, sites.root, clusters[0].masters[0].state
+    source.put_many({f"{root}/{number}": os.urandom(6 * KIB) for number in range(60)})
+    located = (core_of(source).ask(m.Locate(f"{root}/{number}"), m.LocateReply) for number in range(60))
+    for handle in {it.extents[0].handle for it in located}:
+        state.parts.chunks.drop_replica(handle, clusters[0].chunk_servers[0].store.server_id)
+    source.put(b"x", f"{root}/intact")
+    sites.snapshot()
+    sites.timeout_s = 0.5
+    with pytest.raises(errors.ChunkNotFound, match="and 59 other entries"):
+        sites.pull()
+    assert sites.requests.counts["Locate"] < 3 * 60  # a timeout repeats the lookup
+    assert (content(sites, "intact"), sites.status().missing_count) == (b"x", 60)
+
+
+def test_a_failure_of_the_link_omits_nothing(sites, monkeypatch):
+    def fail(*_, **__):
+        raise errors.ConnectionFailed("the link is down", handle="00")
+
+    sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f")
+    sites.snapshot()
+    monkeypatch.setattr("dfs.client.read.chunks.ReplicaReader.read", fail)
+    monkeypatch.setattr("dfs.client.read.chunks.ReplicaReader.read_range", fail)
+    with pytest.raises(errors.ConnectionFailed):
+        sites.pull()
+    assert sites.names() == [m.PULL_PROGRESS]
+
+
+def test_the_intact_beginning_of_a_damaged_file_is_sent_once(sites):
+    sites.source.put(os.urandom(1024 * KIB), f"{sites.root}/large")
+    name = sites.snapshot()
+    with sites.damaged("large", offset=900 * KIB):
+        assert [pull_partly(sites, errors.ChunkCorrupt).size for _ in range(2)] == [896 * KIB, 0]
+    result = sites.checked(sites.pull())
+    assert (result.received_size, sites.names(), sites.status().missing) == (128 * KIB, [name, f"{name}.1"], ())
+
+
+def test_a_file_beyond_the_quota_leaves_its_room_to_others_and_is_not_sent_again(sites):
+    source, root = sites.source, sites.root
+    sites.target.quotas.set(sites.target.make_directory(root).path, stored_size=300 * KIB)
+    source.put_many({f"{root}/a": os.urandom(1024 * KIB), f"{root}/b": os.urandom(200 * KIB), f"{root}/c": b"c"})
+    sites.snapshot()
+    assert pull_partly(sites, errors.QuotaExceeded).paths == ["a"]
+    assert pull_partly(sites, errors.QuotaExceeded).size == 0
+    assert sorted(picture(sites.target, root)) == ["", "/b", "/c"]
+    sites.target.quotas.clear(root)
+    sites.checked(sites.pull())
+
+
+def test_a_directory_stands_for_its_contents_and_their_hard_links(sites):
+    source, root = sites.source, sites.root
+    source.put_many({f"{root}/{name}/f": b"x" for name in "ab"}, parents=True)
+    sites.mirror()
+    sites.target.quotas.set(f"{root}/a", names=1)
+    source.put_many({f"{root}/a/new/{name}": b"x" for name in "fg"}, parents=True)
+    source.make_directory(f"{root}/b/c/d", parents=True)
+    source.link(f"{root}/a/new/f", f"{root}/b/c/d/link")
+    sites.snapshot()
+    assert pull_partly(sites, errors.QuotaExceeded).paths == ["a/new", "b/c/d/link"]
+
+
+def test_a_directory_with_snapshots_stays(sites):
+    sites.source.make_directory(f"{sites.root}/d")
+    sites.mirror()
+    sites.target.snapshots.create(f"{sites.root}/d", "own")
+    sites.source.delete(f"{sites.root}/d", recursive=True)
+    sites.source.put_many({f"{sites.root}/{name}": b"x" for name in "de"})
+    sites.snapshot()
+    assert pull_partly(sites, errors.HasSnapshots).paths == ["d"]
+    assert content(sites, "e") == b"x"
+
+
+@pytest.mark.parametrize("name", ["x" * 200, "x"], ids=["long", "deep"])
+def test_paths_at_the_limit_stop_neither_snapshots_nor_pulls(sites, name):
+    source, root = sites.source, sites.root
+    path = (root + f"/{name}" * 511)[:4096].rstrip("/")
+    source.put(b"deep", path, parents=True)
+    source.put(b"x", f"{root}/f")
+    snapshot = sites.snapshot()
+    assert all(path.startswith(f"{root}/{it}") for it in pull_partly(sites, errors.InvalidName, verify=True).paths)
+    assert content(sites, "f") == b"x"
+    assert sum(len(page.files) for page in source.inspection.survey(f"{root}/.snapshot/{snapshot}", page_size=7)) == 2
+    source.delete(f"{root}/{name}", recursive=True)
+    source.rename(root, moved := root.replace("m", "n"))
+    source.snapshots.restore(moved, snapshot)
+    assert source.read_file(moved + path.removeprefix(root))[1] == b"deep"
+
+
+def test_a_huge_sparse_file_prevents_no_snapshot(sites):
+    source, root = sites.source, sites.root
+    source.truncate(source.touch(f"{root}/sparse").path, SIZE_TOTAL_MAX // 2)
+    for _ in range(70):
+        sites.snapshot()
+    assert source.stat(f"{root}/.snapshot").size == source.cluster_status().space.snapshot_size == SIZE_TOTAL_MAX
+    assert len([*source.list(f"{root}/.snapshot")]) == 70
+    source.delete(f"{root}/sparse", skip_trash=True)
+
+
+def test_verification_replaces_every_file_in_a_damaged_chunk(sites, clusters):
+    root, target = sites.root, sites.target
+    sites.source.put_many({f"{root}/{name}": os.urandom(size * KIB) for name, size in (("a", 64), ("b", 30))})
+    sites.mirror()
+    zero_block(clusters[1], target, f"{root}/a")
+    sites.target_timeout_s = 0.5
+    assert sites.checked(sites.pull(verify=True)).differences == ("a", "b")
+    (page,) = target.inspection.survey(root, with_tokens=True)
+    findings = target.inspection.verify(root, page)
+    assert all(classify_chunk(chunk, page.servers, findings, frozenset()).is_healthy for chunk in page.chunks)
+
+
+def test_verification_goes_on_after_a_file_that_the_source_has_lost(sites):
+    sites.source.put_many({f"{sites.root}/{name}": b"x" for name in "ab"})
+    sites.mirror()
+    with sites.damaged("a"), pytest.raises(errors.ChunkCorrupt, match="cannot verify 'a'; all other entries were"):
+        sites.pull(verify=True)
+
+
+def test_a_target_that_cannot_record_an_omission_fails_the_pull(sites, monkeypatch):
+    monkeypatch.setattr(Site, "takes_notes", False)
+    sites.source.put(b"x", f"{sites.root}/f")
+    sites.snapshot()
+    with sites.damaged("f"), pytest.raises(errors.ChunkCorrupt, match="cannot pull 'f': damaged"):
+        sites.pull()
+    assert sites.names() == [m.PULL_PROGRESS]
