@@ -10,9 +10,11 @@ from msgspec.structs import replace
 from dfs.errors import Conflict
 from dfs.health.codes import Code, Effect
 from dfs.health.diagnosis import diagnose
+from dfs.health.fsck import classify_chunk, promised_racks
 from dfs.health.observation import Observation
 from dfs.ids import id_text
 from dfs.master.erasure.plan import Job, PlannedGroup
+from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.state import file_extents
 from dfs.master.state.commands import HoldFile
 from dfs.net import messages as m
@@ -278,6 +280,22 @@ async def test_the_replicas_of_a_wiped_server_do_not_count_for_a_new_leader(clus
     cluster.elect()
     await cluster.step(5)
     assert codes(cluster) == {Code.CHUNKS_UNDER_REPLICATED}
+    page, servers = await cluster.ask(m.SurveyFiles("/", "", 0, 100)), cluster.master.cluster_status.current().servers
+    verdict = classify_chunk(page.chunks[0], page.servers, {}, promised_racks(servers))
+    assert (verdict.good_count, verdict.is_healthy) == (2, False)
+
+
+@simulated("aabbcc", dead_after_s=60.0)
+async def test_a_new_leader_sends_no_decoder_to_a_wiped_server(cluster):
+    group = await convert(cluster, "4+2", 4)
+    cluster.paused.add("repair")
+    wiped = homes_of(cluster, group)[0]
+    wiped.destroy()
+    cluster.add_server(wiped.rack, wiped.number)
+    cluster.elect()
+    await cluster.step(5)
+    locations = GroupLocations(cluster.parts, cluster.master.view, cluster.master.clock.monotonic())
+    assert not locations.member(group.data[0], cluster.chunks.view(group.data[0]), b"").fallbacks
 
 
 @simulated("abc")

@@ -33,7 +33,7 @@ from dfs.master.deletion.trust import Doubt
 from dfs.master.healing.reports import Reports
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.servers.view import ClusterView, Liveness, replaced_servers, room_of
+from dfs.master.servers.view import ClusterView, Liveness, room_of
 from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.commands import DiscardBackups, DropBackup, FinishBackup, PinExport, StageBackup, UnpinExports
 from dfs.master.state.operations.declarations import request
@@ -532,9 +532,9 @@ class BackupCoordinator:
 
     def _servers(self) -> list[Server]:
         view, now_s, registered = self._view, self._clock.monotonic(), self._state.parts.servers.all()
-        replaced, servers = replaced_servers(registered, view), []
+        servers = []
         for server in registered:
-            seen, liveness = view.get(server.server_id), view.liveness(server.server_id, now_s)
+            seen, liveness = view.get(server.server_id), view.replica_liveness(server, now_s)
             is_responsive = seen is not None and seen.has_heartbeat and liveness is Liveness.ALIVE
             is_responsive = is_responsive and not view.is_unreachable(server.server_id)
             room = 0 if seen is None else room_of(seen)
@@ -544,8 +544,8 @@ class BackupCoordinator:
                     server.name,
                     server.address,
                     server.rack,
-                    is_live=liveness is not Liveness.DEAD and server.server_id not in replaced,
-                    is_staying=not server.is_leaving and server.server_id not in replaced,
+                    is_live=liveness is not Liveness.DEAD,
+                    is_staying=not server.is_leaving and not view.is_replaced(server),
                     is_reachable=is_responsive and seen is not None and seen.level >= LEVEL_BACKUPS,
                     room=room,
                     shortfall=shortfall(seen.capacity, seen.free, room, self._config.chunk_size) if seen else 0,

@@ -65,7 +65,7 @@ class ServerTable:
     def index(self, server_id: ServerId) -> int | None:
         index = self._indexes.get(server_id)
         if index is None and (server := self._state.parts.servers.get(server_id)) is not None:
-            liveness = Liveness.ALIVE if self._view is None else self._view.liveness(server_id, self._now_s)
+            liveness = Liveness.ALIVE if self._view is None else self._view.replica_liveness(server, self._now_s)
             index = self._indexes[server_id] = len(self._infos)
             is_slow = self._view is not None and self._view.is_slow(server_id)
             rank = _READ_ORDER.index(liveness) + (SLOW_PENALTY if is_slow or server.is_leaving else 0)

@@ -600,7 +600,7 @@ class TailCoordinator:
             server = self._state.parts.servers.get(server_id)
             if server is None or server.is_leaving or now_ms < server.maintenance_until_ms:
                 return False
-            if self._view.liveness(server_id, now_s) is Liveness.DEAD:
+            if self._view.replica_liveness(server, now_s) is Liveness.DEAD:
                 return False
         return True
 

@@ -60,7 +60,10 @@ class GroupLocations:
         return [server_id for server_id in (*chunk.servers, *damaged) if not self._is_dead(server_id)]
 
     def _is_dead(self, server_id: ServerId) -> bool:
-        return self._view is not None and self._view.liveness(server_id, self._now_s) is Liveness.DEAD
+        if self._view is None:
+            return False
+        server = self._parts.servers.get(server_id)
+        return server is None or self._view.replica_liveness(server, self._now_s) is Liveness.DEAD
 
     def _is_responsive(self, server_id: ServerId) -> bool:
         view = self._view

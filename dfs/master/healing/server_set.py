@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from dfs.ids import ServerId
 from dfs.master.deletion.garbage import headroom
 from dfs.master.healing.placement import RackIndex
-from dfs.master.servers.view import ClusterView, Liveness, ServerView, replaced_servers, room_of, why_ineligible
+from dfs.master.servers.view import ClusterView, Liveness, ServerView, room_of, why_ineligible
 from dfs.master.state.views import RegisteredServer
 
 
@@ -114,12 +114,11 @@ def make_server_set(
     `confirmed` are the servers whose full chunk report this leader has processed. `unverified` are those whose replicas
     may differ from the chunk map.
     """
-    replaced = replaced_servers(servers, view)
     members = []
     for server in servers:
         seen = view.get(server.server_id)
-        liveness = view.liveness(server.server_id, now_s)
-        is_replaced, is_reachable = server.server_id in replaced, not view.is_unreachable(server.server_id)
+        liveness = view.replica_liveness(server, now_s)
+        is_replaced, is_reachable = view.is_replaced(server), not view.is_unreachable(server.server_id)
         if is_replaced:  # a different server ID runs at its address, so its data is gone
             availability = Availability.LOST
         else:
@@ -138,7 +137,7 @@ def make_server_set(
                 is_responsive=liveness is Liveness.ALIVE and is_reachable and not view.is_slow(server.server_id),
                 is_confirmed=server.server_id in confirmed,
                 is_staying=not (server.is_leaving or is_replaced),
-                is_known=is_replaced or liveness is Liveness.DEAD or (seen is not None and seen.has_heartbeat),
+                is_known=liveness is Liveness.DEAD or (seen is not None and seen.has_heartbeat),
                 is_verified=server.server_id not in unverified,
                 is_reachable=is_reachable,
                 kept_free=0 if seen is None else _kept_free(seen, chunk_size),

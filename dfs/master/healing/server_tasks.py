@@ -39,10 +39,10 @@ class LivenessTask:
         if pause_s > PAUSE_DETECTION_RUNS * self.interval_s:
             log.warning("master_stood_still", seconds=pause_s)
             self._view.discount_pause(pause_s, now_s)
-        server_ids = [server.server_id for server in self._state.parts.servers.all()]
+        servers = self._state.parts.servers
         # Computed at most once, because a whole rack can die at the same time.
-        space = cache(lambda: space_status(self._state.parts, self._view.offered(server_ids, now_s)))
-        for transition in self._view.transitions(server_ids, now_s):
+        space = cache(lambda: space_status(self._state.parts, self._view.counted(servers.all(), now_s)))
+        for transition in self._view.transitions(servers, now_s):
             self._log_transition(transition, now_s, space)
         slower, recovered = self._view.update_slow_servers(now_s)
         for event, changed in (("server_slow", slower), ("server_prompt_again", recovered)):

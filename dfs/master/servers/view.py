@@ -324,12 +324,26 @@ class ClusterView:
         self._last_liveness.pop(server_id, None)
 
     def offered(self, server_ids: Iterable[ServerId], now_s: float) -> set[ServerId]:
-        """Return the servers among `server_ids` that are not dead, and so are offered to readers."""
+        """Return the servers among `server_ids` that are not dead. To count replicas, use `counted`."""
         return {server_id for server_id in server_ids if self.liveness(server_id, now_s) is not Liveness.DEAD}
 
-    def counted(self, servers: Collection[RegisteredServer], now_s: float) -> set[ServerId]:
-        """Return the servers whose replicas count as protection: they are neither dead nor replaced."""
-        return self.offered((it.server_id for it in servers), now_s) - replaced_servers(servers, self)
+    def is_replaced(self, server: RegisteredServer) -> bool:
+        """Return whether a different server ID now uses this server's address."""
+        if (seen := self._servers.get(server.server_id)) is not None:
+            return seen.is_replaced
+        successor = self._servers.get(self._by_address.get(server.address, server.server_id))
+        return successor is not None and successor.address == server.address
+
+    def replica_liveness(self, server: RegisteredServer, now_s: float) -> Liveness:
+        """Return the liveness by which a server's replicas are read and counted. A replaced server is DEAD at once.
+
+        For a new leader, `liveness` still awaits such a server, which may only have moved to another address.
+        """
+        return Liveness.DEAD if self.is_replaced(server) else self.liveness(server.server_id, now_s)
+
+    def counted(self, servers: Iterable[RegisteredServer], now_s: float) -> set[ServerId]:
+        """Return the servers whose replicas count as protection."""
+        return {it.server_id for it in servers if self.replica_liveness(it, now_s) is not Liveness.DEAD}
 
     def transitions(self, server_ids: Iterable[ServerId], now_s: float) -> list[Transition]:
         """Return the liveness changes of `server_ids` (the registered servers) since the last call."""
@@ -345,14 +359,7 @@ class ClusterView:
 
 def replaced_servers(servers: Collection[RegisteredServer], view: ClusterView) -> set[ServerId]:
     """Return the servers whose address is now used by a different server ID."""
-    seen = {server.server_id: view.get(server.server_id) for server in servers}
-    running = {known.address for known in seen.values() if known is not None}
-    return {
-        server.server_id
-        for server in servers
-        if ((known := seen[server.server_id]) is None and server.address in running)
-        or (known is not None and known.is_replaced)
-    }
+    return {server.server_id for server in servers if view.is_replaced(server)}
 
 
 def why_ineligible(server: RegisteredServer, view: ClusterView, now_s: float, wall_ms: int, size: int = 1) -> str:
