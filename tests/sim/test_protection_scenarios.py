@@ -13,6 +13,7 @@ from dfs.health.diagnosis import diagnose
 from dfs.health.fsck import classify_chunk, promised_racks
 from dfs.health.observation import Observation
 from dfs.ids import id_text
+from dfs.master.compaction.compactor import SALVAGE_RETRY_S, Compactor
 from dfs.master.erasure.plan import Job, PlannedGroup
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.state import file_extents
@@ -242,6 +243,30 @@ async def test_a_salvage_without_servers_is_reported(cluster):
     homes[1].destroy()
     homes[2].destroy()
     await wait_until(cluster, lambda: "cannot be saved" in cluster.master.cluster_status.current().compaction.error)
+
+
+@simulated("abc")
+async def test_a_blocked_salvage_stays_reported_and_resumes_on_an_idle_cluster(cluster):
+    def error():
+        return cluster.master.cluster_status.current().compaction.error
+
+    (handle,) = await cluster.put("/f", [MIB])
+    await cluster.put("/other", [MIB])
+    await cluster.step(5)
+    await cluster.ask(m.SetMaintenance("c1", 3 * SALVAGE_RETRY_S))
+    for server in cluster.servers:
+        server.corrupt(handle, BLOCKS[1])
+        server.verify(handle)
+    with patch("dfs.master.compaction.compactor.log") as log:
+        await wait_until(cluster, lambda: "cannot be saved" in error())
+        assert (await cluster.ask(m.Compact("/", b"r" * 16, is_repack=True))).is_done
+        assert "cannot be saved" in error()
+        with patch.object(Compactor, "_pass", autospec=True, side_effect=Compactor._pass) as passes:
+            await cluster.step(2 * SALVAGE_RETRY_S)
+    assert 1 <= passes.call_count <= 3
+    assert [call.args for call in log.warning.call_args_list] == [("salvage_blocked",)]
+    await cluster.step(2 * SALVAGE_RETRY_S + 5)
+    assert (len(handles_of(cluster, "/f")), error()) == (3, "")
 
 
 @simulated("aabbcc")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -51,6 +52,7 @@ RUNS_MAX: Final = 64  # runs on request; a finished one is kept while there is r
 PASSES_MAX: Final = 16  # of one run on request
 UNREADABLE_S: Final = 600.0  # how long a chunk that could not be read is left alone
 UNREADABLE_MAX: Final = 10_000
+SALVAGE_RETRY_S: Final = 30.0  # a salvage that found no servers is repeated this often, even if the state is unchanged
 HOLDS_RECHECK_MS: Final = 3_600_000  # an unchanged state is surveyed this often, because holds expire
 FULL_SIZE_MIN: Final = 256 * 1024  # a full cluster uses chunks of a quarter of the disk reserve, but at least this
 
@@ -106,7 +108,8 @@ class Compactor:
         self._surveyed_s = self._survey_duration_s = self._due_s = 0.0
         self._is_surveying = False
         self._left_size = self._copied_size = self._chunk_count = 0
-        self._error = ""
+        self._error = ""  # of the last background pass
+        self._retry_s = math.inf  # when to repeat a blocked salvage
 
     def component(self) -> Component:
         return Component(handlers={m.Compact: self.compact, m.SurveySpace: self.survey_space}, tasks=[self])
@@ -235,12 +238,27 @@ class Compactor:
         files = self._fingerprint(), coverage_fingerprint(state.parts, self._clock.wall_ms())
         seen = files, self._mover.live_servers(), self._mover.is_full(), len(self._unreadable), hour
         damaged = self._mover.partly_lost()
-        if now_s < self._due_s or (seen, damaged) == self._settled:
+        if now_s < self._due_s or ((seen, damaged) == self._settled and now_s < self._retry_s):
             return
-        run = Run()
-        async with self._lock:
-            is_left = await self._pass(self._plan_background, run)
+        run, self._settled = Run(), None
+        try:
+            async with self._lock:
+                is_left = await self._pass(self._plan_background, run)
+        except DfsError as error:
+            if self._leadership.is_leader:
+                self._error = error.message
+            raise
         self._settled = None if is_left or run.size or run.chunk_count else (seen, damaged)
+        if run.blocked or not (is_left and self._has_requests()):  # an interrupted pass may not have tried the salvage
+            self._record_salvage(run.blocked)
+
+    def _record_salvage(self, blocked: str) -> None:
+        """Report why a salvage found no servers, and schedule its retry. With "", clear both."""
+        error = blocked and f"the readable blocks of a damaged chunk cannot be saved: {blocked}"
+        if blocked and error != self._error:
+            log.warning("salvage_blocked", reason=blocked)
+        self._error = error
+        self._retry_s = self._clock.monotonic() + SALVAGE_RETRY_S if blocked else math.inf
 
     def _plan_background(self, planner: Planner) -> list[Job]:
         """Saving data is repair, so it goes first, and does not depend on the `compaction` setting."""
@@ -260,15 +278,10 @@ class Compactor:
             if jobs:
                 async with self._host.start_worker(self._leadership, WORKER) as worker:
                     is_complete = await self._run_jobs(worker, jobs, run, copied)
-        except DfsError as error:
-            if run.polled_s is None and self._leadership.is_leader:
-                self._error = error.message
-            raise
         finally:
             self._state.on_share, self._is_in_pass, self._left_size = None, False, 0
             if self._chunk_count > count:
                 log.info("compacted", chunks=self._chunk_count - count, size=self._copied_size - size)
-        self._error = run.blocked and f"the readable blocks of a damaged chunk cannot be saved: {run.blocked}"
         return summary.is_partial or not is_complete
 
     def chunks_to_rewrite(self) -> set[ChunkHandle]:
