@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -133,5 +134,24 @@ async def test_a_task_whose_reply_was_lost_does_not_run_again(cluster):
     request = m.SetMaintenance("c1", 600.0, b"run")
     reply = await cluster.ask(request)
     await follow(cluster, m.SetMaintenance("c1", 0.0))
+    await cluster.step(60)
     assert await cluster.ask(request) == reply
     assert not cluster.parts.servers.get(cluster.servers[0].server_id).maintenance_until_ms
+
+
+async def runs_again(cluster, run):
+    """Return whether a request with this ID starts a maintenance, which the caller has ended."""
+    await cluster.ask(m.SetMaintenance("c1", 600.0, run))
+    return bool(cluster.parts.servers.get(cluster.servers[0].server_id).maintenance_until_ms)
+
+
+@simulated("abc")
+async def test_the_oldest_result_is_dropped_at_each_limit(cluster):
+    for limit, value in (("RESULTS_MAX", 2), ("RESULTS_SIZE_MAX", 2500), ("RESULT_KEPT_S", 5)):
+        runs = [os.urandom(1000) for _ in range(3)]
+        with patch(f"dfs.master.admin.tasks.{limit}", value):
+            for run in runs:
+                await cluster.ask(m.SetMaintenance("c1", 600.0, run))
+                await cluster.step(2)
+            await cluster.ask(m.SetMaintenance("c1", 0.0))
+            assert [await runs_again(cluster, run) for run in reversed(runs)] == [False, False, True], limit

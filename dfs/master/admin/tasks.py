@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -36,7 +36,9 @@ KINDS: Final = (
 TASKS_MAX: Final = 64
 TASK_TIMEOUT_S: Final = 3600.0  # for the steps of a task that wait for the masters
 WAIT_SHARE: Final = 0.75  # of its time, which a request spends waiting for its task
-RESULT_KEPT_S: Final = 10.0  # for a client that has not fetched it yet, or whose reply was lost
+RESULT_KEPT_S: Final = 1800.0  # as long as a client may repeat its request, whose reply may have been lost
+RESULTS_MAX: Final = 1024
+RESULTS_SIZE_MAX: Final = 8 * 1024 * 1024  # encoded, with their requests
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,12 +48,18 @@ class _Task:
     future: asyncio.Task[m.Message]
 
 
+class _KeptResult(NamedTuple):
+    size: int
+    expiry: asyncio.TimerHandle
+
+
 class AdminTasks:
     """A new run, such as a command that was interrupted and typed again, may join the latest task."""
 
     def __init__(self, state: MasterState, backups: BackupCoordinator, removal: Removal) -> None:
         self._state, self._backups, self._removal = state, backups, removal
         self._by_run: dict[bytes, _Task] = {}
+        self._kept: dict[bytes, _KeptResult] = {}  # the finished runs of `_by_run`, oldest first
         self._latest: _Task | None = None
         self._running: set[asyncio.Task[m.Message]] = set()
 
@@ -59,7 +67,8 @@ class AdminTasks:
         return Component(interceptors=[Interceptor(KINDS, lambda _: True, self._serve)], on_leadership=self._reset)
 
     def _reset(self) -> None:
-        self._by_run.clear()
+        for run, task in list(self._by_run.items()):
+            self._forget(run, task.future)
         self._latest = None
 
     async def _serve(self, message: Any, context: RequestContext, handler: Handler) -> m.Message:
@@ -71,9 +80,7 @@ class AdminTasks:
             request = replace(message, run=b"")
             task, how = self._joinable(request) or self._start(request, context, handler), "started"
             self._by_run[message.run] = self._latest = task
-            task.future.add_done_callback(
-                lambda done: done.get_loop().call_later(RESULT_KEPT_S, self._forget, message.run, done)
-            )
+            task.future.add_done_callback(lambda done: self._keep(message, done))
         await asyncio.wait([task.future], timeout=WAIT_SHARE * context.deadline.remaining_s())
         if not task.future.done():
             return m.ErrorReply.of(Overloaded(self._progress(message), **{IN_PROGRESS: how}))
@@ -104,9 +111,24 @@ class AdminTasks:
         future.add_done_callback(self._running.discard)
         return _Task(message, self._state.parts.lineage.change_count, future)
 
+    def _keep(self, message: Any, done: asyncio.Future[m.Message]) -> None:
+        """Keep the result of a run until it expires. Beyond the limits, drop the oldest results, but never this one."""
+        if (task := self._by_run.get(message.run)) is None or task.future is not done:
+            return
+        size = len(m.encode(message)) + (0 if done.cancelled() or done.exception() else len(m.encode(done.result())))
+        while self._kept and (
+            len(self._kept) >= RESULTS_MAX or size + sum(it.size for it in self._kept.values()) > RESULTS_SIZE_MAX
+        ):
+            oldest = next(iter(self._kept))
+            self._forget(oldest, self._by_run[oldest].future)
+        expiry = done.get_loop().call_later(RESULT_KEPT_S, self._forget, message.run, done)
+        self._kept[message.run] = _KeptResult(size, expiry)
+
     def _forget(self, run: bytes, future: asyncio.Future[m.Message]) -> None:
         if (task := self._by_run.get(run)) is not None and task.future is future:
             del self._by_run[run]
+            if (kept := self._kept.pop(run, None)) is not None:
+                kept.expiry.cancel()  # the timer refers to the result
 
     def _progress(self, message: m.Message) -> str:
         match message:
