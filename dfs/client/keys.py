@@ -12,8 +12,9 @@ from dfs import paths
 from dfs.client.calls.attributes import creator
 from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.clock import SYSTEM_CLOCK, Deadline
-from dfs.errors import InvalidArgument, Unsupported
+from dfs.errors import DeadlineExceeded, InvalidArgument, Unsupported
 from dfs.feature_level import LEVEL_KEYS
+from dfs.ids import ServerId
 from dfs.net import messages as m
 from dfs.net.key_file import KeyFile
 from dfs.net.security.access_key import KEY_ID_SIZE
@@ -21,6 +22,7 @@ from dfs.net.security.auth import ClusterKey
 
 NEW_CLUSTER_POLL_S: Final = 0.1  # polling interval while a new cluster raises its feature level
 HEARTBEAT_POLL_S: Final = 0.1
+HEARTBEATS_AWAITED: Final = 2  # the second heartbeat shows that the reply to the first has arrived
 
 
 def parse_rights(rights: str | Iterable[str]) -> m.KeyRights:
@@ -85,16 +87,34 @@ class Keys(Caller):
         return self._change(lambda call: m.EnableKey(call, name), m.KeyReply).key
 
     def wait_for_servers(self) -> None:
-        """Wait until the running chunk servers know of the changes to keys so far."""
-        deadline = Deadline.after(self._timeout_s)
-        for _ in range(2):  # the second heartbeat shows that the reply to the first has arrived
-            begun_s = time.monotonic()
-            while not deadline.has_passed:
-                time.sleep(HEARTBEAT_POLL_S)
-                waited_s = time.monotonic() - begun_s
-                servers = self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).servers
-                if all(it.heartbeat_age_s < waited_s for it in servers if it.state in ("alive", "slow")):
-                    break
+        """Wait until all chunk servers that are not dead know of the changes to keys so far.
+
+        Raise `DeadlineExceeded`, which names the remaining servers, after the client's timeout.
+        """
+        deadline, first = Deadline.after(self._timeout_s), self._heartbeat_counts()
+        while True:
+            time.sleep(HEARTBEAT_POLL_S)
+            counts = self._heartbeat_counts()
+            first = {it: count for it, count in first.items() if count <= counts.get(it, 0)}  # others registered again
+            waiting = [
+                it.info.name
+                for it in self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).servers
+                if it.info.is_alive
+                and counts.get(it.info.server_id, 0) < first.get(it.info.server_id, 0) + HEARTBEATS_AWAITED
+            ]
+            if not waiting:
+                return
+            if deadline.has_passed:
+                raise DeadlineExceeded(
+                    f"these chunk servers did not confirm the changes to access keys within {self._timeout_s:g} s, "
+                    f"and may refuse an enabled key until their next heartbeat: {', '.join(waiting)}"
+                )
+
+    def _heartbeat_counts(self) -> dict[ServerId, int]:
+        counts = {it.server_id: it.heartbeat_count for it in self._ask(m.GetReport(), m.GetReportReply).loads}
+        if any(count < 0 for count in counts.values()):
+            raise Unsupported("the leader cannot tell which chunk servers know of changes to keys; upgrade the masters")
+        return counts
 
     def revoke(self, name: str, *, key_id: bytes = b"") -> m.KeyRecord:
         """Invalidate a key permanently and release its locks. With `key_id`, only if the key has that ID."""

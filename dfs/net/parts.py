@@ -613,6 +613,7 @@ class ServerLoad(Part, frozen=True, array_like=True):
     copying: int  # copy orders queued or running on the server
     deleting: int  # delete orders that the leader has queued for it
     scrub: ScrubStatus
+    heartbeat_count: int = -1  # answered since it last registered; -1 from a master of an earlier release
 
 
 class HealingRules(Part, frozen=True, array_like=True):

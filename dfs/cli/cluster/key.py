@@ -177,15 +177,17 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
     since, and rotate one that was rotated since: enabling it would make its old secret valid again.
     """
     failures, keys = cli.failures(), []
-    for name in names:
-        with failures.catch():
-            keys.append(cli.client.keys.enable(name))
-    if keys:
-        cli.client.keys.wait_for_servers()
-    if as_json:
-        output.print_json_array(map(key_json, keys))
-    else:
-        output.lines(f"enabled access key {key.name}" for key in keys)
+    try:
+        for name in names:
+            with failures.catch():
+                keys.append(cli.client.keys.enable(name))
+        if keys:
+            cli.client.keys.wait_for_servers()
+    finally:  # an error does not undo the keys that are already enabled
+        if not as_json:
+            output.lines(f"enabled access key {key.name}" for key in keys)
+        elif keys or failures.count:
+            output.print_json_array(map(key_json, keys))
     failures.finish()
 
 

@@ -114,6 +114,7 @@ class Diagnosis:
         await self._leadership.barrier(context.deadline)
         config, now_s = self._config, self._clock.monotonic()
         waiting = {server_id: len(queue) for server_id, queue in self._reports.delete_queues().items()}
+        answered = {server_id: session.heartbeat_count for server_id, session in self._reports.sessions.items()}
         views = [(server.server_id, self._view.get(server.server_id)) for server in self._state.parts.servers.all()]
         loads = tuple(
             ServerLoad(
@@ -123,6 +124,7 @@ class Diagnosis:
                 len(seen.copying),
                 waiting.get(server_id, 0),
                 seen.scrub,
+                answered.get(server_id, 0),
             )
             for server_id, seen in views
             if seen is not None and seen.has_heartbeat

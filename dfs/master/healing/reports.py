@@ -246,6 +246,7 @@ class Reports:
         if has_ended and self._healing.plan_more and len(self._healing.copies.of(server_id)) < COPIES_LOW:
             await self._healing.plan_more()  # otherwise the server would idle until the next repair run
         copies, rate_max = self._copy_orders(server_id) if self._leadership.is_leader else ((), 0)
+        session.heartbeat_count += 1
         return m.HeartbeatReply(
             must_register=False,
             must_report=session.must_report(now_s),

@@ -17,6 +17,7 @@ class ServerSession:
     def __init__(self) -> None:
         self.queue = DeleteOrders()
         self.recent = RecentChanges()
+        self.heartbeat_count = 0  # heartbeats that were answered in full
         self.needs_report = True
         self.reported_s = 0.0  # when its last full report was complete
         self.receiver: ReportReceiver | None = None
