@@ -24,7 +24,7 @@ from dfs.s3.protocol.payload import Payload
 from dfs.s3.protocol.request import S3Request
 from dfs.s3.public_access import PublicAccess
 
-_OWNER_RIGHTS: Final = KeyRights.READ | KeyRights.LIST | KeyRights.WRITE
+OWNER_RIGHTS: Final = KeyRights.READ | KeyRights.LIST | KeyRights.WRITE
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class Context:
     @contextmanager
     def _changing_settings(self) -> Iterator[None]:
         """Authorize a change. The gateway makes it with the cluster secret, so the masters do not check the rights."""
-        if not self._covers_bucket or self.account.record.rights & _OWNER_RIGHTS != _OWNER_RIGHTS:
+        if not self._covers_bucket or self.account.record.rights & OWNER_RIGHTS != OWNER_RIGHTS:
             raise S3Error(
                 "AccessDenied",
                 "Changing a bucket's settings needs the rights read, list and write on the whole bucket.",

@@ -165,13 +165,18 @@ def find_key(node: DfsClient, choice: Choice) -> KeyRecord:
     if choice.key:
         return named_key(choice, node.keys.list())
     try:
-        return node.keys.get(_own_key_id(choice))
+        return node.keys.get(_own_key_id(choice.access_key_id))
     except NotFound:
         raise ConfigError(f"{choice.source}: no S3 gateway has started with these credentials yet") from None
 
 
-def _own_key_id(choice: Choice) -> bytes:
-    return hashlib.sha256(f"dfs s3 credentials {choice.access_key_id}".encode()).digest()[:KEY_ID_SIZE]
+def _own_key_id(access_key_id: str) -> bytes:
+    return hashlib.sha256(f"dfs s3 credentials {access_key_id}".encode()).digest()[:KEY_ID_SIZE]
+
+
+def is_own_key(name: str, key_id: bytes) -> bool:
+    """Whether a gateway gives this name and ID to the key of the credentials in its environment."""
+    return name == f"s3-{key_id.hex()}" or (name.startswith("s3-") and key_id == _own_key_id(name.removeprefix("s3-")))
 
 
 def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
@@ -180,7 +185,7 @@ def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
     Its ID is derived from the chosen ID. The masters accept an ID once, so concurrent gateways create one key, and no
     gateway can create a revoked key again.
     """
-    key_id = _own_key_id(choice)
+    key_id = _own_key_id(choice.access_key_id)
     names = f"s3-{choice.access_key_id}", f"s3-{key_id.hex()}"
     for name in [name for name in names if choice.secret not in name]:  # names are logged, and IDs may equal secrets
         with suppress(NotFound):

@@ -1,4 +1,4 @@
-"""The survey of bucket settings for `dfs doctor`, which has no other way to know where the buckets are.
+"""The survey of bucket settings for `dfs doctor` and saved settings, which have no other way to find the buckets.
 
 A gateway records its root in an extended attribute of `/`. The survey lists those directories and nothing below them.
 """
@@ -41,7 +41,7 @@ def survey_settings(node: DfsClient) -> list[BucketSetting]:
     """Return the policies and lifecycle rules of all buckets, with their keys. `node` holds the cluster secret."""
     found = [
         (bucket, kind, setting.key_id)
-        for bucket, status in islice(_entries(node), ENTRIES_MAX)
+        for bucket, status in islice(root_entries(node), ENTRIES_MAX)
         for kind, setting in settings_of(status).items()
         if kind in _ACTING
     ]
@@ -58,7 +58,8 @@ def _roots(node: DfsClient) -> list[str]:
     return [*sorted(recorded - {paths.ROOT}), paths.ROOT]
 
 
-def _entries(node: DfsClient) -> Iterator[tuple[str, FileStatus]]:
+def root_entries(node: DfsClient) -> Iterator[tuple[str, FileStatus]]:
+    """Yield the path and status of each entry of the gateways' roots. The directories among them are the buckets."""
     for root in _roots(node):
         with suppress(InvalidName, NotFound, NotADirectory, LinkLoop):  # the directory is no longer a root
             for entry in node.list(root, with_xattrs=True):

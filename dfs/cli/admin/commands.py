@@ -22,6 +22,7 @@ from dfs.cli.admin.report import admin_report
 from dfs.cli.admin.restore import admin_import, admin_restore
 from dfs.cli.admin.rollback import admin_accept_rollback
 from dfs.cli.admin.servers import SERVER_COMMANDS
+from dfs.cli.admin.settings import admin_settings
 from dfs.cli.admin.time_reset import admin_reset_time
 from dfs.cli.admin.verify import verify_masters
 from dfs.cli.cluster.encryption import plaintext_connection_lines
@@ -58,6 +59,7 @@ for _subcommand in (
     admin_restore,
     admin_report,
     admin_reset_time,
+    admin_settings,
 ):
     admin_command.add_command(_subcommand)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import re
 import struct
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
@@ -19,6 +20,7 @@ KEY_SECRET_SIZE: Final = 32
 GENERATION_MAX: Final = 2**32 - 1
 SECRET_NUMBER_MAX: Final = 255
 
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 _IDENTITY = struct.Struct(f"<{KEY_ID_SIZE}sI")  # key ID, generation
 
 
@@ -48,6 +50,15 @@ class AccessKey:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("an access key cannot be pickled, because that would expose its secret; use a key file")
+
+
+def check_key_name(name: str) -> None:
+    """Raise `InvalidArgument` unless an access key can have this name. Such a name is also a safe file name."""
+    if not _NAME.fullmatch(name):
+        raise InvalidArgument(
+            f"invalid key name {name[:80]!r}: use 1 to 64 ASCII letters, digits and the characters . _ @ -, "
+            "starting with a letter or digit"
+        )
 
 
 def derive_secret(derivation_key: bytes, key_id: bytes, generation: int) -> bytes:

@@ -5,7 +5,6 @@ Each handler validates first and then modifies the state, so a handler that rais
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from msgspec.structs import replace
@@ -22,10 +21,9 @@ from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
 from dfs.net.attributes import creator_of
 from dfs.net.parts import NewAttributes
-from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, SECRET_NUMBER_MAX
+from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, SECRET_NUMBER_MAX, check_key_name
 from dfs.paths import shown
 
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 _ALL_RIGHTS: Final = sum(m.KeyRights)
 
 
@@ -42,11 +40,7 @@ _ALL_RIGHTS: Final = sum(m.KeyRights)
 )
 def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
     """Add a key, and create its directory if it is missing."""
-    if not _NAME.fullmatch(command.name):
-        raise InvalidArgument(
-            f"invalid key name {command.name[:80]!r}: use 1 to 64 ASCII letters, digits and the characters . _ @ -, "
-            "starting with a letter or digit"
-        )
+    check_key_name(command.name)
     if len(command.key_id) != KEY_ID_SIZE or not any(command.key_id) or parts.keys.get(command.key_id):
         raise InvalidArgument(f"the ID of a new access key must be {KEY_ID_SIZE} random bytes")
     if not 0 < command.rights <= _ALL_RIGHTS:
