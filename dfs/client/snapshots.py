@@ -8,11 +8,13 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 
+from msgspec.structs import replace
+
 from dfs import paths
 from dfs.client.diff import trees
 from dfs.client.diff.pages import MasterDiffer, changed_ranges
 from dfs.client.diff.trees import Listing as Listing  # noqa: PLC0414 - part of the API
-from dfs.client.rpc.masters import Caller, Calls, Masters
+from dfs.client.rpc.masters import Caller, Calls, Masters, Progress
 from dfs.errors import InvalidArgument, NotFound, Unsupported
 from dfs.feature_level import LEVEL_MIRRORS
 from dfs.net import messages as m
@@ -74,6 +76,26 @@ class Snapshots(Caller):
             if not reply.has_more or not reply.entries:
                 return
             after = reply.entries[-1].directory, reply.entries[-1].name
+
+    def space(self, *, progress: Progress = None) -> m.SnapshotSpace:
+        """Have the leader compute how much space each snapshot of the cluster holds. This needs the cluster secret.
+
+        The time grows with the number of files; `progress` is called while it lasts. Raise `Unsupported` if the leader
+        runs release 0.4 or an earlier one.
+        """
+        entries: tuple[m.SnapshotUsage, ...] = ()
+        while True:
+            after = (entries[-1].snapshot.directory, entries[-1].snapshot.name) if entries else ("", "")
+            try:
+                reply = self._run_task(m.MeasureSnapshots(*after), m.MeasureSnapshotsReply, progress)
+            except Unsupported:
+                raise Unsupported(
+                    "the leader runs a release that cannot measure single snapshots; upgrade the masters, or see "
+                    "`dfs df` for the total"
+                ) from None
+            entries += reply.space.entries
+            if not reply.has_more:
+                return replace(reply.space, entries=entries)
 
     def set_schedule(
         self,

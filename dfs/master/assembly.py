@@ -27,6 +27,7 @@ from dfs.master.admin.disk_calls import DiskCalls
 from dfs.master.admin.disks import DiskAdministration
 from dfs.master.admin.master_status import MasterStatusReporter
 from dfs.master.admin.members import MemberAdministration
+from dfs.master.admin.snapshot_space import SnapshotMeasurer
 from dfs.master.admin.statistics import Statistics
 from dfs.master.admin.strays import StrayAdministration
 from dfs.master.admin.tasks import AdminTasks
@@ -176,6 +177,7 @@ class Master:
         encoder = GroupEncoder(state, view, reports, leadership, connections, rng)
         mover = Mover(state, view, locator, leadership, key, self.healing, encoder)
         self.compactor = Compactor(state, leadership, mover, trust, host)
+        self.snapshot_space = SnapshotMeasurer(state, leadership, host)
         builder = GroupBuilder(state, view, self.monitor, locator, leadership, encoder, rng)
         self.erasure = ErasureCoordinator(
             state, view, reports, self.monitor, leadership, self.compactor, self.backups, builder, host
@@ -283,6 +285,7 @@ class Master:
             self.administration.component(),
             self.disks.component(),
             self.strays.component(),
+            self.snapshot_space.component(),
             self.upgrade.component(),
             MasterAdmin(self.log, leadership, self.backups).component(),
             MemberAdministration(state, leadership, self.log, self.connections).component(),

@@ -32,6 +32,7 @@ KINDS: Final = (
     m.BalanceServers,
     m.DrainDisk,
     m.DeleteStrays,
+    m.MeasureSnapshots,
 )
 TASKS_MAX: Final = 64
 TASK_TIMEOUT_S: Final = 3600.0  # for the steps of a task that wait for the masters
@@ -95,7 +96,7 @@ class AdminTasks:
         is_unchanged = (
             self._state.level >= LEVEL_ID_SKIPS and task.change_count == self._state.parts.lineage.change_count
         )
-        return task if is_unchanged or not isinstance(request, m.TakeBackup) else None
+        return task if is_unchanged or not isinstance(request, m.TakeBackup | m.MeasureSnapshots) else None
 
     def _start(self, message: m.Message, context: RequestContext, handler: Handler) -> _Task:
         async def run() -> m.Message:
@@ -136,4 +137,6 @@ class AdminTasks:
                 return f"the leader is {self._backups.progress}"
             case m.RemoveServer():
                 return f"the leader is {self._removal.progress}"
+            case m.MeasureSnapshots():
+                return "the leader is measuring the snapshots"
         return "the leader is examining the chunks and the chunk servers"

@@ -24,6 +24,7 @@ from dfs.net.messages.relocations import *
 from dfs.net.messages.repair import *
 from dfs.net.messages.schedules import *
 from dfs.net.messages.servers import *
+from dfs.net.messages.snapshot_space import *
 from dfs.net.messages.statistics import *
 from dfs.net.messages.tails import *
 from dfs.net.messages.transport import *
