@@ -195,6 +195,12 @@ def parent(path: str) -> str:
     return path.rpartition("/")[0] or ROOT
 
 
+def ancestry(path: str) -> list[str]:
+    """Return the root, the other ancestors of a stored path, and the path itself, in this order."""
+    names = split(path)
+    return ["/" + "/".join(names[:depth]) for depth in range(len(names) + 1)]
+
+
 def basename(path: str) -> str:
     """Return the last component of a stored path, `""` for the root."""
     return path.rpartition("/")[2]

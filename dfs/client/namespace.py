@@ -14,6 +14,7 @@ from dfs.client.calls.attributes import creator, normalized_status
 from dfs.client.calls.locks import LockCalls
 from dfs.client.calls.trees import TreeCalls
 from dfs.client.calls.undelete import undelete
+from dfs.client.calls.versions import Version, find_versions
 from dfs.client.core import Core
 from dfs.errors import AlreadyExists, DfsError, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_INODES
@@ -160,10 +161,10 @@ class NamespaceCalls(LockCalls, TreeCalls):
     def delete(
         self, path: AnyPath, *, recursive: bool = False, skip_trash: bool = False, version: int = 0
     ) -> m.DeleteReply:
-        """Move a file, or with `recursive` a directory tree, to the trash. `skip_trash` deletes it permanently.
+        """Move a file, or with `recursive` a directory tree, to the trash. `skip_trash` bypasses the trash.
 
-        A name of a file that has other hard links is removed without going to the trash. A nonzero `version` is a
-        precondition: raise `Conflict` if the file has a different version.
+        Snapshots keep their versions. A name of a file that has other hard links is removed without going to the trash.
+        A nonzero `version` is a precondition: raise `Conflict` if the file has a different version.
         """
         path = paths.normalise(path)
         self._require_condition(version)
@@ -227,6 +228,16 @@ class NamespaceCalls(LockCalls, TreeCalls):
         path, new = paths.normalise(path), creator()
         return self._change(lambda call: m.Touch(call, path, mtime_ms, no_create, new), m.StatReply).status
 
+    def versions(self, path: AnyPath, *, with_trash: bool = True, with_absent: bool = False) -> Iterator[Version]:
+        """Yield the versions of a path in the trash and in the snapshots of it and of its ancestors, newest first.
+
+        The path need not exist. Symbolic links are followed, but renames are not. A file that has not changed has a
+        version in each snapshot. `with_absent` adds the snapshots that lack the path, without a status. An access key
+        needs the list right, and gets nothing from the snapshots above its directory.
+        """
+        root = self._ask(m.GetKey(), m.KeyReply).key.root if self._core.access.uses_key else paths.ROOT
+        yield from find_versions(self._ask, paths.normalise(path), root, with_trash=with_trash, with_absent=with_absent)
+
     # --- trash --------------------------------------------------------------------------------------------
 
     def undelete(
@@ -263,7 +274,10 @@ class NamespaceCalls(LockCalls, TreeCalls):
             after = reply.after or reply.entries[-1].trash_id
 
     def empty_trash(self, trash_id: int = 0) -> m.EmptyTrashReply:
-        """Permanently delete one trash entry, or all if `trash_id` is 0; return their count and total size."""
+        """Delete one trash entry, or all if `trash_id` is 0; return their count and total size.
+
+        The size includes data that snapshots or copies still hold, and that is therefore not freed.
+        """
         count = size = 0
         while True:
             reply = self._change(lambda call: m.EmptyTrash(call, trash_id), m.EmptyTrashReply)

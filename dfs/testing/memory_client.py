@@ -21,6 +21,7 @@ from dfs import __version__, checksum, paths
 from dfs.client import FileChecksum
 from dfs.client.calls.attributes import kept_time_ns, kept_time_us
 from dfs.client.calls.undelete import undelete
+from dfs.client.calls.versions import Version
 from dfs.client.rpc.connections import ClusterAccess
 from dfs.errors import (
     AlreadyExists,
@@ -42,6 +43,7 @@ from dfs.net.parts import (
     QuotaStatus,
     ServerInfo,
     ServerStatus,
+    SnapshotStatus,
     SpaceStatus,
     TrashEntry,
 )
@@ -96,7 +98,11 @@ class MemoryQuotas:
 
 
 class MemorySnapshots:
-    """A fake of `DfsClient.snapshots` that reports no schedules."""
+    """A fake of `DfsClient.snapshots` that reports no snapshots and no schedules."""
+
+    def list(self, path: str = "/") -> Iterator[SnapshotStatus]:
+        paths.normalise(path)
+        yield from ()
 
     def schedules(self, path: str = "/") -> Iterator[ScheduleStatus]:
         paths.normalise(path)
@@ -428,6 +434,17 @@ class MemoryClient(MemoryPacking):
         self._check("list_trash", "")
         yield from [item.entry for item in self._trash]
 
+    def versions(self, path: str, *, with_trash: bool = True, with_absent: bool = False) -> Iterator[Version]:  # noqa: ARG002 - snapshots are not supported
+        path = paths.normalise(path)
+        with self._lock:
+            self._check("versions", path)
+            found = [
+                Version(path, item.entry.deleted_ms, self._status(path, node, item.nodes), trash_entry=item.entry)
+                for item in self._trash
+                if with_trash and (node := item.nodes.get(path)) is not None
+            ]
+        yield from reversed(found)
+
     def empty_trash(self, trash_id: int = 0) -> EmptyTrashReply:
         self._check("empty_trash", "")
         gone = [item for item in self._trash if trash_id in (0, item.entry.trash_id)]
@@ -516,7 +533,8 @@ class MemoryClient(MemoryPacking):
         prefix = "/" if path == "/" else path + "/"
         return [key for key in self.nodes if key == path or key.startswith(prefix)]
 
-    def _status(self, path: str, node: Node) -> FileStatus:
+    def _status(self, path: str, node: Node, nodes: dict[str, Node] | None = None) -> FileStatus:
+        """Return the status of a node of `nodes`, by default the live tree."""
         if node.content is not None:
             size = len(node.content)
             extents = 1 if size else 0
@@ -529,7 +547,7 @@ class MemoryClient(MemoryPacking):
             tables = [self.nodes, *(item.nodes for item in self._trash)]
             link_count = sum(other is node for table in tables for other in table.values())
             return msgspec.structs.replace(status, link_count=link_count)
-        below = [self.nodes[key] for key in self._below(path) if key != path]
+        below = [child for key, child in (nodes or self.nodes).items() if key != path and paths.is_below(key, path)]
         files = [child for child in below if child.content is not None]
         size = sum(len(child.content or b"") for child in files)
         stored = sum(len(child.content or b"") * child.replication for child in files)

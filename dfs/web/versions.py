@@ -1,41 +1,37 @@
-"""The versions of a path in snapshots, and restoring one. The file API lists and reads the content of snapshots."""
+"""The versions of a path, and restoring one from a snapshot. The file API lists and reads the content of snapshots."""
 
 from __future__ import annotations
 
 import stat
-from contextlib import suppress
 from typing import Final
 
 from dfs import paths
-from dfs.client import DfsClient
 from dfs.client.snapshots import name_for_now
-from dfs.documents import Json, fields, file_json
-from dfs.errors import NotADirectory, NotFound
-from dfs.net.parts import SnapshotStatus
+from dfs.documents import Json, fields, file_json, trash_entry_json
+from dfs.errors import NotFound
 from dfs.web.calls import Call, Routes
 from dfs.web.errors import bad_request
 from dfs.web.files import PAGE_SIZE, refusing_to_replace
 
 
 def list_page(call: Call) -> Json:
-    """Return the snapshots of a live path and of its ancestors, newest first, without the first `skip`."""
-    client, path, skip = call.client, call.path, call.number("skip")
-    with suppress(NotFound, NotADirectory):  # a deleted path can still be in snapshots
-        path = client.realpath(path)
-    root = paths.ROOT if call.session.key is None else call.session.key.root
-    found = [snapshot for snapshot in client.snapshots.list(root) if paths.is_below(path, snapshot.directory)]
-    found.sort(key=lambda snapshot: (snapshot.created_ms, snapshot.name), reverse=True)
-    entries = [_version_json(client, snapshot, path) for snapshot in found[skip : skip + PAGE_SIZE]]
-    return {"entries": entries, "has_more": len(found) > skip + PAGE_SIZE}
+    """Return the snapshots of a live path and of its ancestors, newest first, without the first `skip`.
 
-
-def _version_json(client: DfsClient, snapshot: SnapshotStatus, path: str) -> Json:
-    """`entry` is None if the snapshot does not contain `path`."""
-    inner = path.removeprefix(snapshot.directory)
-    saved, entry = paths.normalise(f"{client.snapshots.path(snapshot.directory, snapshot.name)}/{inner}"), None
-    with suppress(NotFound, NotADirectory):
-        entry = file_json(client.lstat(saved), saved)
-    return {**fields(snapshot, "directory name created_ms"), "entry": entry}
+    `entry` is None if a snapshot does not contain the path. `trash` has the versions that were deleted in the period
+    that the page covers.
+    """
+    skip, passed = call.number("skip"), 0
+    page: Json = {"entries": [], "trash": [], "has_more": False}
+    for version in call.client.versions(call.path, with_absent=True):
+        entry = version.status and file_json(version.status, version.status.path)
+        if version.snapshot is not None and passed == skip + PAGE_SIZE:
+            return {**page, "has_more": True}
+        if version.snapshot is not None and passed >= skip:
+            page["entries"].append({**fields(version.snapshot, "directory name created_ms"), "entry": entry})
+        if version.trash_entry is not None and (passed > skip or not skip) and len(page["trash"]) < PAGE_SIZE:
+            page["trash"].append(trash_entry_json(version.trash_entry))
+        passed += version.snapshot is not None
+    return page
 
 
 def _split(call: Call) -> tuple[str, str, str]:

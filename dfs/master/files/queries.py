@@ -23,6 +23,7 @@ from dfs.master.state.queries.listings import (
     list_snapshots,
     list_trash,
     list_tree,
+    search_snapshots,
     stat_path,
 )
 from dfs.master.state.queries.mirrors import list_mirrors, list_origins
@@ -112,12 +113,14 @@ class NamespaceQueries:
         is_counted=True,
     )
     def _list_trash(self, query: m.ListTrash) -> m.Message:
-        if query.newest_of:
+        if query.newest_of or query.containing:
             return Subtree(self._state.parts, "/").list_trash(query)
         return m.ListTrashReply(*list_trash(self._state.parts, query.after, m.LIST_LIMIT_MAX))
 
-    @read(m.ListSnapshots, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
+    @read(m.ListSnapshots, paths={"path": follow(is_shallow="inner")}, rights=on_path(LIST), is_counted=True)
     def _list_snapshots(self, query: m.ListSnapshots) -> m.Message:
+        if query.inner:
+            return search_snapshots(self._state.parts, query)
         return m.ListSnapshotsReply(
             *list_snapshots(self._state.parts, query.path, (query.after_directory, query.after_name))
         )

@@ -269,6 +269,7 @@ class ListTrash(Message, frozen=True, array_like=True):
 
     after: int = 0
     newest_of: str = ""  # if set, list only the newest entry of this path
+    containing: str = ""  # otherwise, if set, list only the entries that are this path or contain it
 
 
 @message(0x0119)
@@ -276,6 +277,7 @@ class ListTrashReply(Message, frozen=True, array_like=True):
     entries: tuple[p.TrashEntry, ...]
     has_more: bool
     after: int = 0  # if not 0, the `after` of the next page; a page for an access key may be empty
+    statuses: tuple[p.FileStatus, ...] = ()  # of `containing` in each entry, as in ListSnapshotsReply
 
 
 # --- namespace and file mutations
@@ -712,17 +714,27 @@ class SnapshotReply(Message, frozen=True, array_like=True):
 
 @message(0x0140)
 class ListSnapshots(Message, frozen=True, array_like=True):
-    """List the snapshots of `path` and its descendants, sorted by directory and name, after the given pair."""
+    """List the snapshots of `path` and its descendants, sorted by directory and name, after the given pair.
+
+    With `inner`, list only those of `path` itself, and look `inner` up in each. Its `/` is the root of the snapshot.
+    """
 
     path: str
     after_directory: str = ""
     after_name: str = ""
+    inner: str = ""
 
 
 @message(0x0141)
 class ListSnapshotsReply(Message, frozen=True, array_like=True):
+    """`statuses` has the status of `inner` in each snapshot, with an empty path, or None if it is absent.
+
+    The lookup ends at a symbolic link on the way, and gives the status of that link, with the rest of `inner` as path.
+    """
+
     entries: tuple[p.SnapshotStatus, ...]
     has_more: bool
+    statuses: tuple[p.FileStatus | None, ...] = ()
 
 
 # --- uploads in progress, whose chunks are on chunk servers but not yet in a file

@@ -154,9 +154,12 @@ function versionsView(state) {
   const path = directoryOf(state);
   const columns = ["Snapshot|grow", "Snapshot of|wide", "Taken|num wide", "Modified|num wide", "Size|num", "|actions"];
   const listing = !data ? unavailable(state) : data.entries.length ? table("versions", columns, data.entries.map((version) => versionRow(state, version)))
-    : empty("Neither this path nor a directory above it has a snapshot. The operator can create one.");
+    : empty(state.session.root === "/" ? "Neither this path nor a directory above it has a snapshot. The operator can create one."
+      : "Your directory has no snapshot that covers this path. Only the operator can see those of the directories above it.");
   return [
     h("div.toolbar", crumbs(state.session.root, path)),
+    data?.trash.length > 0 && h("section.card.listing", trashTable(state, data.trash),
+      h("footer", h("span.muted", "In the trash: this path, or a directory that contained it. Restoring never replaces an existing file."))),
     h("section.card.listing", listing, h("footer", h("span.muted", "The snapshots of this path and of the directories above it, newest first."),
       data && pager(data, query.skip && link("files", { path }), () => link("files", { path, skip: Number(query.skip ?? 0) + data.entries.length })))),
   ];
@@ -194,6 +197,9 @@ function trashRow(state, entry) {
     h("span.muted", `in ${duration(Math.max(0, entry.expires_ms - Date.now()) / 1000)}`), size(entry.size), may(state, "write") && restore];
 }
 
+const trashTable = (state, entries) =>
+  table("trash", ["Deleted from|grow", "Deleted|num wide", "Expires|num wide", "Size|num", "|num"], entries.map((entry) => trashRow(state, entry)));
+
 export const trash = {
   title: "Trash",
   isLoadedOnce: true, // each load reads the whole trash
@@ -201,11 +207,11 @@ export const trash = {
   render(state) {
     const { data, query: { before, search: text = "" } } = state;
     const listing = !data ? empty(state.errors.data ? "The trash cannot be shown." : "Loading…")
-      : data.entries.length ? table("trash", ["Deleted from|grow", "Deleted|num wide", "Expires|num wide", "Size|num", "|num"], data.entries.map((entry) => trashRow(state, entry)))
+      : data.entries.length ? trashTable(state, data.entries)
       : empty(text ? "Nothing in the trash matches." : "The trash is empty.");
     return [
       h("div.toolbar", h("p.crumbs", "Trash"), search("Search paths", text, (typed) => link("trash", { search: typed }))),
-      h("section.card.listing", listing, h("footer", h("span.muted", "Newest first. Restoring never replaces an existing file."),
+      h("section.card.listing", listing, h("footer", h("span.muted", "Newest first. Restoring never replaces an existing file. Snapshots may have files that are no longer here."),
         data && pager(data, before && link("trash", { search: text }), (last) => link("trash", { search: text, before: last.trash_id })))),
     ];
   },

@@ -311,6 +311,19 @@ def read_snapshot(actor: Actor) -> None:
 
 
 @step(1, "snapshots")
+def list_versions(actor: Actor) -> None:
+    saved = snapshot_path(actor)
+    home, _, _, inner = saved.split("/")
+
+    def found() -> bool:
+        versions = actor.admin.client.versions(f"{ROOT}/{home}/{inner}")
+        return any(it.snapshot and it.status.path == f"{ROOT}/{saved}" for it in versions)
+
+    with actor.record("versions", actor.admin, "", saved):
+        expect(found, lambda: True)
+
+
+@step(1, "snapshots")
 def copy_from_snapshot(actor: Actor) -> None:
     _copy(actor, "copy from snapshot", snapshot_path(actor))
 

@@ -14,6 +14,7 @@ from dfs.client.appender import Appender
 from dfs.client.calls.attributes import AttributeCalls
 from dfs.client.calls.erasure import Erasure
 from dfs.client.calls.locks import LockCalls
+from dfs.client.calls.versions import Version
 from dfs.client.inspection import Inspection, NodeAnswer
 from dfs.client.keys import Keys
 from dfs.client.namespace import NamespaceCalls
@@ -31,6 +32,7 @@ from dfs.client.writer import DfsWriter
 from dfs.errors import ERRORS, DfsError
 from dfs.mirror import Promotion, PullEvents, PullResult, Retention, promote, pull
 from dfs.net.messages import ChangedRange, ErasurePolicy, ErasureUsage, KeyRecord, MirrorStatus, ScheduleStatus
+from dfs.net.messages.snapshot_space import SnapshotSpace, SnapshotUsage
 from dfs.net.parts import FileStatus, MasterStatus, NewAttributes, QuotaStatus, SnapshotStatus, TrashEntry
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "library.md"
@@ -41,7 +43,7 @@ CLASSES = {
     "Objects returned by the client": (DfsFile, DfsWriter, Transaction, Appender, Snapshots, Quotas, ObjectTree),
     "Argument and result types": (
         *(FileStatus, FileChecksum, TrashEntry, SnapshotStatus, Change, QuotaStatus, ReadCounts, RepackReport),
-        *(ChangedRange, ScheduleStatus, KeyPage, FileRange),
+        *(ChangedRange, ScheduleStatus, Version, SnapshotSpace, SnapshotUsage, KeyPage, FileRange),
         *(PackItem, PackEvents, UnpackItem, UnpackEvents),
     ),
     "Mirrors": (pull, promote, Retention, PullEvents, PullResult, Promotion, MirrorStatus),

@@ -11,11 +11,12 @@ from typing import Final
 
 from dfs.errors import LimitExceeded
 from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.statuses import status_below
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net import messages as m
-from dfs.net.parts import TrashEntry
-from dfs.paths import SNAPSHOTS_MARK, is_below, parent, split
+from dfs.net.parts import FileStatus, TrashEntry
+from dfs.paths import SNAPSHOTS_MARK, ancestry, is_below, parent, split
 
 TRASH_SCAN_MAX: Final = 20_000  # trash entries examined for one page, which takes about 10 ms
 
@@ -72,6 +73,8 @@ class Subtree:
             if (newest := trash.newest(query.newest_of)) is None or not self.has_trash_entry(newest):
                 return m.ListTrashReply((), has_more=False)
             return m.ListTrashReply(self._trash_entry_after(newest - 1), has_more=False)
+        if query.containing:
+            return self._trash_containing(query.containing, after)
         found: list[TrashEntry] = []
         for _ in range(TRASH_SCAN_MAX):
             if (trash_id := trash.next_after(after)) is None:
@@ -82,6 +85,19 @@ class Subtree:
                 found += self._trash_entry_after(after)
             after = trash_id
         return m.ListTrashReply(tuple(found), has_more=True, after=after)
+
+    def _trash_containing(self, path: str, after: int) -> m.ListTrashReply:
+        trash, names, limit = self._parts.trash, split(path), m.LIST_LIMIT_MAX
+        inside = [(depth, above) for depth, above in enumerate(ancestry(path)) if is_below(parent(above), self.root)]
+        depths = {number: depth for depth, above in inside for number in trash.ids_at(above, after, limit + 1)}
+        numbers = sorted(depths)[:limit]
+        entries: list[TrashEntry] = []
+        statuses: list[FileStatus] = []
+        for number in numbers:
+            if (entry := trash.get(number)) and (status := status_below(entry.node, names[depths[number] :])):
+                entries += self._trash_entry_after(number - 1)
+                statuses.append(status)
+        return m.ListTrashReply(tuple(entries), len(depths) > limit, max(numbers, default=0), tuple(statuses))
 
     def _trash_entry_after(self, after: int) -> tuple[TrashEntry, ...]:
         return self._parts.trash.page(after, 1, self._parts.trash_keep_ms, self._parts.clock_offset_ms)[0]

@@ -8,7 +8,7 @@ from dfs import errors, paths
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.directory_walk import directories_page
 from dfs.master.state.queries.files import check_limit
-from dfs.master.state.queries.statuses import status_of, statuses_of
+from dfs.master.state.queries.statuses import status_below, status_of, statuses_of
 from dfs.master.state.tree import quotas
 from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, entries_after
 from dfs.master.state.tree.nodes import Directory, File, Node
@@ -80,6 +80,17 @@ def list_snapshots(parts: StateParts, path: str, after: tuple[str, str]) -> tupl
     """Return a page of the snapshots of `path` and its subdirectories, and whether more follow."""
     parts.find(path)
     return parts.snapshots.page(path, after, m.SNAPSHOTS_PAGE_MAX)
+
+
+def search_snapshots(parts: StateParts, query: m.ListSnapshots) -> m.ListSnapshotsReply:
+    """Return a page of the snapshots of one directory, with the status of `query.inner` in each."""
+    parts.find(query.path)
+    names, snapshot_dir = paths.split(query.inner), parts.snapshots.snapshot_dir(query.path)
+    if snapshot_dir is None:
+        return m.ListSnapshotsReply((), has_more=False)
+    roots, has_more = snapshot_dir.content.entries.page(query.after_name, m.SNAPSHOTS_PAGE_MAX)
+    entries = tuple([parts.snapshots.status(query.path, name) for name, _ in roots])
+    return m.ListSnapshotsReply(entries, has_more, tuple([status_below(root, names) for _, root in roots]))
 
 
 def list_quotas(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -19,6 +19,21 @@ def status_of(path: str, node: Node, *, with_xattrs: bool = False) -> FileStatus
     if status.stored_size > SIZE_TOTAL_MAX:  # only the sum of a directory's snapshots can be
         return replace(status, size=min(status.size, SIZE_TOTAL_MAX), stored_size=SIZE_TOTAL_MAX)
     return replace(status, link_count=0) if path.startswith(INODE_MARK) else status
+
+
+def status_below(root: Node, names: Sequence[str]) -> FileStatus | None:
+    """Return the status at the components `names` below `root`, with an empty path, or None if nothing is there.
+
+    At a symbolic link on the way, return its status instead, with the remaining components as path.
+    """
+    node = root
+    for depth, name in enumerate(names):
+        if isinstance(node, File):
+            return status_of("/".join(names[depth:]), node) if node.attributes.link else None
+        if (child := node.entries.get(name)) is None:
+            return None
+        node = child
+    return status_of("", node)
 
 
 def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = False) -> tuple[FileStatus, ...]:

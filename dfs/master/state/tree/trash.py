@@ -67,6 +67,12 @@ class Trash:
         found = self._by_path.get(path)
         return found[-1] if found else None
 
+    def ids_at(self, path: str, after: int, limit: int) -> list[int]:
+        """Return the first `limit` IDs above `after` of the entries deleted from exactly this path."""
+        found = self._by_path.get(path, [])
+        start = bisect_right(found, after)
+        return found[start : start + limit]
+
     def items(self) -> Iterator[tuple[int, Trashed]]:
         for trash_id in self._ids:
             yield trash_id, self._entries[trash_id]

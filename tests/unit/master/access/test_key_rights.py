@@ -71,6 +71,7 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("l", m.ListTree(d, "", 10)),
         ("l", m.ListDirectories(d)),
         ("l", m.ListSnapshots(d)),
+        ("l", m.ListSnapshots(d, inner="/f")),
         ("l", m.ListSchedules(d)),
         ("l", m.ListOrigins(d)),
         ("l", m.ListMirrors(d)),

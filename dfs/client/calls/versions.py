@@ -1,0 +1,168 @@
+"""Find the versions of a path in the trash and in the snapshots of its ancestors.
+
+The masters look the path up in a whole page of snapshots or trash entries at once. Those of release 0.4 only list them,
+so the client asks for the path in each snapshot, and cannot tell what a deleted directory contains.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import zip_longest
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from dfs import paths
+from dfs.client.calls.attributes import normalized_status
+from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFound
+from dfs.net import messages as m
+from dfs.net.parts import FileStatus, Kind, SnapshotStatus, TrashEntry
+
+Ask: TypeAlias = Callable[[m.Message, type[Any]], Any]
+
+ROUTES_MAX: Final = 41  # a path, and one more for each of the 40 symbolic links that the masters follow
+_UNREACHABLE: Final = (NotFound, NotADirectory, LinkLoop, InvalidName, AccessDenied)
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """A file or directory as it is kept in `snapshot` or in `trash_entry`; the other one is None.
+
+    The trash entry may be a directory that contains it. Masters of release 0.4 give no `status` for the trash, and then
+    such a directory may also lack the path.
+    """
+
+    path: str  # the path that it had, which differs from the requested one if that leads through a symbolic link
+    time_ms: int  # when the snapshot was taken or the entry was deleted
+    status: FileStatus | None  # in a snapshot, `status.path` is where it can be read
+    snapshot: SnapshotStatus | None = None
+    trash_entry: TrashEntry | None = None
+
+
+class _Route(NamedTuple):
+    """One spelling of a path, and the live directories on it before the first symbolic link."""
+
+    path: str
+    directories: list[str]
+
+
+class _Candidate(NamedTuple):
+    """A path to look for in a snapshot. Without `is_settled`, the masters have not said what is there."""
+
+    path: str
+    status: FileStatus | None
+    is_settled: bool
+
+
+def find_versions(ask: Ask, path: str, root: str, *, with_trash: bool, with_absent: bool) -> Iterator[Version]:
+    """Return the versions of `path`, newest first. `root` is the directory of the access key, or `/`."""
+    routes = _routes(ask, _live(path), root)
+    trashed = {entry.trash_id: it for route in routes if with_trash for entry, it in _in_trash(ask, route.path)}
+    saved = (it for it in _in_snapshots(ask, routes) if with_absent or it.status is not None)
+    return heapq.merge([trashed[it] for it in sorted(trashed, reverse=True)], saved, key=lambda it: -it.time_ms)
+
+
+def _live(path: str) -> str:
+    """Return the live path that corresponds to a path in a snapshot."""
+    directory, names = paths.split_snapshot(path) or (path, ())
+    return paths.normalise("/".join((directory, *names[1:])))
+
+
+def _stat(ask: Ask, path: str, *, is_itself: bool = True) -> FileStatus:
+    """Return a status with the resolved path, without waiting for the totals of a directory."""
+    status: FileStatus = ask(m.Stat(path, is_itself=is_itself, without_totals=True), m.StatReply).status
+    return normalized_status(status, status.path)
+
+
+def _routes(ask: Ask, path: str, root: str) -> list[_Route]:
+    """Return `path`, and what it becomes as each symbolic link is resolved. Links may dangle, and the path may be gone.
+
+    Every spelling can have versions: a directory that was moved and replaced by a link is in the older snapshots under
+    the link's name.
+    """
+    if not paths.is_below(path, root):
+        _stat(ask, path)  # raises the masters' `AccessDenied`
+    routes: dict[str, _Route] = {}
+    while paths.is_below(path, root) and path not in routes and len(routes) < ROUTES_MAX:
+        route = routes[path] = _Route(path, [])
+        with suppress(NotFound, NotADirectory, InvalidName):
+            for above in paths.ancestry(path)[len(paths.split(root)) :]:
+                status = _stat(ask, above)
+                if status.link:
+                    path = _live(paths.normalise(_target(ask, status) + path.removeprefix(above)))
+                if status.kind is not Kind.DIRECTORY:
+                    break
+                route.directories.append(above)
+    return list(routes.values())
+
+
+def _target(ask: Ask, link: FileStatus) -> str:
+    try:
+        return _stat(ask, link.path, is_itself=False).path
+    except _UNREACHABLE:
+        return paths.normalise(paths.decode_name(link.link), paths.parent(link.path))
+
+
+def _in_trash(ask: Ask, path: str) -> Iterator[tuple[TrashEntry, Version]]:
+    after = 0
+    while True:
+        reply: m.ListTrashReply = ask(m.ListTrash(after, containing=path), m.ListTrashReply)
+        for entry, found in zip_longest(reply.entries, reply.statuses):
+            if entry.path == path or (entry.kind is Kind.DIRECTORY and paths.is_below(path, entry.path)):
+                status = None if found is None or found.path else normalized_status(found, path)
+                yield entry, Version(path, entry.deleted_ms, status, trash_entry=entry)
+        if not reply.has_more or not (reply.entries or reply.after):
+            return
+        after = reply.after or reply.entries[-1].trash_id
+
+
+def _in_snapshots(ask: Ask, routes: list[_Route]) -> Iterator[Version]:
+    """Yield one version for each snapshot of a directory on the routes. Its status is None if it lacks the path."""
+    candidates: dict[SnapshotStatus, list[_Candidate]] = defaultdict(list)
+    for route in reversed(routes):
+        for directory in route.directories:
+            for snapshot, candidate in _candidates(ask, directory, route.path):
+                candidates[snapshot].append(candidate)
+    for snapshot in sorted(candidates, key=lambda it: (it.created_ms, it.name, it.directory), reverse=True):
+        path, status = candidates[snapshot][0].path, None
+        for candidate in candidates[snapshot]:
+            found = _in_snapshot(ask, snapshot, candidate)
+            if found is not None and (not found.link or candidate.path == routes[-1].path):  # not a followed link
+                path, status = _live(found.path), found
+                break
+        yield Version(path, snapshot.created_ms, status, snapshot)
+
+
+def _candidates(ask: Ask, directory: str, path: str) -> Iterator[tuple[SnapshotStatus, _Candidate]]:
+    request = m.ListSnapshots(directory, inner=_inner(directory, path) or paths.ROOT)
+    while True:
+        try:
+            reply: m.ListSnapshotsReply = ask(request, m.ListSnapshotsReply)
+        except (NotFound, NotADirectory):  # the directory has just been removed or renamed
+            return
+        for snapshot, status in zip_longest(reply.entries, reply.statuses):
+            if snapshot.directory != directory:
+                return  # release 0.4 goes on with the subdirectories
+            yield snapshot, _Candidate(path, status, bool(reply.statuses) and not (status and status.path))
+        if not reply.has_more:
+            return
+        request = m.ListSnapshots(directory, directory, reply.entries[-1].name, request.inner)
+
+
+def _inner(directory: str, path: str) -> str:
+    """Return the part of `path` after its ancestor `directory`, with the leading slash; "" for the directory itself."""
+    return path.removeprefix(directory.rstrip("/")).rstrip("/")
+
+
+def _in_snapshot(ask: Ask, snapshot: SnapshotStatus, candidate: _Candidate) -> FileStatus | None:
+    root = paths.join(paths.join(snapshot.directory, paths.SNAPSHOTS), snapshot.name)
+    saved = root + _inner(snapshot.directory, candidate.path)
+    if candidate.is_settled:
+        return candidate.status and normalized_status(candidate.status, saved)
+    try:
+        status = _stat(ask, saved)
+    except _UNREACHABLE:
+        return None
+    return status if paths.is_below(status.path, root) else None  # a link in the snapshot can lead to a live file
