@@ -150,7 +150,9 @@ NEVER_SUGGESTED: Final = frozenset(
 _ACLS: Final = "`dfs chmod` sets permissions; a mount keeps ACLs, which `dfs getfattr` lists"
 _LINKS: Final = "`dfs ln -s TARGET LINK` creates a symbolic link"
 _NOT_SUGGESTED: Final = "commands that stop or delete something are never suggested"
-_DELETED: Final = "`dfs undelete PATH` restores a deleted path, and `dfs trash` lists deleted paths"
+_DELETED: Final = (
+    "`dfs undelete PATH` restores a deleted path, and `dfs snapshot ls --versions PATH` lists earlier versions"
+)
 _HEALTH: Final = "`dfs status` shows the cluster's health, and `dfs doctor` diagnoses problems"
 _NAMES: Final = "`dfs find / -name 'PART*'` searches by name"
 _PROGRAMS: Final = "`dfs cat FILE` prints a file; after `dfs mount MOUNTPOINT`, any program can open it"

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Any, Final
 
 import click
 
-from dfs import paths
 from dfs.cli import exit_codes, output
 from dfs.cli.cluster import explanation
 from dfs.cli.cluster.fsck import full_path, group_json
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE
+from dfs.cli.versions import restore_text, without_current
+from dfs.client.calls.undelete import entries_below
+from dfs.client.calls.versions import Version
 from dfs.errors import NotADirectory, NotFound
 from dfs.health.fsck import ChunkVerdict, Totals, classify_chunk, is_file_healthy, promised_racks
-from dfs.net.parts import FileStatus, Kind, TrashEntry
+from dfs.net.parts import FileStatus, Kind
 
 TRASHED_KEPT_MAX: Final = 5  # most recent deletions shown for a path
 ENDANGERED_MAX: Final = 8  # unhealthy files listed for a directory
@@ -29,21 +30,23 @@ ENDANGERED_MAX: Final = 8  # unhealthy files listed for a directory
 def explain_command(cli: Cli, path: str, as_json: bool) -> None:
     """Explain where the data of PATH is stored, what is missing, and when it will be repaired.
 
-    PATH may be a file, a directory or a deleted path. Exits with 3 if PATH neither exists nor is in the trash.
+    PATH may be a file, a directory or a deleted path. For an earlier version in the trash or in a snapshot, the command
+    that restores it is shown. Exits with 3 if PATH neither exists nor is in the trash, even if a snapshot has it.
     """
     full = cli.resolve(path)
     facts = explanation.Facts(cli.client.cluster_status(), cli.client.inspection.report())
-    trashed = _trashed(cli, full)
+    found = without_current(cli.client, full, cli.client.versions(full))
     chunks = None
     try:
         status = cli.client.stat(full)
     except (NotFound, NotADirectory):
-        state = "deleted" if trashed else "unknown"
-        lines = explanation.explain_absent(full, trashed, facts)
+        earlier = _earlier(cli, full, found, None)
+        state = "deleted" if earlier.trashed else "unknown"
+        lines = explanation.explain_absent(full, earlier, facts)
     else:
         state = status.kind.name.lower()
         lines, chunks = _present(cli, status, facts)
-        lines += explanation.explain_trash_below(full, trashed, facts)
+        lines += explanation.explain_earlier(full, _earlier(cli, full, found, status), facts)
     if as_json:
         output.print_json({"path": full, "state": state, "text": [text for text in lines if text], "chunks": chunks})
     else:
@@ -85,10 +88,14 @@ def _present(cli: Cli, status: FileStatus, facts: explanation.Facts) -> tuple[li
     return explanation.explain_file(status, explanation.group_chunks(found), facts), chunks
 
 
-def _trashed(cli: Cli, path: str) -> list[TrashEntry]:
-    """Return the most recent trash entries for `path` or its ancestors, oldest first."""
-    lineage = {path}
-    while path != paths.ROOT:
-        path = paths.parent(path)
-        lineage.add(path)
-    return list(deque((entry for entry in cli.client.list_trash() if entry.path in lineage), TRASHED_KEPT_MAX))
+def _earlier(cli: Cli, path: str, found: list[Version], status: FileStatus | None) -> explanation.Earlier:
+    """Select the versions to describe. Of an existing path, they are its own trash entries and other file contents."""
+    trashed = [it for it in found if it.trash_entry and (status is None or it.trash_entry.path == it.path)]
+    saved = [it for it in found if it.snapshot and (status is None or status.kind is Kind.FILE)]
+    below = [] if status or trashed else entries_below(path, cli.client.list_trash())
+
+    def restorable(version: Version) -> explanation.Restorable:
+        return explanation.Restorable(version, restore_text(cli.client, version))
+
+    newest = restorable(saved[0]) if saved else None
+    return explanation.Earlier([*map(restorable, trashed[:TRASHED_KEPT_MAX])], newest, len(saved), len(below))

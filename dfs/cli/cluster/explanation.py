@@ -9,15 +9,20 @@ from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import TYPE_CHECKING, NamedTuple
 
 from dfs.cli import output
 from dfs.cli.output import count_text, display, duration_text, size_text
+from dfs.cli.versions import list_command, snapshot_text
 from dfs.erasure import UNREADABLE
 from dfs.formatting import shell_quote
 from dfs.health.fsck import ChunkVerdict, GroupVerdict, Member, Problem, Totals
 from dfs.ids import ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
-from dfs.net.parts import FileStatus, Kind, ServerStatus, TrashEntry
+from dfs.net.parts import FileStatus, Kind, ServerStatus
+
+if TYPE_CHECKING:
+    from dfs.client.calls.versions import Version
 
 NAMES_MAX = 8  # servers or files listed in one sentence
 UP = frozenset({"alive", "slow"})  # server states that accept new replicas
@@ -33,6 +38,22 @@ class Facts:
     @cached_property
     def servers(self) -> Mapping[ServerId, ServerStatus]:
         return {server.info.server_id: server for server in self.status.servers}
+
+
+class Restorable(NamedTuple):
+    """A version of a path, and the clause that says how to bring it back."""
+
+    version: Version
+    restore_text: str
+
+
+class Earlier(NamedTuple):
+    """What the trash and the snapshots have of a path."""
+
+    trashed: Sequence[Restorable] = ()  # newest first
+    saved: Restorable | None = None  # the newest version in a snapshot
+    saved_count: int = 0
+    below_count: int = 0  # trash entries of a missing directory whose files were deleted one at a time
 
 
 @dataclass(slots=True)
@@ -421,51 +442,60 @@ def _has_room(server: ServerStatus, facts: Facts) -> bool:
     return any(disk.state == "ok" and disk.free >= facts.status.chunk_size for disk in server.disks)
 
 
-def explain_absent(path: str, trashed: Sequence[TrashEntry], facts: Facts) -> list[str]:
-    """Explain a nonexistent path; `trashed` has the trash entries for it and its ancestors, oldest first."""
+def explain_absent(path: str, earlier: Earlier, facts: Facts) -> list[str]:
+    """Explain a nonexistent path."""
     shown = display(path)
+    if earlier.trashed or earlier.below_count:
+        return [f"{shown} does not exist.", *explain_earlier(path, earlier, facts)]
+    return [
+        f"{shown} does not exist and is not in the trash.",
+        *(explain_earlier(path, earlier, facts) or [_gone_text(facts)]),
+    ]
+
+
+def _gone_text(facts: Facts) -> str:
     grace = duration_text(facts.report.rules.garbage_grace_s)
-    if not trashed:
-        count, size = facts.status.space.garbage_count, facts.status.space.garbage_stored_size
-        garbage = (
-            f" Across the cluster, {count_text(count, 'released chunk')} ({size_text(size)} on disk)"
-            f" {'is' if count == 1 else 'are'} waiting for garbage collection."
-        )
-        why = (
-            "If it existed, it was removed with --skip-trash, expired from the trash, or was overwritten. It"
-            f" cannot be restored; its chunks are deleted from disk {grace} after their"
-            f" release.{garbage if count else ''} If the file had other hard links, it still exists under those names."
-        )
-        return [f"{shown} does not exist and is not in the trash.", why]
-    lines = [f"{shown} does not exist."]
-    for entry in reversed(trashed):
-        lines += _trash_lines(path, entry, facts)
+    count, size = facts.status.space.garbage_count, facts.status.space.garbage_stored_size
+    garbage = (
+        f" Across the cluster, {count_text(count, 'released chunk')} ({size_text(size)} on disk)"
+        f" {'is' if count == 1 else 'are'} waiting for garbage collection."
+    )
+    return (
+        "No snapshot has this path. If it existed, it was renamed, was removed with --skip-trash, or expired from the"
+        " trash. Unless a live file, the trash or a snapshot has it under another name, it cannot be restored, and its"
+        f" chunks are deleted from disk {grace} after their release.{garbage if count else ''}"
+    )
+
+
+def explain_earlier(path: str, earlier: Earlier, facts: Facts) -> list[str]:
+    """Describe the versions of a path in the trash and in snapshots."""
+    lines = [text for found in earlier.trashed for text in _trash_lines(found, facts)]
+    if earlier.below_count:
+        entries = count_text(earlier.below_count, "entry", "entries")
+        lines.append(f"The trash has {entries} from below it, which `dfs undelete {shell_quote(path)}` restores.")
+    if earlier.saved is not None and (snapshot := earlier.saved.version.snapshot) is not None:
+        count = earlier.saved_count
+        where = f"{count} snapshots have an earlier version; the newest is" if count > 1 else "An earlier version is in"
+        lines += [f"{where} {snapshot_text(snapshot)}.", f"Next: {earlier.saved.restore_text}."]
+        lines += [f"`{list_command(path)}` lists all versions."] if count > 1 else []
     return lines
 
 
-def explain_trash_below(path: str, trashed: Sequence[TrashEntry], facts: Facts) -> list[str]:
-    """Describe the trash entries of earlier files or directories at an existing path."""
-    return [text for entry in reversed(trashed) if entry.path == path for text in _trash_lines(path, entry, facts)]
-
-
-def _trash_lines(path: str, entry: TrashEntry, facts: Facts) -> list[str]:
-    what = "directory" if entry.kind is Kind.DIRECTORY else "file"
-    shown = display(entry.path)
-    lines = []
-    if entry.path == path:
+def _trash_lines(found: Restorable, facts: Facts) -> list[str]:
+    entry = found.version.trash_entry
+    assert entry is not None, "the version is not in the trash"
+    if entry.path == found.version.path:
+        what = "directory" if entry.kind is Kind.DIRECTORY else "file"
         subject = f"A {what} of {size_text(entry.size)} was deleted from this path"
     else:
-        subject = f"Its ancestor directory {shown} was deleted with all its contents"
-    lines.append(f"{subject} {_ago(facts.report.now_ms - entry.deleted_ms)} ({output.local_time(entry.deleted_ms)}).")
-    left_ms = entry.expires_ms - facts.report.now_ms
-    if left_ms > 0:
-        until = f"until {output.local_time(entry.expires_ms)}, for another {duration_text(left_ms / 1000)}"
-        free = f"the space is freed {duration_text(facts.report.rules.garbage_grace_s)} (garbage_grace) later"
-        command = f"dfs undelete {shell_quote(entry.path)}"
-        lines.append(f"Next: `{command}` can restore it {until}. Then its chunks are released, and {free}.")
-    else:
-        lines.append("Next: the trash entry has expired and is about to be purged.")
-    return lines
+        subject = f"Its ancestor directory {display(entry.path)} was deleted with all its contents"
+    deleted = f"{subject} {_ago(facts.report.now_ms - entry.deleted_ms)} ({output.local_time(entry.deleted_ms)})."
+    if (left_ms := entry.expires_ms - facts.report.now_ms) <= 0:
+        return [deleted, "Next: the trash entry has expired and is about to be purged."]
+    expiry = f"{output.local_time(entry.expires_ms)}, in {duration_text(left_ms / 1000)}"
+    freed = "what no snapshot or other file shares is freed"
+    later = f"{duration_text(facts.report.rules.garbage_grace_s)} (garbage_grace) later"
+    return [deleted, f"Next: {found.restore_text}. The entry expires at {expiry}, and {freed} {later}."]
 
 
 def _ago(age_ms: int) -> str:

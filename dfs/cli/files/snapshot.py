@@ -2,30 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import click
 
-from dfs.cli import output
+from dfs.cli import output, versions
 from dfs.cli.context import Cli
+from dfs.cli.exit_codes import report
 from dfs.cli.files.mirrors import mirrors_command
 from dfs.cli.files.pull import promote_command, pull_command
 from dfs.cli.files.schedule import schedule_command
 from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
+from dfs.cli.progress import waiting_printer
 from dfs.client.snapshots import Change, ChangeKind, name_for_now
 from dfs.documents import snapshot_json
-from dfs.net.messages import ChangedRange
-from dfs.net.parts import Kind
-from dfs.paths import from_local, join
+from dfs.errors import LinkLoop, NotADirectory, NotFound
+from dfs.net.messages import ChangedRange, SnapshotSpace
+from dfs.net.parts import Kind, SnapshotStatus
+from dfs.paths import from_local, is_below, join, normalise
 
 _SIGNS: Final = {ChangeKind.CREATED: "+", ChangeKind.DELETED: "-", ChangeKind.MODIFIED: "M", ChangeKind.RENAMED: "R"}
 
 
 @click.group("snapshot", cls=SubcommandGroup, default="ls")
 def snapshot_command() -> None:
-    """Create, schedule, list, compare, restore and mirror directory snapshots.
+    """Create, schedule, list, measure, compare, restore and mirror directory snapshots.
 
     A snapshot is created instantly and uses no space until the directory changes. Its contents are available read-only
     under DIRECTORY/.snapshot/NAME.
@@ -56,27 +60,114 @@ def snapshot_create(cli: Cli, directory: str, name: str | None, as_json: bool) -
 
 @snapshot_command.command("ls", cls=Command)
 @click.argument("directory", required=False, type=REMOTE)
+@click.option(
+    "--versions",
+    "as_versions",
+    is_flag=True,
+    help="List the versions of any path, even a deleted one, in the trash and in all snapshots above it.",
+)
 @human_option
 @json_option
 @pass_cli
-def snapshot_ls(cli: Cli, directory: str | None, human: bool, as_json: bool) -> None:
-    """List the snapshots of DIRECTORY (default: /) and its subdirectories."""
-    found = cli.client.snapshots.list(cli.resolve(directory) if directory is not None else cli.root)
-    if as_json:
-        output.print_json_array(map(snapshot_json, found))
+def snapshot_ls(cli: Cli, directory: str | None, as_versions: bool, human: bool, as_json: bool) -> None:
+    """List the snapshots of DIRECTORY (default: /) and its subdirectories.
+
+    SIZE includes shared data; `dfs snapshot du` shows the space that each snapshot holds. If snapshots above DIRECTORY
+    contain it, a note on stderr says so. A terminal shows its versions if it has no snapshots of its own.
+    """
+    path = cli.resolve(directory) if directory is not None else cli.root
+    if as_versions:
+        _print_versions(cli, path, human, as_json)
         return
+    try:
+        if as_json:
+            output.print_json_array(map(snapshot_json, cli.client.snapshots.list(path)))
+            return
+        rows = [_snapshot_row(it, (it.size,), human) for it in cli.client.snapshots.list(path)]
+    except (NotFound, NotADirectory) as error:
+        raise type(error)(f"{error}{versions.recovery_hint(cli.client, path)}") from error
+    found = () if path == cli.root else cli.client.versions(path, with_trash=False)
+    above = next((it.snapshot for it in found if it.snapshot and it.snapshot.directory != it.path), None)
+    if rows:
+        output.lines(output.table([("CREATED", "FILES", "SIZE", "DIRECTORY", "NAME"), *rows], right=(1, 2)))
+    elif above is None:
+        output.line("there are no snapshots")
+    elif sys.stdout.isatty():
+        _print_versions(cli, path, human, as_json)
+        return
+    else:
+        output.line(f"there are no snapshots of {output.display(path)} itself")
+    if above is not None:
+        listing = f"`{versions.list_command(path)}` lists all versions"
+        report(cli.command, f"{output.display(path)} is in {versions.snapshot_text(above)}; {listing}")
+
+
+def _snapshot_row(snapshot: SnapshotStatus, sizes: Iterable[int], human: bool) -> tuple[str, ...]:
+    return (
+        output.local_time(snapshot.created_ms),
+        str(snapshot.file_count),
+        *(output.size_column(size, human=human) for size in sizes),
+        output.display(snapshot.directory),
+        output.display(snapshot.name),
+    )
+
+
+def _print_versions(cli: Cli, path: str, human: bool, as_json: bool) -> None:
+    if as_json:
+        output.print_json_array(map(versions.version_json, cli.client.versions(path)))
+    elif found := list(cli.client.versions(path)):
+        output.lines(versions.version_table(found, human=human))
+        if earlier := versions.without_current(cli.client, path, found):
+            report(cli.command, f"the newest earlier version: {versions.restore_text(cli.client, earlier[0])}")
+    else:
+        output.line(f"{output.display(path)} is not in the trash; {versions.no_snapshot_text(cli.client)}")
+
+
+@snapshot_command.command("du", cls=Command)
+@click.argument("directory", required=False, type=REMOTE)
+@human_option
+@json_option
+@pass_cli
+def snapshot_du(cli: Cli, directory: str | None, human: bool, as_json: bool) -> None:
+    """Show the space that the snapshots of DIRECTORY (default: /) and its subdirectories hold.
+
+    Sizes include replicas, and omit what live or deleted files use too. EXCLUSIVE is in no other snapshot. FREES is the
+    size of the chunks that removing only this snapshot releases; the rest of EXCLUSIVE is in chunks that stay in use or
+    are erasure-coded, and is freed if they are rewritten. SHARED is freed when every snapshot that has it is removed.
+    """
+    root = cli.client.realpath(cli.resolve(directory)) if directory is not None else cli.root
+    space = cli.client.snapshots.space(progress=waiting_printer(as_json=as_json))
+    found = [it for it in space.entries if is_below(it.snapshot.directory, root)]
+    found.sort(key=lambda it: (it.snapshot.directory, it.snapshot.created_ms))
+    if as_json:
+        sizes = "exclusive_stored_size freed_stored_size shared_stored_size"
+        entries = [{**snapshot_json(it.snapshot), **output.fields(it, sizes)} for it in found]
+        totals = output.fields(space, "stored_size shared_stored_size trash_stored_size")
+        output.print_json({"snapshots": entries, **totals})
+        return
+    header = "CREATED", "FILES", "EXCLUSIVE", "FREES", "SHARED", "DIRECTORY", "NAME"
     rows = [
-        (
-            output.local_time(snapshot.created_ms),
-            str(snapshot.file_count),
-            output.size_column(snapshot.size, human=human),
-            output.display(snapshot.directory),
-            output.display(snapshot.name),
-        )
-        for snapshot in found
+        _snapshot_row(it.snapshot, (it.exclusive_stored_size, it.freed_stored_size, it.shared_stored_size), human)
+        for it in found
     ]
-    table = output.table([("CREATED", "FILES", "SIZE", "DIRECTORY", "NAME"), *rows], right=(1, 2))
-    output.lines(table if rows else ["there are no snapshots"])
+    if rows:
+        output.lines([*output.table([header, *rows], right=(1, 2, 3, 4)), ""])
+    elif space.entries:
+        output.line(f"there are no snapshots at or below {output.display(root)}")
+    output.lines(map(output.sentence, _space_lines(space)) if space.entries else ["there are no snapshots"])
+
+
+def _space_lines(space: SnapshotSpace) -> Iterator[str]:
+    total, shared = space.stored_size, space.shared_stored_size
+    yield (
+        f"In the whole cluster, {output.size_text(total)} with replicas is used only by snapshots: "
+        f"{output.size_text(total - shared)} by one each (EXCLUSIVE), and {output.size_text(shared)} by several "
+        "together (SHARED)."
+    )
+    yield "Removing one snapshot frees FREES; the rest of its EXCLUSIVE is freed only if its chunks are rewritten."
+    if space.trash_stored_size:
+        size = output.size_text(space.trash_stored_size)
+        yield f"Snapshots also hold {size} of deleted files, which emptying the trash does not free."
 
 
 @snapshot_command.command("diff", cls=Command)
@@ -153,18 +244,32 @@ def _change_json(change: Change, ranges: list[ChangedRange] | None) -> dict[str,
 @click.argument("directory", type=REMOTE)
 @click.argument("name", type=from_local)
 @click.argument("inner", type=from_local, required=False, metavar="[PATH]")
-@click.option("--no-safety", is_flag=True, help="Do not snapshot the current state first; it is lost.")
+@click.option("--no-safety", is_flag=True, help="Do not snapshot the current state; what no snapshot has is lost.")
 @pass_cli
 def snapshot_restore(cli: Cli, directory: str, name: str, inner: str | None, no_safety: bool) -> None:
-    """Restore DIRECTORY, or only the relative PATH in it, from snapshot NAME, atomically.
+    """Restore DIRECTORY, or only PATH in it, from snapshot NAME, atomically.
 
-    The current state of DIRECTORY is first saved in a new snapshot, so the restore can be undone.
+    PATH is relative to DIRECTORY, or an absolute path below it. The current state of DIRECTORY is first saved in a new
+    snapshot, so the restore can be undone.
     """
     path = cli.resolve(directory)
     safety_name = "" if no_safety else name_for_now("before-restore-")
-    status = cli.client.snapshots.restore(path, name, inner or "", safety_name=safety_name)
+    status = cli.client.snapshots.restore(path, name, _relative(cli, path, name, inner or ""), safety_name=safety_name)
     kept = f"; the previous state is in snapshot {output.display(safety_name)}" if safety_name else ""
     output.line(f"restored {output.display(status.path)} from snapshot {output.display(name)}{kept}")
+
+
+def _relative(cli: Cli, directory: str, name: str, inner: str) -> str:
+    """Make an absolute path below `directory` relative. If the snapshot has `inner` as it is, the slash is ignored."""
+    if not inner.startswith("/") or (inner := normalise(inner)) == "/":
+        return inner
+    try:
+        cli.client.lstat(cli.client.snapshots.path(directory, name) + inner)
+    except (NotFound, NotADirectory, LinkLoop):
+        for above in (directory, cli.client.realpath(directory)):
+            if is_below(inner, above):
+                return inner.removeprefix(above)
+    return inner
 
 
 @snapshot_command.command("rm", cls=Command)
@@ -172,7 +277,10 @@ def snapshot_restore(cli: Cli, directory: str, name: str, inner: str | None, no_
 @click.argument("names", type=from_local, nargs=-1, required=True)
 @pass_cli
 def snapshot_rm(cli: Cli, directory: str, names: tuple[str, ...]) -> None:
-    """Permanently delete the snapshots NAMES of DIRECTORY and release data that only they reference."""
+    """Permanently delete the snapshots NAMES of DIRECTORY and release data that only they reference.
+
+    `dfs snapshot du` shows beforehand how much space that frees.
+    """
     failures = cli.failures()
     path = cli.resolve(directory)
     for name in names:

@@ -12,9 +12,10 @@ from dfs.cli.context import Cli
 from dfs.cli.group import Command, SubcommandGroup, command, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count
+from dfs.cli.versions import recovery_hint
 from dfs.documents import trash_entry_json
 from dfs.errors import DfsError, NotFound
-from dfs.formatting import count_text, shell_quote
+from dfs.formatting import count_text
 from dfs.net.parts import TrashEntry
 
 
@@ -31,6 +32,8 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
     S3 clients and `rm -r` on a mount delete one file at a time. For such a directory, restore everything that was
     deleted below it since it was last deleted as a whole, however long ago, unless its path exists again. The trash has
     only the files then: missing directories are created as by `dfs mkdir`, without their former mode, owner and ACL.
+
+    If only a snapshot has a path, the error gives the command that restores it from there.
     """
     if not typed_paths:
         raise click.UsageError("specify the path to restore, as listed by `dfs trash`")
@@ -45,12 +48,7 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
             try:
                 status = cli.client.undelete(path, trash_id=trash_id or 0, on_entry=below.append)
             except NotFound as error:
-                above = [entry.path for entry in cli.client.list_trash() if entry.path != path]
-                above = [directory for directory in above if paths.is_below(path, directory)]
-                hint = "`dfs trash` lists its contents"
-                if above:
-                    hint = f"`dfs undelete {shell_quote(above[-1])}` restores the directory that contained it"
-                raise NotFound(f"{error}; {hint}") from error
+                raise NotFound(f"{error}{recovery_hint(cli.client, path)}") from error
             restored.append(output.file_json(status, status.path))
             if not as_json:
                 output.line(_restored_text(status.path, len(below)))
@@ -114,7 +112,10 @@ def trash_ls(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
 @json_option
 @pass_cli
 def trash_empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
-    """Permanently delete the entries TRASH_IDS of `dfs trash ls` (default: all)."""
+    """Permanently delete the entries TRASH_IDS of `dfs trash ls` (default: all).
+
+    Snapshots keep their versions of these files, and the space of those.
+    """
     _empty(cli, trash_ids, as_json)
 
 
@@ -123,7 +124,10 @@ def trash_empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
 @json_option
 @pass_cli
 def expunge_command(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
-    """Permanently delete everything in the trash, or only the entries TRASH_IDS."""
+    """Permanently delete everything in the trash, or only the entries TRASH_IDS.
+
+    Snapshots keep their versions of these files, and the space of those.
+    """
     _empty(cli, trash_ids, as_json)
 
 
@@ -142,10 +146,13 @@ def _empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
     failures.finish()
 
 
-def grace_text(cli: Cli) -> str:
-    """Return a message suffix that says when the space of deleted data is freed, or "" if that is unknown."""
-    if cli.find_key_file() is not None:
-        return ""  # the query needs the cluster secret, and its denial would be audited
+def grace_text(cli: Cli, *, is_garbage: bool = False) -> str:
+    """Return a message suffix that says when the space of deleted data is freed, or "" if that is unknown.
+
+    `is_garbage` means that nothing refers to the data any more.
+    """
+    if cli.find_key_file() is not None:  # the query needs the cluster secret, and its denial would be audited
+        return "" if is_garbage else ", except what snapshots hold"
     try:
         grace_s = cli.client.inspection.report().rules.garbage_grace_s
         status = cli.client.cluster_status()
@@ -156,4 +163,8 @@ def grace_text(cli: Cli) -> str:
         return ", no space is freed until the rollback of the masters is resolved (see `dfs status`)"
     if status.backup.newer_copies:
         return ", data from before the restore is kept for a newer copy of the metadata (see `dfs status`)"
-    return f", space is freed {when}{' (later for erasure-coded data)' if status.erasure.stored_size else ''}"
+    coded = " (later for erasure-coded data)" if status.erasure.stored_size else ""
+    held = (
+        ", except what snapshots hold (see `dfs snapshot du`)" if status.space.snapshot_count and not is_garbage else ""
+    )
+    return f", space is freed {when}{coded}{held}"

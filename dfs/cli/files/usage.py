@@ -129,13 +129,14 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
     kept = count_text(space.unclaimed_count, "chunk")
     inline = count_text(space.inline_count, "small chunk")
     unlinked = f"{count_text(space.unlinked_count, 'deleted entry', 'deleted entries')}, kept while open on a mount"
+    held = ", except what snapshots hold" if space.snapshot_count else ""
     what_fills_them = (
         files,
-        ("trash", space.trash_size, f"{entries}, freed when they expire or by `dfs expunge`"),
+        ("trash", space.trash_size, f"{entries}, freed when they expire or by `dfs expunge`{held}"),
         *([("unlinked", space.unlinked_size, unlinked)] if space.unlinked_count else []),
         ("snapshots", space.snapshot_size, f"{snapshots}; what they share with files takes no space"),
         ("chunks", space.chunk_stored_size, f"{chunks} with all replicas, of files, trash and snapshots"),
-        *_usage_rows(status.compaction),
+        *_usage_rows(status.compaction, has_snapshots=space.snapshot_count > 0),
         *_erasure_rows(status.erasure),
         ("inline", space.inline_size, f"{inline} in the masters' state, not on these disks yet"),
         ("garbage", space.garbage_stored_size, f"{garbage} being removed from the disks"),
@@ -163,17 +164,18 @@ def _disk_rows(usage: dict[str, int]) -> list[tuple[str, int, str]]:
     return [*(row for row in rows if row[1]), other]
 
 
-def _usage_rows(compaction: CompactionStatus) -> list[tuple[str, int, str]]:
+def _usage_rows(compaction: CompactionStatus, *, has_snapshots: bool) -> list[tuple[str, int, str]]:
     """Return the parts of the row "chunks"; none before the leader's first survey."""
     usage = compaction.usage
     if usage is None:
         return []
     age = f" (as of {output.duration_text(compaction.usage_age_s)} ago)" if compaction.is_usage_stale else ""
     reclaimed = "`dfs admin repack /`" if compaction.state == "off" else "compaction"
+    also, which = (", and possibly by snapshots", "; see `dfs snapshot du`") if has_snapshots else ("", "")
     return [
         ("  live", usage.live_stored_size, f"used by files{age}"),
-        ("  in trash", usage.trash_stored_size, "used only by deleted files"),
-        ("  in snapshots", usage.snapshot_stored_size, "used only by snapshots"),
+        ("  in trash", usage.trash_stored_size, f"used {'' if also else 'only '}by deleted files{also}"),
+        ("  in snapshots", usage.snapshot_stored_size, f"used only by snapshots{which}"),
         ("  dead", usage.dead_stored_size, f"overwritten or deleted data in partly used chunks, for {reclaimed}"),
     ]
 

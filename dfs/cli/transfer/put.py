@@ -145,7 +145,7 @@ def _put(
 
 
 def _report_deleted_space(cli: Cli) -> None:
-    """After a disk-full error, report how much space the trash or uncollected garbage still uses."""
+    """After a disk-full error, report what the trash, uncollected garbage and snapshots still hold."""
     with contextlib.suppress(DfsError):
         space = cli.client.cluster_status().space
         if space.trash_size:
@@ -154,7 +154,11 @@ def _report_deleted_space(cli: Cli) -> None:
             click.echo(f"dfs: {cli.command}: the trash holds {size}: {hint}", err=True)
         elif space.garbage_stored_size:
             size = size_text(space.garbage_stored_size)
-            click.echo(f"dfs: {cli.command}: {size} of deleted data is still on disk{grace_text(cli)}", err=True)
+            when = grace_text(cli, is_garbage=True)
+            click.echo(f"dfs: {cli.command}: {size} of deleted data is still on disk{when}", err=True)
+        if space.snapshot_count:
+            hint = "`dfs snapshot du` shows how much each holds"
+            click.echo(f"dfs: {cli.command}: snapshots keep the space of deleted files: {hint}", err=True)
 
 
 def _exists(cli: Cli, path: str) -> bool:

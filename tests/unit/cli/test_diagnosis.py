@@ -74,7 +74,7 @@ def test_explain_covers_deleted_and_unknown_paths(client: MemoryClient, run: Run
     deleted = run("explain", "/d/f")
     assert deleted.exit_code == 0
     assert "Its ancestor directory /d was deleted" in deleted.output
-    assert "`dfs undelete /d` can restore it until" in deleted.output
+    assert "`dfs undelete /d --id 1` restores the directory that contained it." in deleted.output
     never = run("explain", "/nope")
     assert never.exit_code == 3
     assert "does not exist and is not in the trash" in never.output

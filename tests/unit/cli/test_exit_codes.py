@@ -440,7 +440,7 @@ def test_global_options_may_precede_the_subcommand(client: MemoryClient, run: Ru
     [
         ("dfs trash ", {"empty", "ls"}),
         ("dfs admin dec", {"decommission"}),
-        ("dfs snapshot ", {"create", "diff", "ls", "mirrors", "promote", "pull", "restore", "rm", "schedule"}),
+        ("dfs snapshot ", {"create", "diff", "du", "ls", "mirrors", "promote", "pull", "restore", "rm", "schedule"}),
         ("dfs snapshot schedule ", {"ls", "rm", "set"}),
         ("dfs admin maintenance o", {"on", "off"}),
         ("dfs help sn", {"snapshot"}),

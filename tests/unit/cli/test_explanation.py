@@ -10,7 +10,16 @@ import msgspec
 import pytest
 
 from dfs.cli import output
-from dfs.cli.cluster.explanation import Facts, explain_absent, explain_directory, explain_file, group_chunks
+from dfs.cli.cluster.explanation import (
+    Earlier,
+    Facts,
+    Restorable,
+    explain_absent,
+    explain_directory,
+    explain_file,
+    group_chunks,
+)
+from dfs.client.calls.versions import Version
 from dfs.health.fsck import ChunkVerdict, Problem, Totals, classify_chunk
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
@@ -227,19 +236,24 @@ def test_directory_summary_lists_unhealthy_files() -> None:
 def test_deleted_path_shows_the_undelete_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dfs.cli.output.local_time", lambda time_ms: f"@{(time_ms - NOW_MS) // 1000}")
     entry = TrashEntry(1, "/d", Kind.DIRECTORY, 3 * MIB, NOW_MS - 7_200_000, NOW_MS + 200_000_000)
-    assert "\n".join(explain_absent("/d", [entry], facts())) == transcript("""
+
+    def explained(path: str, trashed: TrashEntry) -> list[str]:
+        found = Restorable(Version(path, trashed.deleted_ms, None, trash_entry=trashed), "`undelete` restores it")
+        return explain_absent(path, Earlier([found]), facts())
+
+    assert "\n".join(explained("/d", entry)) == transcript("""
         /d does not exist.
         A directory of 3.0 MiB was deleted from this path 2h00m ago (@-7200).
-        Next: `dfs undelete /d` can restore it until @200000, for another 2d07h. Then its chunks are released, and the space is freed 10m00s (garbage_grace) later.
+        Next: `undelete` restores it. The entry expires at @200000, in 2d07h, and what no snapshot or other file shares is freed 10m00s (garbage_grace) later.
     """)
-    below = explain_absent("/d/x", [entry], facts())
+    below = explained("/d/x", entry)
     assert below[1] == "Its ancestor directory /d was deleted with all its contents 2h00m ago (@-7200)."
     late = TrashEntry(1, "/d", Kind.FILE, 1, NOW_MS - 10, NOW_MS - 5)
-    assert explain_absent("/d", [late], facts())[-1] == "Next: the trash entry has expired and is about to be purged."
+    assert explained("/d", late)[-1] == "Next: the trash entry has expired and is about to be purged."
 
 
 def test_unknown_path_is_distinguished_from_trashed_path() -> None:
-    first, second = explain_absent("/d", [], facts())
+    first, second = explain_absent("/d", Earlier(), facts())
     assert first == "/d does not exist and is not in the trash."
     assert "deleted from disk 10m00s after their release" in second
 

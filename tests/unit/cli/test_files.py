@@ -316,7 +316,7 @@ def test_file_deleted_with_its_directory_is_found_in_the_trash(client: MemoryCli
     client.put(io.BytesIO(b"1"), "/my docs/f", parents=True)
     run("rm", "-r", "/my docs")
     assert "/my docs" in run("trash", "ls", "/my docs/f").output
-    assert "`dfs undelete '/my docs'` restores the directory" in run("undelete", "/my docs/f").stderr
+    assert "`dfs undelete '/my docs' --id 1` restores the directory" in run("undelete", "/my docs/f").stderr
     assert "`dfs trash` lists" in run("undelete", "/other").stderr
 
 

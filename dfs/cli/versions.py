@@ -1,0 +1,128 @@
+"""How commands show the earlier versions of a path, and the command that brings one back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from dfs import paths
+from dfs.cli import output
+from dfs.documents import Json, snapshot_json, trash_entry_json
+from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
+from dfs.formatting import shell_quote
+
+if TYPE_CHECKING:
+    from dfs.client import DfsClient
+    from dfs.client.calls.versions import Version
+    from dfs.net.parts import FileStatus, SnapshotStatus
+
+KEY_LIMIT = "an access key cannot see snapshots above its own directory, so ask the administrator"
+
+
+def without_current(client: DfsClient, path: str, found: Iterable[Version]) -> list[Version]:
+    """Return the versions of a path without those in snapshots that are the current file."""
+    current = None
+    with suppress(NotFound, NotADirectory, LinkLoop):
+        current = client.stat(path)
+    return [it for it in found if not (it.snapshot and _is_same_file(it.status, current))]
+
+
+def _is_same_file(one: FileStatus | None, other: FileStatus | None) -> bool:
+    if one is None or other is None or output.type_name(one) == "directory":
+        return False
+    return (one.inode, one.version) == (other.inode, other.version)
+
+
+def recovery_hint(client: DfsClient, path: str) -> str:
+    """Return the clauses to add to an error about a missing path: how to restore it, or that nothing has it."""
+    try:
+        found = without_current(client, path, client.versions(path))
+        newest = {version.snapshot is None: version for version in reversed(found)}  # of the snapshots, and the trash
+        hints = [_hint(client, version) for version in found if version in newest.values()]
+    except DfsError:  # such as a key without the list right; the first error is the one to report
+        return ""
+    if len(found) > len(hints):
+        hints.append(f"`{list_command(path)}` lists all versions")
+    return "; " + "; ".join(hints or ["`dfs trash` lists deleted paths", no_snapshot_text(client)])
+
+
+def no_snapshot_text(client: DfsClient) -> str:
+    text = "no snapshot has an earlier version of this path"
+    return f"{text}, but {KEY_LIMIT}" if client.access.uses_key and client.keys.own().root != paths.ROOT else text
+
+
+def _hint(client: DfsClient, version: Version) -> str:
+    if version.snapshot is None:
+        return restore_text(client, version)
+    return f"it is in {snapshot_text(version.snapshot)}: {restore_text(client, version)}"
+
+
+def snapshot_text(snapshot: SnapshotStatus) -> str:
+    name, directory = output.display(snapshot.name), output.display(snapshot.directory)
+    return f"snapshot {name} of {directory} ({output.local_time(snapshot.created_ms)})"
+
+
+def list_command(path: str) -> str:
+    return f"dfs snapshot ls --versions {shell_quote(path)}"
+
+
+def restore_text(client: DfsClient, version: Version) -> str:
+    """Return a clause with a command that brings a version back. The command replaces nothing."""
+    if (entry := version.trash_entry) is not None:
+        what = "it"
+        if entry.path != version.path:
+            what = f"the directory that {'contained' if version.status else 'may have contained'} it"
+        first = "" if _is_free(client, entry.path) else f", once the current {output.display(entry.path)} is renamed"
+        return f"`dfs undelete {shell_quote(entry.path)} --id {entry.trash_id}` restores {what}{first}"
+    assert version.snapshot is not None, "a version is in the trash or in a snapshot"
+    assert version.status is not None, "the snapshot lacks the path"
+    path, directory = version.path, version.snapshot.directory
+    names = () if path == directory else (path, f"{path}.{version.snapshot.name}")
+    target = next((it for it in names if _is_free(client, it)), paths.join(directory, f"restored-{version.time_ms}"))
+    flag = "" if output.type_name(version.status) == "file" else "-r "
+    command = f"dfs cp {flag}{shell_quote(version.status.path)} {shell_quote(target)}"
+    if not client.exists(parent := paths.parent(target)):
+        command = f"dfs mkdir -p {shell_quote(parent)} && {command}"
+    return f"`{command}` restores it{'' if target == path else ' as a copy'}"
+
+
+def _is_free(client: DfsClient, path: str) -> bool:
+    """Return whether an entry can be created at `path`, together with its missing parents."""
+    try:
+        client.lstat(path)
+    except NotFound:
+        return client.exists(paths.parent(path)) or _is_free(client, paths.parent(path))  # it may be a dangling link
+    except (NotADirectory, LinkLoop, InvalidName, AccessDenied):
+        return False
+    return False
+
+
+def version_json(version: Version) -> Json:
+    return {
+        **output.fields(version, "path time_ms"),
+        "time": output.utc_time(version.time_ms),
+        "entry": version.status and output.file_json(version.status, version.status.path),
+        "snapshot": version.snapshot and snapshot_json(version.snapshot),
+        "trash_entry": version.trash_entry and trash_entry_json(version.trash_entry),
+    }
+
+
+def version_table(versions: Iterable[Version], *, human: bool) -> Iterator[str]:
+    header = "SAVED", "TYPE", "SIZE", "MODIFIED", "WHERE"
+    return output.table([header, *(_row(version, human) for version in versions)], right=(2,))
+
+
+def _row(version: Version, human: bool) -> tuple[str, ...]:
+    status, entry = version.status, version.trash_entry
+    kind = size = modified = "-"
+    where = ""
+    if status is not None:
+        kind, size = output.type_name(status), output.size_column(status.size, human=human)
+        modified, where = output.local_time(status.mtime_ms), output.display(status.path)
+    elif entry is not None and entry.path == version.path:
+        kind, size = entry.kind.name.lower(), output.size_column(entry.size, human=human)
+    if entry is not None:
+        inside = f", {'in' if status else 'possibly in'} {output.display(entry.path)}"
+        where = f"trash entry {entry.trash_id}{'' if entry.path == version.path else inside}"
+    return output.local_time(version.time_ms), kind, size, modified, where
