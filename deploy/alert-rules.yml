@@ -210,7 +210,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Only {{ $value | humanizePercentage }} of the capacity is free"
-          action: "Check dfs df; empty the trash with dfs expunge, or add disks, before repair runs out of space"
+          action: "Check dfs df; empty the trash with dfs expunge, remove snapshots (dfs snapshot du), or add disks, before repair runs out of space"
       - alert: DfsHeartbeatStuck
         expr: dfs_chunk_heartbeat_age_seconds > 30
         for: 1m

@@ -29,7 +29,7 @@ WORKERS_MAX: Final = 256
     metavar="N",
     help="Worker processes.  [default: one per CPU, at most 4]",
 )
-@click.option("--skip-trash", is_flag=True, help="Delete objects permanently instead of moving them to the trash.")
+@click.option("--skip-trash", is_flag=True, help="Delete objects without moving them to the trash.")
 @click.option(
     "--upload-expiry",
     metavar="DURATION",

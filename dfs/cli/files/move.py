@@ -28,7 +28,7 @@ from dfs.net.parts import FileStatus, Kind
 @click.argument("paths", nargs=-1, type=REMOTE)
 @click.option("-r", "-R", "--recursive", is_flag=True, help="Remove directories and their contents.")
 @click.option("-f", "--force", is_flag=True, help="Ignore nonexistent paths.")
-@click.option("--skip-trash", "-skipTrash", is_flag=True, help="Delete permanently, bypassing the trash.")
+@click.option("--skip-trash", "-skipTrash", is_flag=True, help="Bypass the trash; only snapshots keep their versions.")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing.")
 @click.option("-i", "--interactive", "asks", is_flag=True, help="Prompt before each removal.")
 @click.option(

@@ -24,6 +24,8 @@ def check_chunks(seen: Observation) -> Iterator[Finding]:
     if full := full_text(status, seen.config):
         why = "writes fail; existing data is safe and readable"
         todo = "delete files and run `dfs expunge`, which reports when the space is free, or add disks or chunk servers"
+        if status.space.snapshot_count or seen.uses_key:
+            todo += ". Snapshots keep the space of their files; `dfs snapshot du` shows how much each holds"
         yield problem(Code.CLUSTER_FULL, "cluster", full, why, todo, summary=full)
     if seen.uses_key:
         return

@@ -149,7 +149,7 @@ class ServerAdministration:
         if size > free:
             raise Conflict(
                 f"cannot drain chunk server {server.name}: {size} bytes must be moved, but the other servers have "
-                f"only {free} bytes free; add disks or servers, or delete files"
+                f"only {free} bytes free; add disks or servers, or delete files and their snapshots"
             )
 
     @request(m.SetMaintenance, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)

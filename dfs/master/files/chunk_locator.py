@@ -414,7 +414,7 @@ class ChunkLocator:
         named = "; ".join(refused[:SERVERS_NAMED_MAX]) or "no chunk server has registered"
         more = f"; and {len(refused) - SERVERS_NAMED_MAX} more" if len(refused) > SERVERS_NAMED_MAX else ""
         is_full = usable + self._full_count() >= needed
-        trash_hint = self._trash_hint() + self._unlinked_hint() if is_full else ""
+        trash_hint = self._trash_hint() + self._unlinked_hint() + self._snapshot_hint() if is_full else ""
         return NotEnoughServers(
             f"{usable} of {usable + len(refused)} chunk servers can accept a chunk, but at least {needed} must "
             f"(replication {replication}): {named}{more}. Start or add chunk servers, or free "
@@ -446,6 +446,11 @@ class ChunkLocator:
         if not (size := self._state.parts.unlinked.totals.size):
             return ""
         return f". Another {size_text(size)} of deleted files is released within a minute, unless a mount has them open"
+
+    def _snapshot_hint(self) -> str:
+        if not self._state.parts.snapshots.count:
+            return ""
+        return ". Data that a snapshot holds is freed only when the snapshot is removed too; see `dfs snapshot du`"
 
     def _uncommitted_hint(self) -> str:
         """Return a hint about the space held by uncommitted chunks, which can fill a cluster that has no files."""

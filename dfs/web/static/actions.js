@@ -67,7 +67,7 @@ function deletionOutcomes(done) {
   return [
     ...group((result) => result.trash_id, (what, { expires_ms }) => [`Moved ${what} to the `, h("a", { href: "#/trash" }, "trash"), `, until ${time(expires_ms)}.`]),
     ...group((result) => result.has_other_links, (what) => `Removed ${what} without the trash, because the content has other hard links.`),
-    ...group((result) => !result.trash_id && !result.has_other_links, (what) => `Deleted ${what} permanently.`),
+    ...group((result) => !result.trash_id && !result.has_other_links, (what) => `Deleted ${what} permanently, except from snapshots.`),
   ];
 }
 
@@ -79,7 +79,7 @@ async function remove(state, entries) {
     title: `Delete ${subject(entries)}?`,
     message: [summary(entries),
       settings.keep_s ? h("p", `Deleted items stay in the trash for ${duration(settings.keep_s)}, and can be restored until then.`)
-        : h("p.notice.warn", "The trash is disabled on this cluster, so this cannot be undone."),
+        : h("p.notice.warn", "The trash is disabled on this cluster, so only what a snapshot contains can be restored."),
       isLinked && h("p.note", "A file with other hard links loses only this name, which does not go to the trash.")],
     action: settings.keep_s ? "Move to trash" : "Delete permanently",
     isDanger: true,

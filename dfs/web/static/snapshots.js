@@ -103,7 +103,7 @@ export const snapshots = {
       columns: ["Name|subject", "Directory|grow wide", "Created|num wide", "Files|num wide", "Size|num", "|num"],
       row: snapshotRow(state),
       none: "There are no snapshots.",
-      note: "Open a snapshot to browse it or to restore from it. Its size includes data that it shares with the directory.",
+      note: prose("Open a snapshot to browse it or to restore from it. Its size includes shared data; `dfs snapshot du` shows what deleting it frees."),
     }),
   ],
 };

@@ -75,7 +75,7 @@ function row(upload, mayReplace) {
       sent < file.size && button("Cancel", () => upload.abort.abort())], // once all is sent, the commit cannot be stopped
     done: () => [`Stored, ${size(file.size)}`],
     failed: () => [prose(upload.message), file && button("Retry", again(0))],
-    exists: () => [`Already exists (${size(existing.size)}, ${time(existing.mtime_ms)}). ${mayReplace ? "Replacing it cannot be undone." : "Your key lacks the “write” right to replace it."}`,
+    exists: () => [`Already exists (${size(existing.size)}, ${time(existing.mtime_ms)}). ${mayReplace ? "Replacing it cannot be undone, unless a snapshot contains it." : "Your key lacks the “write” right to replace it."}`,
       button("Skip", skip), mayReplace && button("Replace", again(existing.version), { class: "danger" })],
   }[upload.state]();
   // The ID keeps a focused button from being reused for another file.

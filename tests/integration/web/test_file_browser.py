@@ -116,7 +116,7 @@ def test_delete_warns_if_the_trash_is_disabled(browser, tmp_path):
         page = Page(browser, dashboard, tmp_path)
         page.log_in(key_file=key.to_text())
         page.act("a", "Delete…")
-        page.shows("dialog", "cannot be undone")
+        page.shows("dialog", "only what a snapshot contains can be restored")
         page.press("Delete permanently")
         page.shows(".notice.good", "Deleted “a” permanently")
         assert not client.exists("/ada/a")
@@ -317,13 +317,28 @@ def test_operator_pages_through_snapshots_and_restores_a_copy(client, home, page
     client.delete(f"{home}/a")
     page.open(f"files?path={home}/a/.snapshot")
     lists(page, names[:0:-1], "versions")
+    page.shows("#trash", f"{home}/a")
     page.press("Next")
+    page.lacks("#trash")
     page.act("000", "Restore a copy…")
     page.submit("Restore a copy")
     page.shows(".notice.good", f"Restored a copy as {home}/a.")
     assert contents(client, home) == {"a": b"old"}
     for name in names:  # they would fill the first page of the operator's list of snapshots
         client.snapshots.remove(home, name)
+
+
+def test_key_finds_a_file_in_a_deleted_directory_and_in_a_snapshot(client, home, page_with_key):
+    store(client, home, {"docs/a": b"old"})
+    client.snapshots.create(home, "monday")
+    client.put(b"new", f"{home}/docs/a", overwrite=True)
+    client.delete(f"{home}/docs", recursive=True)
+    page = page_with_key("read,list,write")
+    page.open(f"files?path={home}/docs/a/.snapshot")
+    lists(page, ["monday"], "versions")
+    page.press(f"Restore {home}/docs")
+    page.lacks("#trash")
+    assert contents(client, home) == {"docs/a": b"new"}
 
 
 def test_error_is_shown_even_if_its_dialog_was_closed(client, home, page):
