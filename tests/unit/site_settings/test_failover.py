@@ -64,7 +64,7 @@ def test_the_manual_fails_over_and_back_with_the_settings(a, b, tmp_path, is_new
         b.run(*(f"dfs key revoke {name}" for name in ("app", "newcomer", "mirror-settings")))
         shutil.rmtree(b.folder / "keys")
         resumed = b.run(*steps[4])
-        assert ", 0 B in" in resumed.stdout
+        assert (", 0 B in" in resumed.stdout, resumed.stderr) == (True, "")
         assert not next(b.client.snapshots.mirrors("/mirrors/projects")).is_promoted
         for site, root in (home, "/projects"), (b, "/mirrors/projects"):
             found = picture(site.client, root)
