@@ -187,7 +187,7 @@ def _bucket_step(step: Step, old: Any, consent: Consent) -> Step:
         content = stored_form(kind, step.value, bucket)
     except S3Error as error:
         return step.to(Action.BLOCKED, error.message)
-    names = {b"": step.value.key} if isinstance(step.value, Policy | Lifecycle) else {}
+    names = {b"": step.value.key} if isinstance(step.value, Policy | Lifecycle) and step.value.key else {}
     if old == getattr(saved_form({kind: Setting(b"", 0, content)}, names), step.kind):  # an edited file's spelling
         return step.to(Action.UNCHANGED)
     if kind == "lifecycle":

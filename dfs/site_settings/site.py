@@ -162,8 +162,9 @@ class Applier:
     def _create_key(self, name: str, key: Key) -> None:
         keys, key_id = self._node.keys, bytes.fromhex(key.id)
         with suppress(NotFound):
-            if key_id and keys.get(key_id):  # the masters accept an ID only once
-                key_id = b""
+            if key_id:
+                keys.get(key_id)
+                key_id = b""  # the masters accept an ID only once
         record = keys.create(name, key.path, key.rights, expires_ms=key.expires_ms, owner=key.owner, key_id=key_id)
         self._key_ids[name] = record.key_id
 
