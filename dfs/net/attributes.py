@@ -248,6 +248,11 @@ def without_nanoseconds(command: CommandT) -> CommandT:
     return replace(command, **changes) if changes else command
 
 
+def removal(names: Iterable[str]) -> tuple[tuple[str, bytes | None], ...]:
+    """Return the changes that remove extended attributes. Each is set first, so it is no error if it is absent."""
+    return tuple((name, value) for name in names for value in (b"", None))
+
+
 def xattrs_size(xattrs: Iterable[tuple[str, bytes]]) -> int:
     """Return the total size of the names and values, in bytes."""
     size = 0

@@ -658,10 +658,10 @@ def _ranges_of(data: bytes) -> DirtyRanges:
     return ranges
 
 
-def send_attributes(client: MountClient, nodes: Nodes, node: Node, new: NewAttributes) -> FileStatus:
-    """Change the attributes of a node on the masters, and cache the result."""
+def send_attributes(client: MountClient, nodes: Nodes, node: Node, new: NewAttributes, version: int = 0) -> FileStatus:
+    """Change the attributes of a node on the masters, and cache the result. A `version` is a precondition."""
     asked_s = time.monotonic()
-    status = client.set_attributes(node.path, new, follow_symlinks=False, inode=node.inode)
+    status = client.set_attributes(node.path, new, follow_symlinks=False, inode=node.inode, version=version)
     node.acls = dict(status.xattrs)
     nodes.cache_change(node, status, asked_s)
     return status

@@ -72,6 +72,9 @@ class Content:
         self.is_created = False  # the last open has created it for writing
         self.is_appended = False  # it was opened with O_APPEND
         self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
+        # For dfs.mount.data.object_metadata
+        self.described: FileStatus | None = None  # the last status with S3 metadata
+        self.written_size = 0  # since that status
 
     def _state(self) -> FileState:
         return self._commit.record()
@@ -359,6 +362,7 @@ class Content:
             self.require_usable()
             self._commit.record_write()
             self._layers.write(offset, data)
+            self.written_size += len(data)
             self.is_failure_reported = False
             is_full = self._layers.dirty.written >= self._services.chunk_size
         if self._services.memory.is_full or (is_full and self.has_failed):

@@ -21,7 +21,7 @@ from dfs.mount.handlers.file_io import FileIo
 from dfs.mount.handlers.names import PERMISSIONS, Handler, Names, os_error
 from dfs.mount.handlers.open_files import OpenFiles
 from dfs.mount.status import with_mtime
-from dfs.net.parts import SYSTEM_XATTRS, NewAttributes
+from dfs.net.parts import PORTABLE_XATTR, SYSTEM_XATTRS, NewAttributes
 
 UNSTORED_MAX: Final = 5  # paths in a message
 _OWNED: Final = k.SET_MODE | k.SET_UID | k.SET_GID
@@ -123,7 +123,10 @@ class AttributeRequests:
             else NewAttributes(xattrs=((name, value),), xattr_flags=flags)
         )
         try:
-            self._files.set_attributes(node, new)
+            if name == PORTABLE_XATTR:
+                self._files.set_object_metadata(node, value, flags)
+            else:
+                self._files.set_attributes(node, new)
         except LimitExceeded:
             raise os_error(errno.ENOSPC) from None  # as on a local disk; programs go on without the attribute
         if new.xattrs:
@@ -143,9 +146,12 @@ class AttributeRequests:
         return NewAttributes(mode=None if mode == status.mode else mode & PERMISSIONS, xattrs=((acl.ACCESS, value),))
 
     def _remove_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        name = body[0]
+        node, name = self._nodes[header.node], body[0]
         try:
-            self._files.set_attributes(self._nodes[header.node], NewAttributes(xattrs=((name, None),)))
+            if name == PORTABLE_XATTR:
+                self._files.set_object_metadata(node, None)
+            else:
+                self._files.set_attributes(node, NewAttributes(xattrs=((name, None),)))
         except NoAttribute:
             if name not in _ACLS:  # removing an absent ACL succeeds
                 raise os_error(errno.ENODATA) from None

@@ -26,6 +26,7 @@ from dfs.mount.data.appenders import Appenders
 from dfs.mount.data.commit import Services, send_attributes
 from dfs.mount.data.content import Content
 from dfs.mount.data.memory import Memory
+from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.data.page_cache import PageFollower
 from dfs.mount.data.prefetch import Prefetcher
 from dfs.mount.fuse import protocol as k
@@ -136,6 +137,7 @@ class OpenFiles:
         self._services = Services(
             client, nodes, handover, memory, self._appenders, self._background, chunk_size, self._detach
         )
+        self._metadata = ObjectMetadata(client, nodes)
         self._pages = PageFollower(nodes.freshness, notify)
         self._lock = threading.Lock()  # guards `_contents` and the user counts
         self._files: dict[int, OpenFile] = {}
@@ -169,6 +171,9 @@ class OpenFiles:
             content.user_count += 1
             content.is_writable |= note.flags & os.O_ACCMODE != os.O_RDONLY
             content.is_appended |= bool(note.flags & os.O_APPEND)
+            if note.flags & os.O_ACCMODE != os.O_RDONLY:
+                self._metadata.opened(content, note.status)
+                self._metadata.opened(content, content.status)
             self._files[record.key] = OpenFile(content, note.flags, record.slot)
         closing = [  # files that were being truncated by path, or closed
             self._resume(closed, found.state.status, recovered, packs)
@@ -281,6 +286,8 @@ class OpenFiles:
                     self._require_size(header, node, version[1], asked_s)
                 self._names.require_named(header, node, status)
             content.is_writable |= not is_read_only
+            if not is_read_only:
+                self._metadata.opened(content, content.status)
             if not is_read_only or flags & os.O_TRUNC:
                 content.add_writer(session_of(header.pid))
             content.is_appended |= bool(flags & os.O_APPEND)
@@ -501,6 +508,7 @@ class OpenFiles:
         file.content.end_append(header.pid)
         if not file.is_flush_deferred:  # otherwise RELEASE commits
             file.commit(header)
+            self._metadata.closed(file.content)
         if file.content.user_count == 1:
             file.content.show_stored_ctime()
         return ()
@@ -602,6 +610,12 @@ class OpenFiles:
             content.update(send_attributes(self._client, self._nodes, node, new), is_own=True)
         else:
             content.set_attributes(new)
+
+    def set_object_metadata(self, node: Node, value: bytes | None, flags: int = 0) -> None:
+        """Set the portable S3 metadata of a node, or remove it if `value` is None."""
+        if node.is_in_snapshot or self._is_append_only:  # the masters would refuse only after the file has been read
+            raise os_error(errno.EROFS if node.is_in_snapshot else errno.EACCES)
+        self._metadata.set(node, self._contents.get(node), value, flags)
 
     def drop_privileges(self, caller: k.Header, node: Node, *, unless_capable: bool = False) -> None:
         """Clear the set-id bits of a file before `caller` changes its data.

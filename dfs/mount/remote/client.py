@@ -47,6 +47,7 @@ from dfs.net.parts import (
     FileStatus,
     NewAttributes,
 )
+from dfs.s3 import portable
 
 OPEN_EXTENTS: Final = 64  # extents located with a file's status, unless the range being read has more
 INODES_MAX: Final = 20_000_000  # the capacity to report if the masters do not tell theirs
@@ -194,8 +195,9 @@ class MountClient:
         return growing(self.core.download.status(path)) if reply.is_open else reply.status
 
     def xattrs(self, path: str) -> tuple[tuple[str, bytes], ...]:
-        """Return all extended attributes, without following a final symbolic link."""
-        return self.core.ask(m.Stat(path, is_itself=True, with_xattrs=True), m.StatReply).status.xattrs
+        """Return all extended attributes and the portable form of S3 metadata. A symbolic link is not followed."""
+        status = self.core.ask(m.Stat(path, is_itself=True, with_xattrs=True), m.StatReply).status
+        return tuple(portable.exported(status).items())
 
     def list_page(self, path: str, after: str, *, is_patient: bool = True) -> m.ListDirectoryReply:
         """Return one page of the entries of a directory that follow the name `after`.

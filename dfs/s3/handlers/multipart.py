@@ -35,13 +35,12 @@ from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import copied_range
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document, timestamp
 from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.metadata import Metadata, etag_of, headers_to_store, metadata_of, part_runs, pseudo_md5
+from dfs.s3.protocol.metadata import PARTS_MAX, Metadata, etag_of, headers_to_store, metadata_of, part_runs, pseudo_md5
 from dfs.s3.protocol.request import parse_number
 from dfs.s3.protocol.tags import tags_to_store
 from dfs.s3.uploads import Upload, first_uploads, new_upload_id, remove_upload, started_ms, upload_of
 from dfs.upload_names import UPLOAD_ID, UPLOADS, is_part_name, owner_of, part_name, upload_name
 
-PARTS_MAX: Final = 10_000
 PART_SIZE_MIN: Final = 5 * 1024 * 1024  # of every part but the last
 PAGE_MAX: Final = 1000  # parts or uploads in a listing
 _QUOTED_PATH: Final = re.compile(r"""(['"])(/(?:\\.|(?!\1)[^\\])*)\1…?""")  # as `paths.shown` writes it

@@ -31,6 +31,7 @@ STANDARD_HEADERS: Final = (
     "expires",
 )
 HEADERS_SIZE_MAX: Final = 8 * 1024  # bytes of stored names and values; the masters hold them in memory
+PARTS_MAX: Final = 10_000
 PART_RUNS_MAX: Final = 256  # runs of equally sized parts that are recorded, for reads by part number
 DEFAULT_TYPE: Final = "application/octet-stream"  # of a file without S3 metadata whose extension is unknown
 PUT_TYPE: Final = "binary/octet-stream"  # of an object that was put without a type; browsers do not render it
@@ -56,6 +57,10 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
 
     def attributes(self, tags: Tags = ()) -> NewAttributes:
         return NewAttributes(xattrs=((XATTR, msgspec.msgpack.encode(self)), *tag_xattrs(tags)))
+
+    def etag_text(self) -> str:
+        """Return the ETag without quotes, or "" if the MD5 is unknown."""
+        return f"{self.md5.hex()}-{self.part_count}" if self.md5 and self.part_count else self.md5.hex()
 
     def checksum_text(self) -> str:
         return checksums.encoded(self.checksum) + (f"-{self.part_count}" if self.is_composite else "")
@@ -94,7 +99,7 @@ def metadata_of(status: FileStatus) -> Metadata:
 def etag_of(status: FileStatus, metadata: Metadata) -> str:
     """Return the quoted ETag. One that is not the MD5 of the content has a dash, which tells clients so."""
     if metadata.md5:
-        return f'"{metadata.md5.hex()}-{metadata.part_count}"' if metadata.part_count else f'"{metadata.md5.hex()}"'
+        return f'"{metadata.etag_text()}"'
     # The mtime is included because a cluster restored from a backup reuses version numbers.
     return f'"{pseudo_md5(status.version, status.size, status.mtime_us).hex()}-1"'
 
@@ -126,9 +131,14 @@ def headers_to_store(headers: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
 
 def stored_headers(key: str, metadata: Metadata) -> dict[str, str]:
     """Return the headers of an object. Without a stored content type, the extension of the key decides."""
-    headers = {name: value for name, value in metadata.headers if _is_stored(name) and is_valid_header(name, value)}
+    headers = valid_headers(metadata.headers)
     headers.setdefault("content-type", _TYPES.get("." + key.rpartition(".")[2].lower(), DEFAULT_TYPE))
     return headers
+
+
+def valid_headers(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Return those of the headers that an object can have."""
+    return {name: value for name, value in headers if _is_stored(name) and is_valid_header(name, value)}
 
 
 def _is_stored(name: str) -> bool:

@@ -1,0 +1,98 @@
+"""Stores the S3 metadata that programs set as an extended attribute (dfs.s3.portable).
+
+The masters remove S3 metadata at each change of the content, but programs need not set it last:
+
+- tar sets it on an empty file, and then writes. The value is *pending*: it is part of the status with which the file is
+  opened, and so of the handover state, and it is stored when the written file is closed.
+- `rsync --inplace` rewrites a file and expects an attribute that was already right to remain. A file that is
+  completely rewritten with the same bytes therefore gets its metadata back when it is closed.
+"""
+
+from __future__ import annotations
+
+import stat
+from contextlib import suppress
+
+from dfs.errors import AlreadyExists, DfsError, InvalidArgument, NoAttribute, Unsupported
+from dfs.feature_level import LEVEL_OBJECTS
+from dfs.mount.cache.freshness import NEVER
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.data.commit import send_attributes
+from dfs.mount.data.content import Content
+from dfs.mount.remote.client import MountClient
+from dfs.mount.status import GONE, GrowingStatus, with_mtime
+from dfs.net.attributes import XATTR_CREATE, XATTR_REPLACE
+from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
+from dfs.s3 import portable
+
+
+class ObjectMetadata:
+    """Thread-safe. `content` is that of the node if it is open."""
+
+    def __init__(self, client: MountClient, nodes: Nodes) -> None:
+        self._client, self._nodes = client, nodes
+
+    def set(self, node: Node, content: Content | None, encoded: bytes | None, flags: int) -> None:
+        """Set the attribute as setxattr(2) does, or remove it if `encoded` is None."""
+        value = None if encoded is None else portable.decode(encoded)
+        if not self._client.core.has_feature_level(LEVEL_OBJECTS):  # the metadata would outlive the content
+            raise Unsupported(f"S3 metadata requires feature level {LEVEL_OBJECTS}")
+        if content is not None:
+            content.commit()
+        status = self._client.lookup(node.path)
+        if flags & XATTR_CREATE and portable.has_metadata(status):
+            raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
+        if (value is None or flags & XATTR_REPLACE) and not portable.has_metadata(status):
+            raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
+        if isinstance(status, GrowingStatus):  # an explicit time seals the tail, which would remove the metadata later
+            status = self._send(node, content, with_mtime(NewAttributes(), status.mtime_ns))
+        if value is None:
+            status = self._send(node, content, portable.REMOVAL)
+        elif not (status.size and stat.S_ISREG(status.mode)):
+            is_pending = value.size and stat.S_ISREG(status.mode)
+            new = (
+                portable.pending(value) if is_pending else portable.replacement(value, portable.verify(value, 0, bytes))
+            )
+            status = self._send(node, content, new, status.version)
+        else:
+            status = self._verify_and_send(node, content, value)
+        if content is not None:
+            content.described = None
+            self.opened(content, status)
+
+    def opened(self, content: Content, status: FileStatus) -> None:
+        """Remember the metadata of a file that is opened for writing."""
+        if status.xattrs and portable.has_metadata(status):
+            content.described, content.written_size = status, 0
+
+    def closed(self, content: Content) -> None:
+        """Give a committed file the metadata that was pending, or that a rewrite with the same bytes has removed."""
+        before = content.described
+        if before is None or not content.size or portable.has_metadata(content.status):
+            return
+        if encoded := dict(before.xattrs).get(portable.PENDING):
+            with suppress(InvalidArgument, *GONE):  # another client has forged the value, or changed the file since
+                value = portable.decode(encoded)
+                self._verify_and_send(content.node, content, value)
+                if content.size < value.size:  # this may be the close of a duplicate descriptor
+                    return
+        elif before.size == content.size <= content.written_size:
+            with suppress(DfsError):  # the program has not asked for the metadata, so its close must not fail
+                self._verify_and_send(content.node, content, portable.of_status(before), needs_etag=True)
+        content.described = None
+
+    def _verify_and_send(
+        self, node: Node, content: Content | None, value: portable.Portable, *, needs_etag: bool = False
+    ) -> FileStatus:
+        with self._client.open_range(node.path, range(0), retain=True) as file:
+            verified = portable.verify(value, file.size, file.read)
+            if needs_etag and not verified.md5:
+                return file.status
+            return self._send(node, content, portable.replacement(value, verified), file.status.version)
+
+    def _send(self, node: Node, content: Content | None, new: NewAttributes, version: int = 0) -> FileStatus:
+        status = send_attributes(self._client, self._nodes, node, new, version)
+        node.no_xattrs_s = NEVER
+        if content is not None:
+            content.update(status, is_own=True)
+        return status

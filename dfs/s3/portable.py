@@ -1,0 +1,155 @@
+"""The S3 metadata and tags of a file as one extended attribute that backup tools and local file systems accept.
+
+Mounts and `dfs sync` compute the attribute from the stored ones, and convert it back when it is set. Outside the
+cluster it outlives changes of the content, so its ETag and checksum are stored only if the content yields them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import zlib
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from dfs.errors import InvalidArgument
+from dfs.net.attributes import removal
+from dfs.net.parts import CONTENT_XATTRS, PORTABLE_XATTR, FileStatus, NewAttributes
+from dfs.s3.protocol import checksums, metadata, tags
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.metadata import PARTS_MAX, Count, Metadata
+
+PENDING: Final = CONTENT_XATTRS + "s3-pending"  # a value that was set on an empty file, for the content that follows
+PLAIN_SIZE_MAX: Final = 2048  # a longer value is compressed, because ext4 has 4 KiB for all attributes of a file
+TEXT_SIZE_MAX: Final = 128 * 1024  # of a decompressed value
+PIECE_SIZE: Final = 1024 * 1024
+_STORED: Final = (metadata.XATTR, tags.XATTR, PENDING)
+_ZLIB_START: Final = b"\x78"
+REMOVAL: Final = NewAttributes(xattrs=removal(_STORED))
+
+
+class Portable(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The value of the attribute, as JSON. Backups hold this format: only add fields, with defaults."""
+
+    size: Count
+    etag: str = ""  # `etag` and `checksum` are as in S3's headers
+    parts: tuple[tuple[Count, Count], ...] = ()  # (size, count)
+    algorithm: str = ""
+    checksum: str = ""
+    headers: dict[str, str] = {}
+    tags: dict[str, str] = {}
+
+
+def encode(value: Portable) -> bytes:
+    text = msgspec.json.encode(value)
+    return text if len(text) <= PLAIN_SIZE_MAX else zlib.compress(text, 9)
+
+
+def decode(encoded: bytes) -> Portable:
+    """Parse a value; raise `InvalidArgument` if it is malformed, or has headers or tags that S3 would refuse."""
+    try:
+        text = zlib.decompressobj().decompress(encoded, TEXT_SIZE_MAX) if encoded[:1] == _ZLIB_START else encoded
+        value = msgspec.json.decode(text, type=Portable)
+        tags.checked_tags(value.tags.items(), tags.OBJECT_TAGS_MAX)
+    except (zlib.error, msgspec.MsgspecError, UnicodeDecodeError, RecursionError, S3Error) as error:
+        raise InvalidArgument(f"{PORTABLE_XATTR} is not valid S3 metadata: {error}") from None
+    if invalid := value.headers.keys() - metadata.valid_headers(value.headers.items()).keys():
+        raise InvalidArgument(f"{PORTABLE_XATTR} has an invalid header {min(invalid)[:60]!r}")
+    return value
+
+
+def has_metadata(status: FileStatus) -> bool:
+    """Whether an entry has S3 metadata or tags, which may be pending."""
+    return any(name in _STORED for name, _ in status.xattrs)
+
+
+def of_status(status: FileStatus) -> Portable:
+    """Return the metadata and tags that the gateway serves for an entry."""
+    stored, valid_tags = metadata.metadata_of(status), {}
+    with suppress(S3Error):  # any client can set the stored attributes
+        valid_tags = dict(tags.checked_tags(tags.tags_of(status), tags.OBJECT_TAGS_MAX))
+    has_checksum = stored.algorithm in checksums.ALGORITHMS
+    return Portable(
+        stored.size,
+        stored.etag_text(),
+        stored.part_runs,
+        stored.algorithm if has_checksum else "",
+        stored.checksum_text() if has_checksum else "",
+        metadata.valid_headers(stored.headers),
+        valid_tags,
+    )
+
+
+def exported(status: FileStatus) -> dict[str, bytes]:
+    """Return the extended attributes of an entry, with the portable one if, and only if, it has S3 metadata or tags."""
+    xattrs = dict(status.xattrs)
+    xattrs.pop(PORTABLE_XATTR, None)  # stored by a client that does not convert it, so it has no effect
+    if has_metadata(status):
+        xattrs[PORTABLE_XATTR] = xattrs.get(PENDING) or encode(of_status(status))
+    return xattrs
+
+
+def pending(value: Portable) -> NewAttributes:
+    """Return the change that replaces the metadata of an empty file with a value for its next content."""
+    return NewAttributes(xattrs=(*REMOVAL.xattrs, (PENDING, encode(value))))
+
+
+def replacement(value: Portable, verified: Metadata) -> NewAttributes:
+    """Return the change that replaces the metadata and tags of an entry. It is valid for only the verified version."""
+    return NewAttributes(xattrs=(*REMOVAL.xattrs, *verified.attributes(tuple(sorted(value.tags.items()))).xattrs))
+
+
+def verify(value: Portable, size: int, read: Callable[[int], bytes]) -> Metadata:
+    """Return the metadata of `size` bytes: the headers of `value`, and its ETag and checksum if the bytes yield them.
+
+    `read` returns the next bytes of the content. It is called only if there is something to verify.
+    """
+    found = Metadata(size, b"" if size else metadata.EMPTY_MD5, tuple(value.headers.items()))
+    if size != value.size or not (value.etag or value.checksum):
+        return found
+    part_count, parts_size = sum(count for _, count in value.parts), sum(one * count for one, count in value.parts)
+    runs = value.parts if 0 < part_count <= PARTS_MAX and parts_size == size else ()
+    sizes = [part_size for part_size, count in runs for _ in range(count)]
+    algorithm = value.algorithm if value.algorithm in checksums.ALGORITHMS else ""
+    is_composite = bool(runs) and "-" in value.checksum
+    md5, checksum = _digests(
+        read, sizes or [size], algorithm or "crc32c", is_multipart=bool(runs), is_composite=is_composite
+    )
+    actual = Metadata(
+        size, md5, found.headers, algorithm, checksum, len(sizes), metadata.part_runs(sizes), is_composite
+    )
+    if actual.etag_text() == value.etag:
+        found = replace(found, md5=md5, part_count=actual.part_count, part_runs=actual.part_runs)
+    if algorithm and actual.checksum_text() == value.checksum and (found.part_count or not is_composite):
+        found = replace(found, algorithm=algorithm, checksum=checksum, is_composite=is_composite)
+    return found
+
+
+def _digests(
+    read: Callable[[int], bytes], sizes: list[int], algorithm: str, *, is_multipart: bool, is_composite: bool
+) -> tuple[bytes, bytes]:
+    """Return the MD5 and the checksum that an upload of parts with these sizes gets."""
+    md5s, whole = [], checksums.new_digest(algorithm)
+    for size in sizes:
+        md5, digest = hashlib.md5(usedforsecurity=False), checksums.new_digest(algorithm) if is_composite else whole
+        for offset in range(0, size, PIECE_SIZE):
+            piece = read(min(PIECE_SIZE, size - offset))
+            md5.update(piece)
+            digest.update(piece)
+        md5s.append(md5.digest())
+        if is_composite:
+            whole.update(digest.digest())
+    return hashlib.md5(b"".join(md5s), usedforsecurity=False).digest() if is_multipart else md5s[0], whole.digest()
+
+
+def is_restored(wanted: bytes, existing: bytes) -> bool:
+    """Whether a file with the value `existing` has got the value `wanted`, except for what `verify` has discarded."""
+    try:
+        old, new = decode(existing), decode(wanted)
+    except InvalidArgument:
+        return False
+    has_digests = old.etag in ("", new.etag) and old.checksum in ("", new.checksum)
+    return (old.headers, old.tags) == (new.headers, new.tags) and (has_digests or old.size != new.size)

@@ -1,0 +1,136 @@
+"""S3 metadata as an extended attribute of a mount. tests/integration/s3/test_metadata_backups.py runs real tools."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+
+import pytest
+
+from dfs import errors
+from dfs.mount.fuse import protocol as k
+from dfs.net.parts import PORTABLE_XATTR
+from dfs.s3 import portable
+from dfs.s3.protocol.metadata import Metadata, metadata_of
+from tests.support.mount.daemon import begin
+from tests.support.mount.machine import CHUNK
+
+DATA = b"0123456789" * (CHUNK // 4)  # committed in several steps
+HEADERS = (("content-type", "text/csv"),)
+STORED = Metadata(len(DATA), hashlib.md5(DATA, usedforsecurity=False).digest(), HEADERS)
+VALUE = portable.encode(portable.Portable(len(DATA), STORED.etag_text(), headers=dict(HEADERS)))
+SET = k.SetXattr(PORTABLE_XATTR, VALUE, 0)
+GET = k.GetXattr(PORTABLE_XATTR, 4096)
+
+
+def write(machine, handle, data):
+    for offset in range(0, len(data), CHUNK):
+        machine.write(handle, data[offset : offset + CHUNK], offset)
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.parametrize("when", ["before the open", "before the data", "before the close", "after the close"])
+def test_the_attribute_can_be_set_at_any_time(here, other, when, is_edited):
+    name = f"{when}-{is_edited}"
+    node = here.put(name, b"")
+
+    def reach(point):
+        if point == when:
+            here.ask(SET, node)
+            assert here.ask(k.ListXattr(4096), node) == PORTABLE_XATTR.encode() + b"\0"
+
+    reach("before the open")
+    handle = here.open(node)
+    reach("before the data")
+    write(here, handle, DATA[::-1] if is_edited else DATA)
+    reach("before the close")
+    here.close(handle)
+    reach("after the close")
+    assert metadata_of(other.stat(f"/{name}")) == (Metadata(len(DATA), b"", HEADERS) if is_edited else STORED)
+    assert (here.ask(GET, node) == VALUE) is not is_edited
+
+
+def test_a_pending_value_survives_the_daemon_and_the_close_of_a_duplicate(cluster, other):
+    first = begin(cluster)
+    node, handle = first.create("restored")
+    first.ask(k.Release(handle))
+    first.ask(SET, node)
+    handle = int.from_bytes(first.ask(k.Open(os.O_WRONLY), node)[:8], "little")
+    first.write(handle, DATA[:10])
+    first.ask(k.Fsync(handle))
+    second = first.successor()
+    second.ask(k.Flush(handle))
+    assert metadata_of(other.stat("/restored")) == Metadata(10, b"", HEADERS)
+    write(second, handle, DATA)
+    second.ask(k.Flush(handle))
+    second.end()
+    assert metadata_of(other.stat("/restored")) == STORED
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "is_kept"),
+    [("same", DATA, True), ("different", DATA[::-1], False), ("byte", b"x", False)],
+    ids=["same", "different", "byte"],
+)
+def test_the_metadata_ends_with_the_content(here, other, name, data, is_kept):
+    other.put(DATA, f"/{name}", attributes=STORED.attributes((("k", "v"),)))
+    before, node = other.stat(f"/{name}").xattrs, here.look(name)
+    handle = here.open(node)
+    write(here, handle, data)
+    here.close(handle)
+    assert other.stat(f"/{name}").xattrs == (before if is_kept else ())
+    assert bool(here.ask(k.ListXattr(4096), node)) is is_kept
+
+
+def test_the_metadata_of_appended_records_survives_the_seal(here, other):
+    with other.appender("/log") as appender:
+        appender.append(b"record").result()
+        value = portable.Portable(6, hashlib.md5(b"record", usedforsecurity=False).hexdigest())
+        here.ask(k.SetXattr(PORTABLE_XATTR, portable.encode(value), 0), here.look("log"))
+    other.utime("/log", (1, 1))
+    assert metadata_of(other.stat("/log")).etag_text() == value.etag
+
+
+def test_flags_removal_and_bad_values_are_as_for_other_attributes(here, other):
+    node = here.put("flags", DATA)
+    with pytest.raises(errors.NoAttribute):
+        here.ask(SET._replace(flags=os.XATTR_REPLACE), node)
+    here.ask(SET._replace(flags=os.XATTR_CREATE), node)
+    with pytest.raises(FileExistsError):
+        here.ask(SET._replace(flags=os.XATTR_CREATE), node)
+    with pytest.raises(errors.InvalidArgument):
+        here.ask(SET._replace(value=b"{"), node)
+    assert other.listxattr("/flags") == ["system.dfs.content.s3"]
+    assert here.ask(GET, node) == VALUE
+    here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
+    assert other.listxattr("/flags") == []
+    with pytest.raises(OSError, match="No data"):
+        here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
+
+
+def test_a_change_during_the_verification_gets_no_etag(here, other, monkeypatch):
+    node, verify = here.put("raced", DATA), portable.verify
+
+    def verify_and_change(*arguments):
+        verified = verify(*arguments)
+        other.write_at("/raced", 0, b"x")
+        return verified
+
+    monkeypatch.setattr(portable, "verify", verify_and_change)
+    with pytest.raises(errors.Conflict):
+        here.ask(SET, node)
+    assert other.listxattr("/raced") == []
+
+
+def test_reading_the_attribute_and_a_small_write_cost_no_additional_request(counted):
+    counted.client.put(DATA, "/counted", attributes=STORED.attributes())
+    node = counted.look("counted")
+    counted.calls.clear()
+    counted.ask(k.ListXattr(4096), node)
+    assert counted.ask(GET, node) == VALUE
+    assert counted.calls == {"Stat": 2}
+    handle = counted.open(node)
+    counted.calls.clear()
+    counted.write(handle, b"x")
+    counted.close(handle)
+    assert counted.calls == {"WriteRange": 1}
