@@ -1,4 +1,4 @@
-"""Determine the modes, owners, groups and times that a sync with -p, -o, -g or -t must set in the target.
+"""Determine the modes, owners, groups, times, extended attributes and ACLs that a sync must set in the target.
 
 The attributes are set after all content has been transferred, because creating or removing an entry changes the time of
 its directory, and a read-only directory cannot be filled.
@@ -8,13 +8,20 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Callable, Collection, Iterator, Mapping
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from dfs.net.parts import TIME_MS_MIN, NewAttributes, split_time
+from dfs import acl
+from dfs.net.attributes import CAPABILITY
+from dfs.net.parts import BUCKET_XATTRS, SYSTEM_XATTRS, TIME_MS_MIN, NewAttributes, split_time
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import child_path, compared_ms, is_part
 
 _SET_ID_BITS: Final = stat.S_ISUID | stat.S_ISGID
+NO_CHANGES: Final = NewAttributes()
+ACLS: Final = (acl.ACCESS, acl.DEFAULT)
+Xattrs = tuple[tuple[str, bytes], ...]  # sorted by name
+XattrChanges = Mapping[str, bytes | None]  # the value None removes an attribute
 
 
 class Attributes(NamedTuple):
@@ -26,6 +33,7 @@ class Attributes(NamedTuple):
     mtime_us: int
     mtime_rest_ns: int = 0
     link_count: int = 1
+    xattrs: Xattrs = ()  # those that the options select
 
 
 class Preserve(NamedTuple):
@@ -38,10 +46,23 @@ class Preserve(NamedTuple):
     allowed_groups: Collection[int] | None = None  # the groups that the user may assign; None: all
     nanoseconds: bool = False  # the cluster stores nanoseconds, so they are compared
     time_ms_min: int = TIME_MS_MIN  # the earliest time that the cluster stores
+    xattrs: bool = False
+    acls: bool = False
+    is_privileged: bool = False  # extended attributes outside `user.` can be copied too
 
     @property
     def is_enabled(self) -> bool:
-        return self.modes or self.times or self.owners or self.groups
+        return self.modes or self.times or self.owners or self.groups or self.has_xattrs
+
+    @property
+    def has_xattrs(self) -> bool:
+        return self.xattrs or self.acls
+
+    def copies_xattr(self, name: str) -> bool:
+        """Whether an extended attribute is copied and removed. A copy must not publish a bucket or expire its files."""
+        if name.startswith((SYSTEM_XATTRS, BUCKET_XATTRS)):
+            return self.acls and name in ACLS
+        return self.xattrs and (self.is_privileged or name.startswith("user."))
 
     def may_set_group(self, gid: int) -> bool:
         return self.groups and (self.allowed_groups is None or gid in self.allowed_groups)
@@ -54,30 +75,44 @@ class Update(NamedTuple):
     changes: NewAttributes
     is_directory: bool
     link_count: int = 1  # of a regular file in the target: the number of names that the update would affect
+    xattrs: XattrChanges = MappingProxyType({})  # to apply after `changes`
+    old_xattrs: Xattrs = ()
 
 
 ListAttributes = Callable[[str], Mapping[str, Attributes]]
 
 
-def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> NewAttributes | None:
-    """Return the attributes to set on a target entry so that it matches the source, or None if there are none.
+def _is_copy(source: Attributes, target: Attributes, min_ms: int) -> bool:
+    """Whether two entries have the same type, which is not a device, and as regular files the same mtime.
 
-    Also return None for a device, for entries of different types, and for regular files with different mtimes.
+    Only the content pass sets file times, since later syncs take an equal time for equal content.
     """
     kind = stat.S_IFMT(source.mode)
     if kind != stat.S_IFMT(target.mode) or kind in (stat.S_IFCHR, stat.S_IFBLK):
+        return False
+    times_ms = {compared_ms(side.mtime_us // 1000, min_ms) for side in (source, target)}
+    return kind != stat.S_IFREG or len(times_ms) == 1
+
+
+def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> NewAttributes | None:
+    """Return the mode, owner and time to set on a target entry so that it matches the source, or None.
+
+    Also return None for a device, for entries of different types, and for regular files with different mtimes.
+    """
+    kind, mtime_us, rest_ns, min_ms = stat.S_IFMT(source.mode), None, 0, preserve.time_ms_min
+    if not _is_copy(source, target, min_ms):
         return None
-    mtime_us, rest_ns, min_ms = None, 0, preserve.time_ms_min
     source, target = (
         side._replace(mtime_us=min_ms * 1000, mtime_rest_ns=0) if side.mtime_us < min_ms * 1000 else side
         for side in (source, target)
     )
-    if kind == stat.S_IFREG:
-        # Only the content pass sets file times, since later syncs take an equal time for equal content.
-        if compared_ms(source.mtime_us // 1000) != compared_ms(target.mtime_us // 1000):
-            return None
-    elif preserve.times and (
-        source.mtime_us != target.mtime_us or (preserve.nanoseconds and source.mtime_rest_ns != target.mtime_rest_ns)
+    if (
+        kind != stat.S_IFREG
+        and preserve.times
+        and (
+            source.mtime_us != target.mtime_us
+            or (preserve.nanoseconds and source.mtime_rest_ns != target.mtime_rest_ns)
+        )
     ):
         mtime_us, rest_ns = split_time(source.mtime_us * 1000 + source.mtime_rest_ns)
     uid = source.uid if preserve.owners else target.uid
@@ -97,7 +132,18 @@ def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> N
         mtime_us=mtime_us,
         mtime_rest_ns=rest_ns,
     )
-    return None if changes == NewAttributes() else changes
+    return None if changes == NO_CHANGES else changes
+
+
+def _xattr_changes(source: Attributes, target: Attributes, changes: NewAttributes, min_ms: int) -> XattrChanges:
+    """Return the changes that give a target entry the extended attributes of the source, after the other `changes`."""
+    if not (source.xattrs or target.xattrs) or not _is_copy(source, target, min_ms):
+        return {}
+    new, old = dict(source.xattrs), dict(target.xattrs)
+    differing = {name: new.get(name) for name in sorted(new.keys() | old.keys()) if new.get(name) != old.get(name)}
+    if CAPABILITY in new and (changes.uid, changes.gid) != (None, None):  # chown clears it on a local file
+        differing[CAPABILITY] = new[CAPABILITY]
+    return differing
 
 
 def plan_attributes(
@@ -126,7 +172,8 @@ def plan_attributes(
             stack.append((pair, pairs(pair[0])))
             continue
         path, source, target = pair
-        if changes := changes_for(source, target, preserve):
-            yield Update(
-                path, changes, stat.S_ISDIR(source.mode), target.link_count if stat.S_ISREG(target.mode) else 1
-            )
+        changes = changes_for(source, target, preserve) or NO_CHANGES
+        xattrs = _xattr_changes(source, target, changes, preserve.time_ms_min)
+        if xattrs or changes is not NO_CHANGES:
+            link_count = target.link_count if stat.S_ISREG(target.mode) else 1
+            yield Update(path, changes, stat.S_ISDIR(source.mode), link_count, xattrs, target.xattrs)

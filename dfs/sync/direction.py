@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import abc
+import contextlib
+import stat
 from collections.abc import Callable, Generator, Iterator, Mapping
 from functools import cached_property, partial
 from pathlib import Path
@@ -13,14 +15,27 @@ from dfs.errors import DfsError, LimitExceeded, Unsupported
 from dfs.feature_level import LEVEL_INODES
 from dfs.net.messages import KeyRights
 from dfs.net.parts import TIME_MS_MIN
-from dfs.sync.attributes import Attributes, ListAttributes, Preserve, Update, plan_attributes
+from dfs.sync.attributes import NO_CHANGES, Attributes, ListAttributes, Preserve, Update, plan_attributes
 from dfs.sync.hard_links import HardLinks
 from dfs.sync.large_files import has_same_content
 from dfs.sync.local_tree import LocalTree, list_local_attributes, list_with_inodes, local_attributes
-from dfs.sync.plan import EMPTY_LISTING, Action, Entry, Listing, PlanOptions, Protection, Step, Type, plan_tree
+from dfs.sync.omissions import Omissions
+from dfs.sync.plan import (
+    EMPTY_LISTING,
+    Action,
+    Entry,
+    Listing,
+    PlanOptions,
+    Protection,
+    Step,
+    Type,
+    child_path,
+    plan_tree,
+)
 from dfs.sync.remote_tree import RemoteAttributes, RemoteTree, list_directory, remote_attributes
 from dfs.sync.step_report import StepReport
 from dfs.sync.transfer import Transfer
+from dfs.sync.xattrs import local_xattrs, without_restored
 
 _NO_WRITE_RIGHT: Final = "it differs from the stored file, and the access key lacks the write right"
 
@@ -61,6 +76,7 @@ class Direction(abc.ABC):
         self._report = StepReport(
             transfer, is_dry=options.is_dry, is_verbose=options.is_verbose, is_quiet=options.is_quiet
         )
+        self.omissions = Omissions(options.preserve)
         self._hard_links = HardLinks()
         self._shared: set[str] = set()  # files whose new attributes must not reach their other links in the target
         self._unreadable: set[str] = set()  # directories whose listing error has been reported
@@ -73,6 +89,11 @@ class Direction(abc.ABC):
             self._run_passes(self._copy_shared)
         if self._refused:
             self.transfer.reporter.note(f"warning: some attributes were not preserved; first error: {self._refused[0]}")
+        with self.transfer.in_parallel():
+            for survey in self.omissions.surveys(self.client, self.remote, self.plan_options.rules):
+                self.transfer.do(self.remote, survey)
+        if note := self.omissions.note():
+            self.transfer.reporter.note(note)
 
     def _run_passes(self, content_pass: Callable[[], None]) -> None:
         for one_pass in (content_pass, self._make_hard_links, self.copy_attributes):
@@ -100,7 +121,11 @@ class Direction(abc.ABC):
 
     @abc.abstractmethod
     def copy_attributes(self) -> None:
-        """Copy the modes, owners, groups and times that the command's options select to the target."""
+        """Copy the attributes that the command's options select to the target."""
+
+    @abc.abstractmethod
+    def check_omissions(self, path: str) -> None:
+        """Tell `omissions` about a source entry that is copied."""
 
     @abc.abstractmethod
     def send(self, path: str, size: int) -> int:
@@ -136,7 +161,11 @@ class Direction(abc.ABC):
 
     @abc.abstractmethod
     def set_attributes(self, update: Update) -> None:
-        """Set the attributes of an entry in the target."""
+        """Set the mode, owner and time of an entry in the target."""
+
+    @abc.abstractmethod
+    def set_xattrs(self, update: Update) -> None:
+        """Set and remove extended attributes and ACLs of an entry in the target."""
 
     def prepare_parent(self, path: str) -> None:  # noqa: B027 - the cluster does not enforce permissions
         """Make the directory that contains a target entry writable."""
@@ -156,6 +185,10 @@ class Direction(abc.ABC):
     def local_path(self, path: str) -> Path:
         """Return the local path for a path relative to the synchronized directory."""
         return self.local / paths.to_local(path)
+
+    def local_entry(self, path: str) -> Path:
+        """Like `local_path`, but follow the root, which may be a symbolic link that the user named."""
+        return self.local_path(path) if path else self.local.resolve()
 
     def _list_remote_directory(self, path: str, may_have_appends: bool) -> Listing:
         directory, with_inodes = self.remote_path(path), self.plan_options.hard_links
@@ -206,6 +239,10 @@ class Direction(abc.ABC):
         if step.action is Action.UNCHANGED:
             self._hard_links.record(step.path, is_replaced=False)
             return True
+        if step.action not in (Action.REMOVE, Action.EXPIRE) and not (
+            self.options.is_quiet or self.omissions.is_complete
+        ):
+            self.check_omissions(step.path)
         if not self.options.is_dry:
             self.prepare_parent(step.path)
         if step.action is Action.COMPARE:
@@ -314,27 +351,32 @@ class Direction(abc.ABC):
 
     def attribute_updates(self, *, is_upload: bool) -> Iterator[Callable[[], None]]:
         """Report the attribute updates and yield a task for each, directories after their contents."""
-        if not self.options.preserve.is_enabled:
+        preserve = self.options.preserve
+        if not preserve.is_enabled:
             return
         try:
             local_root, remote_root = (
-                local_attributes(self.local.stat()),
-                remote_attributes(self.client.stat(self.remote)),
+                local_attributes(self.local.stat())._replace(xattrs=local_xattrs(self.local_entry(""), preserve)),
+                remote_attributes(self.client.stat(self.remote, with_xattrs=preserve.xattrs), preserve),
             )
         except FileNotFoundError:
             if self.options.is_dry:  # the target was not created
                 return
             raise
-        local = partial(self._list_attributes, lambda path: list_local_attributes(self.local_path(path)))
-        remote = partial(self._list_attributes, RemoteAttributes(self.client, self.remote))
+        local = partial(self._list_attributes, self._list_local_attributes)
+        remote = partial(self._list_attributes, RemoteAttributes(self.client, self.remote, preserve))
         sides = ((local_root, remote_root), local, remote) if is_upload else ((remote_root, local_root), remote, local)
-        preserve = self.options.preserve
         preserve = preserve._replace(
             nanoseconds=preserve.times and self.feature_level >= LEVEL_INODES, time_ms_min=self.time_ms_min
         )
-        for update in plan_attributes(*sides, preserve, self.plan_options.rules):
+        for planned in plan_attributes(*sides, preserve, self.plan_options.rules):
+            update = (
+                planned._replace(xattrs=without_restored(planned.xattrs, planned.old_xattrs)) if is_upload else planned
+            )
             changes, names = update.changes, self._hard_links.names(update.path)
-            if (changes.mode, changes.uid, changes.gid) != (None, None, None):  # a time alone is not worth a line
+            if not update.xattrs and changes == NO_CHANGES:
+                continue
+            if update.xattrs or (changes.mode, changes.uid, changes.gid) != (None, None, None):  # not a time alone
                 self._report.change("attrs", update.path, is_directory=update.is_directory)
             if self.options.is_dry:
                 continue
@@ -360,6 +402,15 @@ class Direction(abc.ABC):
             self.prepare_parent(path)
             self.transfer.do(path, partial(copy_again, path))
 
+    def _list_local_attributes(self, directory: str) -> Mapping[str, Attributes]:
+        found, preserve = list_local_attributes(self.local_path(directory)), self.options.preserve
+        for name in list(found) if preserve.has_xattrs else ():
+            path, attributes = child_path(directory, name), found.pop(name)
+            if not self.plan_options.rules.excludes(path, is_directory=stat.S_ISDIR(attributes.mode)):
+                with self.transfer.catch(), contextlib.suppress(FileNotFoundError):  # removed concurrently
+                    found[name] = attributes._replace(xattrs=local_xattrs(self.local_path(path), preserve))
+        return found
+
     def _list_attributes(self, lister: ListAttributes, path: str) -> Mapping[str, Attributes]:
         try:
             return {} if path in self._unreadable else lister(path)
@@ -371,7 +422,8 @@ class Direction(abc.ABC):
 
     def _update(self, update: Update) -> None:
         try:
-            self.set_attributes(update)
+            if update.changes != NO_CHANGES:
+                self.set_attributes(update)
         except FileNotFoundError:
             pass  # removed concurrently
         except (PermissionError, Unsupported) as error:
@@ -380,6 +432,9 @@ class Direction(abc.ABC):
                 self._refused.append(
                     f"{update.path or '.'}: {error if isinstance(error, DfsError) else error.strerror}"
                 )
+        if update.xattrs:  # they can hold data, so a refusal is a failure
+            with contextlib.suppress(FileNotFoundError):
+                self.set_xattrs(update)
 
 
 def _additions(steps: Iterator[Step]) -> Iterator[Step]:

@@ -24,6 +24,7 @@ from dfs.sync.local_tree import WritableDirectories, set_local_attributes
 from dfs.sync.plan import Action, Entry, PlanOptions, Step, Type, compared_ms, part_name
 from dfs.sync.transfer import Transfer
 from dfs.sync.walk import local_child
+from dfs.sync.xattrs import set_local_xattrs
 
 BULK_FILES_MIN: Final = 100  # fewer small files are downloaded one by one instead of locating the whole tree
 
@@ -60,6 +61,9 @@ class Download(Direction):
         for task in self.attribute_updates(is_upload=False):
             with self.transfer.catch():  # in order: a directory's new mode may deny access to its contents
                 task()
+
+    def check_omissions(self, path: str) -> None:
+        self.omissions.add_remote(path)
 
     def protection(self, path: str, kind: Type) -> str:
         """Refuse to remove local entries that cannot be uploaded, because the cluster has no copy of them."""
@@ -199,5 +203,7 @@ class Download(Direction):
         os.utime(self.local_path(step.path), ns=(time_ns, time_ns))
 
     def set_attributes(self, update: Update) -> None:
-        # The root may be a symbolic link that the user named.
-        set_local_attributes(self.local_path(update.path) if update.path else self.local.resolve(), update.changes)
+        set_local_attributes(self.local_entry(update.path), update.changes)
+
+    def set_xattrs(self, update: Update) -> None:
+        set_local_xattrs(self.local_entry(update.path), update.xattrs)

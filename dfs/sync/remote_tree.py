@@ -15,8 +15,9 @@ from dfs.client.parallel import begin
 from dfs.errors import NotADirectory, NotFound, Unsupported
 from dfs.net.messages import LOCATE_FILES_MAX, ListDirectoriesReply
 from dfs.net.parts import FileStatus, Kind, ListedDirectory
-from dfs.sync.attributes import Attributes
+from dfs.sync.attributes import Attributes, Preserve
 from dfs.sync.plan import DIRECTORY, EPOCH_MS, SPECIAL_SIZE, CompactListing, Entry, Listing, Type, special_entry
+from dfs.sync.xattrs import remote_xattrs
 
 SUBTREE_ENTRIES_MAX: Final = 20_000  # the largest subtree whose attributes are read in one walk
 
@@ -113,19 +114,22 @@ def remote_entry(status: FileStatus, *, with_inode: bool = False) -> Entry:
     return Entry(Type.FILE, status.size, status.mtime_ms or EPOCH_MS, has_content_time=not has_upload_time, inode=inode)
 
 
-def remote_attributes(status: FileStatus) -> Attributes:
-    return Attributes(status.mode, status.uid, status.gid, status.mtime_us, status.mtime_rest_ns, status.link_count)
+def remote_attributes(status: FileStatus, preserve: Preserve) -> Attributes:
+    times, xattrs = (status.mtime_us, status.mtime_rest_ns), remote_xattrs(status, preserve)
+    return Attributes(status.mode, status.uid, status.gid, *times, status.link_count, xattrs)
 
 
 class RemoteAttributes:
     """List the attributes in a cluster directory by relative path.
 
     A small subtree is read in one walk and cached, which saves a request per directory when the caller goes depth
-    first. Larger ones are not, since the caller may exclude most of them.
+    first. Larger ones are not, since the caller may exclude most of them. A walk has the ACLs, but not
+    the other extended attributes.
     """
 
-    def __init__(self, client: DfsClient, root: str) -> None:
+    def __init__(self, client: DfsClient, root: str, preserve: Preserve) -> None:
         self._client = client
+        self._preserve = preserve
         self._root = root
         self._small_subtrees: set[str] = set()
         self._cached: dict[str, dict[str, Attributes]] = {}
@@ -136,15 +140,18 @@ class RemoteAttributes:
             self._small_subtrees.remove(directory)
             cached: dict[str, dict[str, Attributes]] = {directory: {}}
             for child, status in self._client.walk(directory):
-                cached.setdefault(paths.parent(child), {})[paths.basename(child)] = remote_attributes(status)
+                cached.setdefault(paths.parent(child), {})[paths.basename(child)] = remote_attributes(
+                    status, self._preserve
+                )
                 if status.kind is Kind.DIRECTORY:
                     cached[child] = {}
             self._cached = cached
         if directory in self._cached:
             return self._cached.pop(directory)
         found = {}
-        for status in self._client.list(directory):
-            found[status.path] = remote_attributes(status)
-            if status.directory_count and status.directory_count + status.file_count <= SUBTREE_ENTRIES_MAX:
+        for status in self._client.list(directory, with_xattrs=self._preserve.xattrs):
+            found[status.path] = remote_attributes(status, self._preserve)
+            is_small = status.directory_count and status.directory_count + status.file_count <= SUBTREE_ENTRIES_MAX
+            if is_small and not self._preserve.xattrs:
                 self._small_subtrees.add(paths.join(directory, status.path))
         return found

@@ -3,20 +3,30 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import stat
 from collections.abc import Iterator
-from functools import partial
-from typing import Final
+from functools import cached_property, partial
+from typing import BinaryIO, Final, cast
 
 from msgspec.structs import replace
 
 from dfs import paths
 from dfs.client.calls.attributes import attributes_of, creator
 from dfs.client.packs import PackEvents, PackItem
-from dfs.errors import AlreadyExists, DfsError, LocalNotFound, NotFound, Unsupported
+from dfs.errors import (
+    AlreadyExists,
+    DfsError,
+    InvalidArgument,
+    LimitExceeded,
+    LocalError,
+    LocalNotFound,
+    NotFound,
+    Unsupported,
+)
 from dfs.feature_level import LEVEL_INODES
-from dfs.net.parts import NewAttributes, split_time
+from dfs.net.parts import CONTENT_XATTRS, NewAttributes, split_time
 from dfs.small_data import PACKED_FILE_SIZE_MAX
 from dfs.sync.attributes import Update
 from dfs.sync.direction import Direction
@@ -24,6 +34,7 @@ from dfs.sync.large_files import set_remote_time, upload_large
 from dfs.sync.local_tree import time_ms
 from dfs.sync.plan import EPOCH_MS, Action, Entry, Step, Type
 from dfs.sync.walk import make_root
+from dfs.sync.xattrs import UnchangedFile, initial_xattrs, local_names, set_remote_xattrs
 
 _SPECIAL_TYPES: Final = {Type.PIPE: stat.S_IFIFO, Type.SOCKET: stat.S_IFSOCK}
 _PUBLIC_DIRECTORY: Final = 0o755
@@ -55,17 +66,28 @@ class Upload(Direction):
         for task in self.attribute_updates(is_upload=True):
             self.transfer.do(self.remote, task)
 
+    def check_omissions(self, path: str) -> None:
+        with contextlib.suppress(OSError):  # the upload reports it
+            self.omissions.record(local_names(self.local_path(path)))
+            self.omissions.record(self._root_xattr_names)
+
+    @cached_property
+    def _root_xattr_names(self) -> list[str]:
+        return local_names(self.local_entry(""))
+
     def _small_files(self) -> Iterator[PackItem]:
         # Without a protection, the plan does not need to list a directory before removing it.
         protection = self.protection if self.options.nested_source else None
         for step in self.run_plan(self.list_local, self.list_remote, protection):
-            if step.entry.size > PACKED_FILE_SIZE_MAX or step.entry.time_ms <= EPOCH_MS or self._needs_group(step.path):
+            if step.entry.size > PACKED_FILE_SIZE_MAX or step.entry.time_ms <= EPOCH_MS or self._needs_more(step.path):
                 self.submit(step.path, step.entry.size)
             else:
                 yield PackItem(self.local_path(step.path), self.remote_path(step.path))
 
-    def _needs_group(self, path: str) -> bool:
-        """Whether a new file must be created with a group that `put_many` would not give it."""
+    def _needs_more(self, path: str) -> bool:
+        """Whether a new file must be created with a group or extended attributes that `put_many` would not give it."""
+        if self.is_append_only and self.options.preserve.has_xattrs:
+            return True
         if not (self.is_append_only and self.options.preserve.groups and os.geteuid()):
             return False
         with contextlib.suppress(OSError):  # the upload reports it
@@ -73,7 +95,7 @@ class Upload(Direction):
         return False
 
     def _preserved(self, path: str) -> NewAttributes:
-        """Return the owner, group and time to create an entry with, if the attribute pass cannot set them."""
+        """Return the attributes to create an entry with, if the attribute pass cannot set them."""
         preserve, new = self.options.preserve, creator()
         if not self.is_append_only:
             return new
@@ -81,6 +103,9 @@ class Upload(Direction):
         if preserve.times:
             mtime_us, rest_ns = split_time(self.client.stored_time_ns(status.st_mtime_ns))
             new = replace(new, mtime_us=mtime_us, mtime_rest_ns=rest_ns)
+        if preserve.has_xattrs:  # dropping the others removes an inherited ACL
+            xattrs = initial_xattrs(self.client, self.local_entry(path), preserve)
+            new = replace(new, xattrs=xattrs, drops_xattrs=preserve.acls)
         uid, gid = status.st_uid if preserve.owners else None, status.st_gid
         return replace(new, uid=uid, gid=gid if preserve.may_set_group(gid) else None)
 
@@ -100,17 +125,23 @@ class Upload(Direction):
         entry = Entry(Type.FILE, status.st_size, time_ms(status))
         if entry.size > self.plan_options.part_size and not self.is_append_only:  # resuming needs a rename
             upload_large(self.client, source, target, entry, self.transfer.advance, self.plan_options.part_size)
+            return entry.size
+        new, preserved = attributes_of(status, self.client.stored_time_ns(status.st_mtime_ns)), self._preserved(path)
+        new = replace(new, xattrs=preserved.xattrs, drops_xattrs=preserved.drops_xattrs)
+        put = partial(
+            self.client.put,
+            path=target,
+            overwrite=not self.is_append_only,
+            parents=True,
+            mtime_ms=max(EPOCH_MS, entry.time_ms),  # for feature level 1, which ignores `attributes`
+            attributes=new if preserved.gid is None else replace(new, gid=status.st_gid),
+            progress=self.transfer.advance,
+        )
+        if any(name.startswith(CONTENT_XATTRS) for name, _ in new.xattrs):  # verified by an earlier read
+            with io.FileIO(source) as file:
+                put(cast(BinaryIO, UnchangedFile(file, status)))
         else:
-            new = attributes_of(status, self.client.stored_time_ns(status.st_mtime_ns))
-            self.client.put(
-                source,
-                target,
-                overwrite=not self.is_append_only,
-                parents=True,
-                mtime_ms=max(EPOCH_MS, entry.time_ms),  # for feature level 1, which ignores `attributes`
-                attributes=replace(new, gid=status.st_gid) if self._preserved(path).gid is not None else new,
-                progress=self.transfer.advance,
-            )
+            put(source)
         return entry.size
 
     def link(self, step: Step) -> None:
@@ -172,3 +203,13 @@ class Upload(Direction):
 
     def set_attributes(self, update: Update) -> None:
         self.client.set_attributes(self.remote_path(update.path), update.changes, follow_symlinks=not update.path)
+
+    def set_xattrs(self, update: Update) -> None:
+        try:
+            set_remote_xattrs(
+                self.client, self.remote_path(update.path), update.xattrs, follow_symlinks=not update.path
+            )
+        except (InvalidArgument, LimitExceeded) as error:  # these do not name the file
+            raise LocalError(
+                f"cannot copy the extended attributes of {str(self.local_path(update.path))!r}: {error}"
+            ) from None

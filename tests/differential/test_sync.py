@@ -11,19 +11,24 @@ import os
 import random
 import shutil
 import stat
+import struct
 import subprocess
+import tempfile
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 from click.testing import CliRunner, Result
 
+from dfs import acl
 from dfs.checksum import crc32c
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient
 from dfs.client.calls.attributes import with_mtime
+from dfs.client.namespace import core_of
 from dfs.net.parts import NewAttributes
 from dfs.paths import from_local, to_local
 from dfs.sync.patterns import Rule, Rules
@@ -68,6 +73,7 @@ class Node(NamedTuple):
     gid: int | None
     mtime_ns: int | None
     first_name: str = ""  # of a file with several hard links: the smallest of its paths
+    xattrs: tuple[tuple[str, bytes], ...] = ()
 
 
 Tree = dict[str, Node]  # by relative path; "" is the root
@@ -80,7 +86,7 @@ class Case:
         self.rng = rng = random.Random(seed)
         self.owners = owners
         flags = flags or rng.choice(FLAG_SETS)
-        self.letters = set("ptogD" if "a" in flags else flags)
+        self.letters = {*flags, *"ptogD" * ("a" in flags), *"p" * ("A" in flags)}
         self.deletes = rng.random() < 0.6
         self.options = [flags, *["--delete"] * self.deletes, *["-c"] * (rng.random() < 0.4)]
         self.rules = [random_rule(rng) for _ in range(rng.choice((0, 0, 1, 2, 4)))]
@@ -189,6 +195,7 @@ class Case:
                 mode=node.mode if "p" in self.letters or is_kept else None,
                 uid=node.uid if "o" in self.letters or is_kept else None,
                 gid=node.gid if "g" in self.letters or is_kept else None,
+                xattrs=tuple(it for it in node.xattrs if ("A" if it[0].startswith("system.") else "X") in self.letters),
                 # A directory that exists only in the target gets the current time when entries are deleted from it.
                 mtime_ns=node.mtime_ns
                 if node.kind == stat.S_IFREG or ("t" in self.letters and (node.mtime_ns or 0) < 16 * 10**17 + 10**9)
@@ -224,6 +231,46 @@ class HardLinkCase(Case):
             linked = [path, *(name for name in present if rng.random() < 0.5)]
             if len(linked) > 1 and not self.rules:
                 self.target |= dict.fromkeys(linked, old._replace(first_name=min(linked)))
+
+
+class XattrCase(Case):
+    """A case for -X and -A: the entries of both trees have random extended attributes and ACLs."""
+
+    def __init__(self, seed: int, owners: list[tuple[int, int]]) -> None:
+        assert intended("sync-xattrs-mode")
+        super().__init__(seed, owners, ("-aXA", "-aX", "-rA", "-pX", "-aAXH")[seed % 5])
+        assert intended("sync-bucket-settings")
+        self.source = {path: self.with_xattrs(node, None) for path, node in self.source.items()}
+        self.target = {path: self.with_xattrs(node, self.source.get(path)) for path, node in self.target.items()}
+
+    def with_xattrs(self, node: Node, source: Node | None) -> Node:
+        rng, names = self.rng, ["trusted.t"] * can_set_trusted()
+        if node.kind == stat.S_IFDIR and os.geteuid():  # rsync -X fails to fill a read-only directory
+            node = node._replace(mode=node.mode | stat.S_IWUSR)
+        if source and (source.kind, source.mode) == (node.kind, node.mode) and rng.random() < 0.3:
+            return node._replace(xattrs=source.xattrs)
+        names += ["user.a", "user.b", "user.é"] * (node.kind in (stat.S_IFREG, stat.S_IFDIR))
+        xattrs = {name: rng.choice((b"", b"1", bytes(range(200)))) for name in names if rng.random() < 0.4}
+        names = [acl.ACCESS] * (node.kind != stat.S_IFLNK) + [acl.DEFAULT] * (node.kind == stat.S_IFDIR)
+        for name in (name for name in names if "A" in self.letters and rng.random() < 0.4):
+            entries = (
+                (acl.OWNER, -1),
+                (acl.USER, rng.choice((7, 8))),
+                (acl.OWNING_GROUP, -1),
+                (acl.MASK, -1),
+                (acl.OTHERS, -1),
+            )
+            value = acl.VERSION + b"".join(struct.pack("<HHi", tag, 5, number) for tag, number in entries)
+            xattrs[name] = acl.with_mode(value, node.mode if name == acl.ACCESS else 0o750)
+        return node._replace(xattrs=tuple(sorted(xattrs.items())))
+
+
+@cache
+def can_set_trusted() -> bool:
+    with tempfile.TemporaryFile() as file, contextlib.suppress(OSError):
+        os.setxattr(file.fileno(), "trusted.t", b"")
+        return True
+    return False
 
 
 def random_class(rng: random.Random) -> str:
@@ -273,6 +320,8 @@ def write_local(root: Path, tree: Tree) -> None:
             os.mknod(root / path, node.kind)
     for path, node in sorted(tree.items(), reverse=True):
         os.chown(root / path, node.uid, node.gid, follow_symlinks=False)
+        for name, value in reversed(node.xattrs):  # an ACL can remove the write permission
+            os.setxattr(root / path, name, value, follow_symlinks=False)
         if node.kind != stat.S_IFLNK:
             (root / path).chmod(node.mode)
         os.utime(root / path, ns=(node.mtime_ns,) * 2, follow_symlinks=False)
@@ -291,7 +340,9 @@ def read_local(root: Path) -> Tree:
             content = path.read_bytes() if kind == stat.S_IFREG else os.readlink(bytes(path))  # noqa: PTH115
         attributes = stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid, status.st_mtime_ns
         name = "" if path == root else str(path.relative_to(root))
-        tree[name], inodes[name] = Node(kind, content, *attributes), status.st_ino
+        names = sorted(set(os.listxattr(path, follow_symlinks=False)) - {"security.selinux"})
+        xattrs = tuple((one, os.getxattr(path, one, follow_symlinks=False)) for one in names)
+        tree[name], inodes[name] = Node(kind, content, *attributes, xattrs=xattrs), status.st_ino
     return with_first_names(tree, inodes)
 
 
@@ -316,7 +367,7 @@ def write_remote(client: DfsClient, root: str, tree: Tree) -> None:
         else:
             client.create_file(from_local(f"{root}/{path}"), NewAttributes(mode=node.kind))
     for path, node in tree.items():
-        attributes = with_mtime(NewAttributes(node.mode, node.uid, node.gid), node.mtime_ns)
+        attributes = with_mtime(NewAttributes(node.mode, node.uid, node.gid, xattrs=node.xattrs), node.mtime_ns)
         client.set_attributes(from_local(f"{root}/{path}"), attributes, follow_symlinks=False)
 
 
@@ -326,7 +377,8 @@ def read_remote(client: DfsClient, root: str) -> Tree:
         content = client.read_file(path)[1] if stat.S_ISREG(status.mode) else status.link
         attributes = stat.S_IMODE(status.mode), status.uid, status.gid, status.mtime_ns
         name = to_local(path[len(root) + 1 :])
-        tree[name], inodes[name] = Node(stat.S_IFMT(status.mode), content, *attributes), status.inode
+        xattrs = core_of(client).entry(path, with_xattrs=True).xattrs
+        tree[name], inodes[name] = Node(stat.S_IFMT(status.mode), content, *attributes, xattrs=xattrs), status.inode
     return with_first_names(tree, inodes)
 
 
@@ -378,6 +430,14 @@ def test_hard_links_match_rsync(
     client: DfsClient, owners: list[tuple[int, int]], directory: Path, seed: int, direction: str
 ) -> None:
     compare_with_rsync(client, directory, HardLinkCase(seed, owners), f"/links-{direction}{seed}", direction)
+
+
+@pytest.mark.parametrize("direction", ["upload", "download"])
+@pytest.mark.parametrize("seed", seeds(5))
+def test_extended_attributes_and_acls_match_rsync(
+    client: DfsClient, owners: list[tuple[int, int]], directory: Path, seed: int, direction: str
+) -> None:
+    compare_with_rsync(client, directory, XattrCase(seed, owners), f"/xattrs-{direction}{seed}", direction)
 
 
 def compare_with_rsync(client: DfsClient, directory: Path, case: Case, remote: str, direction: str) -> None:

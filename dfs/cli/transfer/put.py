@@ -77,7 +77,7 @@ def put_command(cli: Cli, /, paths: tuple[str, ...], recursive: bool, as_json: b
     If TARGET is an existing directory, the sources are uploaded into it. The source `-` is stdin. Each file appears
     atomically; an interrupted upload leaves the previous version intact. Sparse files stay sparse. With -f, other hard
     links of a replaced file keep the old content. Recursive uploads skip symbolic links, the nodes' data directories
-    and mounts of the cluster.
+    and mounts of the cluster. S3 metadata, extended attributes and ACLs are not copied; `dfs sync -aXA` copies them.
     """
     if options["force"] and options["skips_existing"]:
         raise click.UsageError("-f and --skip-existing are mutually exclusive")

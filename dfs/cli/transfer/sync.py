@@ -29,19 +29,22 @@ from dfs.sync.lock import sync_lock
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import DIRECTORY, Listing, PlanOptions, empties_target
 from dfs.sync.upload import Upload
+from dfs.sync.xattrs import HAS_XATTRS
 
 PART_EXPIRY_S: Final = 86_400.0  # an unused partial file is removed after this time
 _REMOTE: Final = re.compile("dfs:|(hdfs|viewfs|webhdfs)://")
 _OTHER_HOST: Final = re.compile("[^/:]+:")  # rsync's HOST:PATH
 
 _RSYNC_FLAGS: Final = (
-    (("-a", "--archive"), "Same as -ptogD; does not include -H."),
+    (("-a", "--archive"), "Same as -ptogD; does not include -H, -X or -A."),
     (("-p", "--perms"), "Preserve the modes of directories, and copy changes of mode."),
     (("-t", "--times"), "Preserve the times of directories, symbolic links and special files."),
     (("-o", "--owner"), "Preserve owners (root only)."),
     (("-g", "--group"), "Preserve groups; without root, only groups that you belong to."),
     (("-D", "--specials"), "Copy named pipes and sockets. Devices are never copied."),
     (("-H", "--hard-links"), "Preserve hard links between the copied files."),
+    (("-X", "--xattrs"), "Preserve S3 metadata and extended attributes; without root, only those named user.*."),
+    (("-A", "--acls"), "Preserve POSIX ACLs; implies -p."),
     (("-P", "--progress"), "List each change, as -v does, unless -q is given."),
     (("-h", "--human-readable"), "Accepted for rsync compatibility. Without operands, show this help."),
 )
@@ -87,6 +90,8 @@ def sync_command(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: boo
     sides. Repeat an interrupted command to resume it, even within a large file.
     """
     local_operand, remote_operand, is_upload = parse_operands(paths)
+    if (flags["xattrs"] or flags["acls"]) and not HAS_XATTRS:
+        raise click.UsageError("-X and -A are supported only on Linux")
     if _OTHER_HOST.match(local_operand):
         _warn(
             f"{local_operand!r} is treated as a local directory, not as a path on another host; mount that host and"
@@ -116,7 +121,7 @@ def sync_command(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: boo
         )
         is_checked = plan_options.deletes and not plan_options.is_forced
         options = RunOptions(
-            preserve=_preserve(flags),
+            preserve=_preserve(flags, is_restricted=is_upload and run.client.access.uses_key),
             is_dry=is_dry,
             is_verbose=(flags["verbose"] or is_dry or (flags["progress"] and not is_quiet)) and not as_json,
             is_quiet=is_quiet,
@@ -164,14 +169,18 @@ def _lock(stack: ExitStack, key: str) -> None:
         _warn(f"cannot check for a concurrent sync: {error}")
 
 
-def _preserve(flags: dict[str, Any]) -> Preserve:
+def _preserve(flags: dict[str, Any], *, is_restricted: bool) -> Preserve:
+    """Return what the flags preserve. `is_restricted`: the target is changed with an access key."""
     is_root = os.geteuid() == 0
     return Preserve(
-        modes=flags["archive"] or flags["perms"],
+        modes=flags["archive"] or flags["perms"] or flags["acls"],
         times=flags["archive"] or flags["times"],
         owners=(flags["archive"] or flags["owner"]) and is_root,
         groups=flags["archive"] or flags["group"],
         allowed_groups=None if is_root else {os.getegid(), *os.getgroups()},
+        xattrs=flags["xattrs"],
+        acls=flags["acls"],
+        is_privileged=is_root and not is_restricted,
     )
 
 

@@ -309,7 +309,7 @@ def test_attributes_of_small_subtrees_are_read_in_one_walk(
         Path(name).chmod(0o400)
     calls, list_directory = [], client.list
     monkeypatch.setattr(remote_tree, "SUBTREE_ENTRIES_MAX", subtree_max)
-    monkeypatch.setattr(client, "list", lambda path: calls.append(path) or list_directory(path))
+    monkeypatch.setattr(client, "list", lambda path, **more: calls.append(path) or list_directory(path, **more))
     run("-a s dfs:/s")
     assert [stat.S_IMODE(client.stat(name).mode) for name in files] == [0o400] * 3
     assert len(calls) == listed

@@ -1,0 +1,159 @@
+"""Read and set the extended attributes and ACLs that a sync with -X or -A copies.
+
+In the cluster, S3 metadata is converted to and from its portable form. dfs.s3.portable is imported only then, because
+it would add a fifth to the start-up time of every sync.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import io
+import os
+import stat
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from dfs.client import DfsClient
+from dfs.client.namespace import core_of
+from dfs.errors import Conflict, InvalidArgument, LocalError, Unsupported
+from dfs.feature_level import LEVEL_OBJECTS
+from dfs.net.attributes import removal
+from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
+from dfs.paths import from_local, to_local
+from dfs.sync.attributes import Preserve, XattrChanges, Xattrs
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
+HAS_XATTRS: Final = hasattr(os, "listxattr")  # Python has these calls only on Linux
+_NO_ROOM: Final = "the disk is full, or the attributes are too large for it (ext4 holds about 4 KiB per file)"
+
+
+def local_names(path: Path) -> list[str]:
+    """Return the names of the extended attributes of a local entry, never through a symbolic link."""
+    try:
+        return [from_local(name) for name in os.listxattr(path, follow_symlinks=False)] if HAS_XATTRS else []
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        return []
+
+
+def local_xattrs(path: Path, preserve: Preserve) -> Xattrs:
+    """Return the extended attributes of a local entry that the options select."""
+    names = filter(preserve.copies_xattr, local_names(path)) if preserve.has_xattrs else ()
+    return tuple((name, os.getxattr(path, to_local(name), follow_symlinks=False)) for name in sorted(names))
+
+
+def remote_xattrs(status: FileStatus, preserve: Preserve) -> Xattrs:
+    """Return the extended attributes of a cluster entry that the options select."""
+    if not (status.xattrs and preserve.has_xattrs):
+        return ()
+    from dfs.s3 import portable  # noqa: PLC0415
+
+    return tuple(sorted(xattr for xattr in portable.exported(status).items() if preserve.copies_xattr(xattr[0])))
+
+
+def without_restored(changes: XattrChanges, existing: Xattrs) -> XattrChanges:
+    """Omit S3 metadata that a cluster file has already got, although it was not stored verbatim."""
+    if (new := changes.get(PORTABLE_XATTR)) is None or (old := dict(existing).get(PORTABLE_XATTR)) is None:
+        return changes
+    from dfs.s3 import portable  # noqa: PLC0415
+
+    return _others(changes) if portable.is_restored(new, old) else changes
+
+
+def _others(changes: XattrChanges) -> XattrChanges:
+    return {name: value for name, value in changes.items() if name != PORTABLE_XATTR}
+
+
+def set_local_xattrs(path: Path, changes: XattrChanges) -> None:
+    """Apply all changes that a local entry accepts; then raise `LocalError` for the first one that it has refused."""
+    failures = []
+    for name, value in sorted(changes.items(), key=lambda change: change[1] is not None):  # removals make room
+        try:
+            with _writable(path) if name.startswith("user.") else contextlib.nullcontext():
+                if value is None:
+                    os.removexattr(path, to_local(name), follow_symlinks=False)
+                else:
+                    os.setxattr(path, to_local(name), value, follow_symlinks=False)
+        except OSError as error:
+            if error.errno not in (errno.ENODATA, errno.ENOENT):  # removed through another hard link, or concurrently
+                reason = _NO_ROOM if error.errno in (errno.ENOSPC, errno.E2BIG) else error.strerror
+                failures.append(f"cannot change the extended attribute {name!r} of {str(path)!r}: {reason}")
+    if failures:
+        raise LocalError(failures[0])
+
+
+@contextlib.contextmanager
+def _writable(path: Path) -> Iterator[None]:
+    """Give the owner the write permission, which a change of a `user.` attribute needs."""
+    mode = path.lstat().st_mode
+    is_needed = os.geteuid() and not mode & stat.S_IWUSR
+    if is_needed:
+        path.chmod(stat.S_IMODE(mode) | stat.S_IWUSR)
+    try:
+        yield
+    finally:
+        if is_needed:
+            path.chmod(stat.S_IMODE(mode))
+
+
+def set_remote_xattrs(client: DfsClient, path: str, changes: XattrChanges, *, follow_symlinks: bool) -> None:
+    """Apply the changes to a cluster entry. S3 metadata is verified by reading the stored content."""
+    if others := _others(changes):
+        removed = removal(name for name, value in others.items() if value is None)
+        new = NewAttributes(xattrs=(*removed, *(change for change in others.items() if change[1] is not None)))
+        client.set_attributes(path, new, follow_symlinks=follow_symlinks)
+    if PORTABLE_XATTR not in changes:
+        return
+    from dfs.s3 import portable  # noqa: PLC0415
+
+    status = client.stat(path) if follow_symlinks else client.lstat(path)
+    if (encoded := changes[PORTABLE_XATTR]) is None:
+        new = portable.REMOVAL
+    elif stat.S_ISREG(status.mode):
+        with client.open(path) as file:
+            status, new = file.status, _converted(client, encoded, file.size, file.read)
+    else:
+        new = _converted(client, encoded, 0, bytes)
+    client.set_attributes(path, new, follow_symlinks=follow_symlinks, inode=status.inode, version=status.version)
+
+
+def initial_xattrs(client: DfsClient, path: Path, preserve: Preserve) -> tuple[tuple[str, bytes | None], ...]:
+    """Return the attributes with which to create the copy of a local entry. See `UnchangedFile` for its content."""
+    xattrs = dict(local_xattrs(path, preserve))
+    if (encoded := xattrs.pop(PORTABLE_XATTR, None)) is None:
+        return tuple(xattrs.items())
+    with contextlib.suppress(InvalidArgument), io.BytesIO() if path.is_dir() else path.open("rb") as file:
+        size = 0 if path.is_dir() else os.fstat(file.fileno()).st_size
+        converted = dict(_converted(client, encoded, size, file.read).xattrs)
+        xattrs |= {name: value for name, value in converted.items() if value is not None}
+    return tuple(xattrs.items())  # the attribute pass reports invalid metadata
+
+
+def _converted(client: DfsClient, encoded: bytes, size: int, read: Callable[[int], bytes]) -> NewAttributes:
+    from dfs.s3 import portable  # noqa: PLC0415
+
+    if not core_of(client).has_feature_level(LEVEL_OBJECTS):  # the metadata would outlive the content
+        raise Unsupported(f"S3 metadata requires feature level {LEVEL_OBJECTS}")
+    value = portable.decode(encoded)
+    return portable.replacement(value, portable.verify(value, size, read))
+
+
+class UnchangedFile(io.RawIOBase):
+    """A stream that fails once its file differs from the earlier status `before`, which aborts its upload."""
+
+    def __init__(self, file: io.FileIO, before: os.stat_result) -> None:
+        self._file, self._before = file, before
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: WriteableBuffer) -> int | None:
+        count, now = self._file.readinto(buffer), os.fstat(self._file.fileno())
+        if (now.st_ino, now.st_ctime_ns) != (self._before.st_ino, self._before.st_ctime_ns):
+            raise Conflict(f"{str(self._file.name)!r} changed while it was read; run the sync again")
+        return count

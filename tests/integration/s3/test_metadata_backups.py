@@ -1,0 +1,123 @@
+"""Objects keep their metadata through ordinary backup tools, by way of a mount and a local file system.
+
+`MOUNT=all` adds restic, which spends seconds on deriving its keys.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+from dfs.client import ClusterAccess
+from dfs.testing.cluster import ClusterUnderTest
+from tests.support.frontends.s3 import new_credentials, running_gateway
+from tests.support.mount.fuse_mounts import MountPair, cut, require_permission, why_not_mountable
+
+KEYS = ("cv.html", "empty", "folder/", "folder/parts", "long", "edited", "grown")
+EDITED = ("edited", "grown")
+EDIT = "printf X | dd of=copy/edited conv=notrunc status=none; echo more >>copy/grown"
+# $1 is a snapshot of the bucket, $2 is the new bucket, and the working directory is local.
+METHODS = {
+    "rsync": 'rsync -aAX "$1/" copy; edit; rsync -aAX copy/ "$2"',
+    "rsync --inplace": """
+        rsync -aAX "$1/" copy; rsync -aAX --inplace copy/ "$2"
+        rsync -aAX --inplace --ignore-times copy/ "$2"
+        edit; rm "$2/edited" "$2/grown"; rsync -aAXc --inplace copy/ "$2"
+    """,
+    "cp": 'cp -a "$1" copy; edit; cp -a copy "$2"',
+    "tar": """
+        mkdir copy "$2"; tar -C "$1" --xattrs -c . | tar -C copy --xattrs -x; edit
+        tar -C copy --xattrs -c . | tar -C "$2" --xattrs -x
+    """,
+    "restic": """
+        export RESTIC_PASSWORD=a RESTIC_REPOSITORY=$PWD/repository RESTIC_CACHE_DIR=$PWD/cache
+        restic -q init >/dev/null; (cd "$1"; restic -q backup .); restic -q restore latest --target "$2" >/dev/null
+        cp -a "$2" copy; edit; cp -a copy/edited copy/grown "$2"
+    """,
+}
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    """A gateway, a default mount with the cluster's secret, and one with close=async and an access key."""
+    if reason := why_not_mountable():
+        pytest.skip(reason)
+    base = tmp_path_factory.mktemp("backups").resolve()
+    require_permission(base / "try")
+    with ClusterUnderTest(base, masters=1, chunk_servers=1) as cluster, cluster.client() as client:
+        client.chown("/", os.geteuid(), os.getegid())
+        pair = MountPair(SimpleNamespace(access=lambda: ClusterAccess.from_config(cluster.config)), base)
+        try:
+            pair.mount(pair.first)
+            pair.second.mkdir()
+            pair.dfs("key", "create", "mount", "--path", "/", "--rights", "read,list,write", "--output", "mount.key")
+            pair.dfs("--key-file", "mount.key", "mount", "-o", f"close=async,log={pair.second}.log", str(pair.second))
+            with running_gateway(cluster) as gateway, gateway.boto3(new_credentials(client, "owner")) as s3:
+                fill(s3)
+                client.snapshots.create("/source", "backup")
+                yield pair, s3
+        finally:
+            cut(base)
+
+
+def fill(s3):
+    s3.create_bucket(Bucket="source")
+    headers = {"ContentType": "text/plain", "ContentDisposition": "attachment", "ContentEncoding": "gzip"}
+    described = {"Bucket": "source", "Metadata": {"owner": "42"}, "Tagging": "k=v&st%C3%A4dte=", **headers}
+    for key in "cv.html", *EDITED:
+        s3.put_object(Key=key, Body=b"<b>x</b>", ChecksumAlgorithm="SHA1", **described)
+    for key in "empty", "folder/":
+        s3.put_object(Key=key, **described)
+    s3.put_object(Bucket="source", Key="long", Body=b"x", Metadata={"list": ",".join(map(str, range(1500)))})
+    upload = s3.create_multipart_upload(Key="folder/parts", ChecksumAlgorithm="SHA256", **described)
+    upload = {name: upload[name] for name in ("Bucket", "Key", "UploadId")}
+    parts = []
+    for number, size in (1, 5 * 2**20), (2, 7):
+        part = s3.upload_part(PartNumber=number, Body=os.urandom(size), ChecksumAlgorithm="SHA256", **upload)
+        parts.append({"PartNumber": number, "ETag": part["ETag"], "ChecksumSHA256": part["ChecksumSHA256"]})
+    s3.complete_multipart_upload(MultipartUpload={"Parts": parts}, **upload)
+
+
+def describe(s3, bucket, key):
+    headers = s3.head_object(Bucket=bucket, Key=key, ChecksumMode="ENABLED")["ResponseMetadata"]["HTTPHeaders"]
+    kept = {name: value for name, value in headers.items() if name not in ("date", "last-modified", "x-amz-request-id")}
+    return kept | {"tags": s3.get_object_tagging(Bucket=bucket, Key=key)["TagSet"]}
+
+
+def check(s3, bucket):
+    for key in KEYS:
+        old, new = describe(s3, "source", key), describe(s3, bucket, key)
+        if key in EDITED:
+            assert new.pop("etag").endswith('-1"')
+            old = {name: value for name, value in old.items() if name != "etag" and "checksum" not in name}
+            old["content-length"] = "13" if key == "grown" else "8"
+        assert new == old, key
+
+
+@pytest.mark.parametrize("mount", ["first", "second"])
+@pytest.mark.parametrize("method", METHODS)
+def test_a_tool_restores_the_metadata_and_no_stale_digest(site, tmp_path, method, mount):
+    pair, s3 = site
+    if not shutil.which(program := method.split()[0]):
+        pytest.skip(f"{program} is not installed")
+    if method == "restic" and os.environ.get("MOUNT") != "all":
+        pytest.skip("needs MOUNT=all")
+    point, bucket = getattr(pair, mount), f"{method.replace(' -', '')}-{mount}"
+    script = f"set -o pipefail; exec 2>&1; edit() {{ {EDIT}; }}; {METHODS[method]}"
+    assert not pair.run(
+        "bash", "-ec", script, "-", f"{point}/source/.snapshot/backup", f"{point}/{bucket}", cwd=tmp_path
+    )
+    check(s3, bucket)
+
+
+def test_sync_restores_the_metadata_and_no_stale_digest(site, tmp_path):
+    pair, s3 = site
+    pair.dfs("sync", "-aHAX", "dfs:/source/.snapshot/backup", f"{tmp_path}/copy")
+    compared = pair.run("rsync", "-naAXi", f"{pair.first}/source/", f"{tmp_path}/copy") if shutil.which("rsync") else ""
+    assert not compared, "a mount shows the same attributes"
+    pair.run("bash", "-ec", EDIT, cwd=tmp_path)
+    pair.dfs("sync", "-aHAX", f"{tmp_path}/copy", "dfs:/synced")
+    check(s3, "synced")
