@@ -57,13 +57,16 @@ class Omissions:
     def surveys(self, client: DfsClient, root: str, rules: Rules) -> Iterator[Callable[[], None]]:
         """Yield the tasks that examine the remembered entries below `root`."""
 
+        def full(path: str) -> str:
+            return paths.join(root, path) if path else root
+
         def survey(directory: str, copied: list[str]) -> None:
             with contextlib.suppress(DfsError):  # the note must not change the result of the sync
                 if len(copied) <= SINGLE_NAMES_MAX:
                     for path in copied:
-                        self.record(client.listxattr(paths.join(root, path), follow_symlinks=not path))
+                        self.record(client.listxattr(full(path), follow_symlinks=not path))
                     return
-                for entry in client.list(paths.join(root, directory), with_xattrs=True):
+                for entry in client.list(full(directory), with_xattrs=True):
                     path, is_directory = child_path(directory, entry.path), entry.kind is Kind.DIRECTORY
                     if entry.xattrs and not rules.excludes(path, is_directory=is_directory):
                         self.record(name for name, _ in entry.xattrs)

@@ -142,14 +142,14 @@ class MemoryClient(MemoryPacking):
 
     # --- metadata reads -----------------------------------------------------------------------------
 
-    def stat(self, path: str) -> FileStatus:
+    def stat(self, path: str, *, with_xattrs: bool = False) -> FileStatus:  # noqa: ARG002 - there are none
         path = paths.normalise(path)
         with self._lock:
             return self._status(path, self._node("stat", path))
 
     lstat = stat  # symbolic links are not supported
 
-    def listxattr(self, path: str = "/") -> builtins.list[str]:
+    def listxattr(self, path: str = "/", *, follow_symlinks: bool = True) -> builtins.list[str]:  # noqa: ARG002
         """Return an empty list; extended attributes are not supported."""
         self.stat(path)
         return []
@@ -161,7 +161,7 @@ class MemoryClient(MemoryPacking):
             return False
         return True
 
-    def list(self, path: str) -> Iterator[FileStatus]:
+    def list(self, path: str, *, with_xattrs: bool = False) -> Iterator[FileStatus]:  # noqa: ARG002 - as in `stat`
         path = paths.normalise(path)
         with self._lock:
             if self._node("list", path).content is not None:
