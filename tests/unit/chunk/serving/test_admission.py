@@ -43,6 +43,7 @@ WITH_TOKEN = [kind for kind in _TYPES.values() if "token" in kind.__struct_field
 FOR_KEYS = {
     m.ReadChunk: Operation.READ,
     m.ReadRanges: Operation.READ,
+    m.DigestRanges: Operation.READ,
     m.VerifyReplica: Operation.READ,
     m.WriteChunk: Operation.WRITE,
     m.StoreChunk: Operation.WRITE,

@@ -1,4 +1,4 @@
-"""Path limits: no rename, copy or snapshot may create a path that is too long or too deep to be used."""
+"""Path limits: no rename or copy may create a path that is too long or too deep to be used."""
 
 from __future__ import annotations
 
@@ -84,7 +84,19 @@ def test_path_length_is_counted_in_bytes() -> None:
     assert max(len(found.encode()) for found in tree.names()) == paths.PATH_SIZE_MAX
 
 
-def test_path_limits_apply_to_snapshots(deep: Tree) -> None:
+def test_a_snapshot_needs_only_its_own_path_within_the_limits(deep: Tree) -> None:
+    assert not deep.is_refused(m.CreateSnapshot, "/a", "s")
+    deep.do(m.Delete, "/a/d", True)
+    deep.do(m.MakeDirectory, "/e" * 511, True)
+    assert deep.is_refused(m.CreateSnapshot, "/e" * 511, "s")
+    assert deep.is_refused(m.Rename, "/a", "/e" * 510 + "/a")
+    assert not deep.is_refused(m.Rename, "/a", "/e" * 509 + "/a")
+
+
+def test_path_limits_apply_to_the_contents_of_snapshots_at_level_4() -> None:
+    deep = Tree(level=4)
+    deep.do(m.MakeDirectory, f"/a{DEEP}/f", True)
+    deep.do(m.MakeDirectory, "/1/2/3/4/5/6/7/8", True)
     assert not deep.is_refused(m.CreateSnapshot, "/a", "s")
     deep.do(m.Delete, f"/a{DEEP}", True)
     assert deep.is_refused(m.Rename, "/a", "/1/2/3/4/5/6/7/8/a"), "its snapshots move with it"
@@ -95,7 +107,7 @@ def test_path_limits_apply_to_snapshots(deep: Tree) -> None:
 
 
 def test_path_limit_error_is_identical_after_reload() -> None:
-    tree = Tree()
+    tree = Tree(level=4)
     for path in ("/a/2", "/a/1"):
         tree.do(m.MakeDirectory, path + "/d" * 505, True)
         tree.do(m.CreateSnapshot, path, "s")
