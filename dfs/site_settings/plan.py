@@ -174,8 +174,8 @@ def _directory_step(
         return _bucket_step(step.to(Action.CREATE if old is None else Action.CHANGE, *notes), old, consent)
     if kind == "quota" and _exceeds(target.directories[path], new):
         notes.append("the directory already exceeds this quota, so it cannot grow")
-    if kind == "schedules" and old is not None and _keeps_fewer(new, old):
-        notes.append("DELETES the snapshots that exceed the lower number, when the next one is taken")
+    if kind == "schedules" and old is not None and _keeps_less(new, old):
+        notes.append("DELETES existing snapshots earlier, because it keeps fewer or takes them more often")
     return step.to(Action.CREATE if old is None else Action.CHANGE, *notes)
 
 
@@ -249,9 +249,14 @@ def _exceeds(directory: FileStatus, quota: Quota) -> bool:
     return 0 < quota.names < names or 0 < quota.stored_size < directory.stored_size
 
 
-def _keeps_fewer(new: Schedules, old: Schedules) -> bool:
-    before = {m.period_kind(period): keep for period, keep in old.items()}
-    return any(keep < before.get(m.period_kind(period), 0) for period, keep in new.items())
+def _keeps_less(new: Schedules, old: Schedules) -> bool:
+    """A schedule with another interval inherits the snapshots of the old one, and expires them at its own pace."""
+    return any(
+        keep < old_keep or keep * m.period_length_s(period) < old_keep * m.period_length_s(old_period)
+        for period, keep in new.items()
+        for old_period, old_keep in old.items()
+        if m.period_kind(period) == m.period_kind(old_period)
+    )
 
 
 # --- descriptions

@@ -188,7 +188,7 @@ def test_what_only_the_target_has_is_kept(a, b):
     b.run("dfs snapshot schedule set /d --every 1h --keep 9 --weekly 4", "dfs key create own --path /d --rights read")
     save(a)
     output = b.run(ALL).stdout
-    assert ("already exceeds" in output, "DELETES the snapshots" in output) == (True, True)
+    assert ("already exceeds" in output, "DELETES existing snapshots" in output) == (True, True)
     assert json.loads(b.saved())["directories"] == {
         "/d": {"quota": {"names": 1, "bytes": 1024}, "schedules": {"every-5m": 2, "daily": 3, "weekly": 4}},
         "/d/x": {"quota": {"names": 9}},
@@ -271,3 +271,14 @@ def test_lifecycle_rules_are_not_applied_to_a_bucket_that_contains_a_mirror():
 )
 def test_lifecycle_rules_need_a_key_that_can_run_them(key, facts, expected):
     assert planned(key, Directory(lifecycle=RULES), **facts) == expected
+
+
+@pytest.mark.parametrize(
+    ("new", "deletes"),
+    [({"every-5m": 30}, True), ({"every-24h": 29}, True), ({"every-6h": 60}, False), ({"hourly": 1}, False)],
+)
+def test_the_plan_warns_of_a_schedule_that_shortens_the_history(new, deletes):
+    present = SiteSettings({}, {"/b": Directory(schedules={"every-12h": 30})})
+    saved = SiteSettings({}, {"/b": Directory(schedules=new)})
+    (step,) = make_plan(saved, Target(present, 0, {"/b": mock.Mock()}), Consent())
+    assert any("DELETES" in note for note in step.notes) == deletes
