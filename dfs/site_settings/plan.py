@@ -28,6 +28,7 @@ from dfs.site_settings.document import Directory, Key, Lifecycle, Policy, Quota,
 
 KEY: Final = "key"
 KEY_FILE: Final = "key-file"
+TOMBSTONE: Final = "tombstone"  # a revoked key that exists only to occupy its ID
 
 
 class Action(enum.StrEnum):
@@ -41,7 +42,7 @@ class Action(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """`kind` is `KEY`, `KEY_FILE` or a field of `Directory`, and `name` is the name of a key or a path."""
+    """`kind` is `KEY`, `KEY_FILE`, `TOMBSTONE` or a field of `Directory`. `name` is the name of a key or a path."""
 
     kind: str
     name: str
@@ -86,7 +87,7 @@ def make_plan(saved: SiteSettings, target: Target, consent: Consent) -> list[Ste
     for name in sorted(saved.keys.keys() | present.keys.keys()):
         if name in saved.keys:
             step = keys[name] = _key_step(name, saved.keys[name], target, consent)
-            steps += [step, *_key_file_steps(step, target)]
+            steps += [step, *_key_file_steps(step, target), *_tombstone_steps(step, target)]
         elif (key := present.keys[name]).status != "revoked":
             steps.append(Step(KEY, name, key, _key_text(key), Action.KEEP))
     for path in sorted(saved.directories.keys() | present.directories.keys()):
@@ -109,6 +110,8 @@ def _key_step(name: str, key: Key, target: Target, consent: Consent) -> Step:
     if status != "active":
         if known is not None and known.status == "active":
             return step.to(Action.BLOCKED, f"it is {status} in the file, but active here; run: dfs key revoke {name}")
+        if key.id and known is None and status != "revoked":
+            return step.to(Action.SKIP, f"it is {status}, but a gateway that is given its credentials creates it again")
         return step.to(Action.SKIP, f"it is {status}")
     if known is None or known.status == "revoked":
         if known is not None and not consent.revoked_keys:
@@ -117,7 +120,8 @@ def _key_step(name: str, key: Key, target: Target, consent: Consent) -> Step:
         reason = _why_missing(key.path, target) or _why_mirrored(key.path, target) or target.key_problem
         if reason := reason or (_file_taken(name) if is_file_taken else ""):
             return step.to(Action.BLOCKED, reason)
-        return step if known is None else step.to(Action.CREATE, "a key of this name was revoked here")
+        note = "a key of this name was revoked here; S3 credentials that were chosen for it stay refused"
+        return step if known is None else step.to(Action.CREATE, note)
     if (known.path, known.rights, known.owner) != (key.path, key.rights, key.owner):
         return step.to(Action.BLOCKED, f"another key has this name here: {_key_text(known)}")
     if known.status == "disabled":
@@ -136,6 +140,12 @@ def _key_file_steps(key: Step, target: Target) -> Iterator[Step]:
             yield step
         else:
             yield step.to(Action.UNCHANGED) if holds_key else step.to(Action.BLOCKED, _file_taken(key.name))
+
+
+def _tombstone_steps(key: Step, target: Target) -> Iterator[Step]:
+    """A gateway creates the key of the credentials in its environment, unless the cluster knows its ID."""
+    if key.value.id and key.value.status == "revoked" and key.name not in target.settings.keys:
+        yield Step(TOMBSTONE, key.name, key.value, "a revoked key, so that gateways refuse its credentials")
 
 
 def key_file_name(key: str) -> str:

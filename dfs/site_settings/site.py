@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
@@ -37,7 +37,9 @@ from dfs.site_settings.document import (
     Quota,
     SiteSettings,
 )
-from dfs.site_settings.plan import KEY, KEY_FILE, Step, Target, key_file_name
+from dfs.site_settings.plan import KEY, KEY_FILE, TOMBSTONE, Step, Target, key_file_name
+
+TOMBSTONE_EXPIRY_MS: Final = 60_000  # limits the use of a tombstone if the command ends before it is revoked
 
 
 def read_settings(node: DfsClient) -> SiteSettings:
@@ -140,6 +142,11 @@ class Applier:
         node, value = self._node, step.value
         if step.kind == KEY_FILE:
             self._write_key_file(step.name)
+            return
+        if step.kind == TOMBSTONE:
+            key_id, expires_ms = bytes.fromhex(value.id), node.keys.now_ms() + TOMBSTONE_EXPIRY_MS
+            node.keys.create(step.name, paths.ROOT, "list", expires_ms=expires_ms, key_id=key_id)
+            node.keys.revoke(step.name, key_id=key_id)
             return
         path = value.path if step.kind == KEY else step.name
         inode = self._target.directories[path].inode

@@ -178,7 +178,7 @@ def test_chosen_credentials_act_as_the_applied_key_until_it_is_revoked(a, b, cho
     (credential,), (key,) = bind(b.client, "/", choices), b.client.keys.list()
     assert credential.key_id == key.key_id
     b.client.keys.revoke(key.name)
-    b.run(f"{ALL} --recreate-revoked --key-dir again")
+    assert "stay refused" in b.run(f"{ALL} --recreate-revoked --key-dir again").stdout
     assert [it.status(0) for it in b.client.keys.list() if it.key_id == key.key_id] == ["revoked"]
 
 
@@ -218,6 +218,18 @@ def test_save_finds_all_buckets_and_keeps_the_old_file_if_it_fails(a, monkeypatc
     with DfsClient.connect(key_file=a.folder / "app.key") as user:
         assert "cluster secret" in Site(user, a.folder).run(f"dfs admin settings save -f {file}", code=1).stderr
     assert file.read_bytes() == before
+
+
+@pytest.mark.parametrize("chosen_id", ["admin", "not/a/name"])
+def test_chosen_credentials_that_were_revoked_stay_refused_at_the_other_site(a, b, chosen_id):
+    choices = [Choice("test", chosen_id, "made-up-secret")]
+    bind(a.client, "/", choices)
+    a.client.keys.revoke(a.client.keys.list()[0].name)
+    save(a)
+    b.run("dfs admin settings apply ../../site.json --yes")
+    (credential,) = bind(b.client, "/", choices)
+    assert [(it.key_id, it.status(0)) for it in b.client.keys.list()] == [(credential.key_id, "revoked")]
+    assert set(actions(b).values()) == {"skip"}
 
 
 # --- the plan alone
