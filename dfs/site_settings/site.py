@@ -84,7 +84,7 @@ def _check_client(node: DfsClient) -> None:
 
 def _read(node: DfsClient, statuses: Mapping[str, FileStatus]) -> tuple[SiteSettings, dict[str, m.KeyRecord]]:
     """Return the settings, and the keys that are not revoked. `statuses` may be buckets of an unknown root."""
-    buckets = {path: table for path, it in root_entries(node) if (table := settings_of(it))}
+    buckets = {node.realpath(path): table for path, it in root_entries(node) if (table := settings_of(it))}
     buckets |= {path: settings_of(status) for path, status in statuses.items()}
     records, now_ms = node.keys.list(), node.keys.now_ms()  # after the buckets, so that all their keys are listed
     current = {record.name: record for record in records if record.state is not m.KeyState.REVOKED}

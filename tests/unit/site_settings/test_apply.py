@@ -232,6 +232,15 @@ def test_chosen_credentials_that_were_revoked_stay_refused_at_the_other_site(a, 
     assert set(actions(b).values()) == {"skip"}
 
 
+def test_buckets_of_a_root_that_was_replaced_by_a_link_are_saved_at_their_real_path(a, b):
+    a.run("dfs mkdir -p /s3/web", "dfs key create app --path / --rights read,list,write -o app.key")
+    assert a.s3("app.key", "PUT", "/web?lifecycle", LIFECYCLE, "/s3")[0] == 200
+    a.run("dfs mv /s3 /moved", "dfs ln -s /moved /s3")
+    save(a)
+    b.run("dfs mkdir -p /moved/web", "dfs ln -s /moved /s3", ALL)
+    assert list(json.loads(b.saved())["directories"]) == ["/moved/web"]
+
+
 # --- the plan alone
 
 KEY = Key("/b", "read,list,append,write", "active")
