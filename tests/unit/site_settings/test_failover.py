@@ -1,5 +1,6 @@
 """The procedures of "A whole site" in docs/admin/recovery.md, typed as they are printed."""
 
+import re
 import shutil
 
 import pytest
@@ -92,9 +93,13 @@ def test_a_mirror_gets_no_settings_until_it_is_promoted_and_moved(a, b):
 
 def test_the_buckets_of_a_mirror_of_the_root_keep_their_names(a, b):
     a.client.put(b"x", "/web/f", parents=True)
+    a.client.put(b"of A", "/notes")
+    b.client.put(b"of B", "/notes")
     a.run("dfs key create m --path / --rights read,list,write -o m.key")
     a.s3("m.key", "PUT", "/web?policy", public_policy("web"))
     a.run("dfs snapshot create / s", "dfs admin settings save ../../site.json")
     b.run(f"dfs snapshot pull --from {a.folder}/m.key / /mirrors/site-a", "dfs snapshot promote /mirrors/site-a")
-    b.run("dfs mv '/mirrors/site-a/*' /", "dfs admin settings apply ../../site.json --key-dir k --yes --allow-public")
+    b.run(re.search(r"`(dfs mv [^`]*site-a[^`]*)`", GUIDE.read_text("utf-8"))[1], input="n\n")
+    assert bytes(b.client.read_file("/notes")[1]) == b"of B"
+    b.run("dfs admin settings apply ../../site.json --key-dir k --yes --allow-public")
     assert b.s3(None, "GET", "/web/f") == (200, b"x")
