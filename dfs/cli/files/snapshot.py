@@ -90,13 +90,11 @@ def snapshot_ls(cli: Cli, directory: str | None, as_versions: bool, human: bool,
     above = next((it.snapshot for it in found if it.snapshot and it.snapshot.directory != it.path), None)
     if rows:
         output.lines(output.table([("CREATED", "FILES", "SIZE", "DIRECTORY", "NAME"), *rows], right=(1, 2)))
-    elif above is None:
-        output.line("there are no snapshots")
-    elif sys.stdout.isatty():
+    elif above is not None and sys.stdout.isatty():
         _print_versions(cli, path, human, as_json)
         return
     else:
-        output.line(f"there are no snapshots of {output.display(path)} itself")
+        output.line("there are no snapshots")  # scripts compare this line
     if above is not None:
         listing = f"`{versions.list_command(path)}` lists all versions"
         report(cli.command, f"{output.display(path)} is in {versions.snapshot_text(above)}; {listing}")

@@ -256,7 +256,7 @@ def test_snapshot_ls_gives_scripts_no_snapshot_of_an_ancestor(client, home):
     client.snapshots.create(home, "monday")
     for path in (docs, f"{docs}/f"):
         result = run(client, "snapshot", "ls", path)
-        assert result.stdout == f"there are no snapshots of {path} itself\n"
+        assert result.stdout == "there are no snapshots\n"
         assert f"is in snapshot monday of {home}" in result.stderr
         assert json.loads(run(client, "snapshot", "ls", "--json", path).stdout) == []
     client.snapshots.create(docs, "own")
