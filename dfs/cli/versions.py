@@ -73,11 +73,16 @@ def restore_text(client: DfsClient, version: Version) -> str:
         what = "it"
         if entry.path != version.path:
             what = f"the directory that {'contained' if version.status else 'may have contained'} it"
-        first = "" if _is_free(client, entry.path) else f", once the current {output.display(entry.path)} is renamed"
-        return f"`dfs undelete {shell_quote(entry.path)} --id {entry.trash_id}` restores {what}{first}"
+        command = f"dfs undelete {shell_quote(entry.path)} --id {entry.trash_id}"
+        return f"`{command}` restores {what}{_once_free(client, entry.path)}"
     assert version.snapshot is not None, "a version is in the trash or in a snapshot"
     assert version.status is not None, "the snapshot lacks the path"
     path, directory = version.path, version.snapshot.directory
+    if not _is_valid(version.status.path):  # `.snapshot/NAME` makes it too long
+        operands = " ".join(
+            map(shell_quote, (directory, version.snapshot.name, path.removeprefix(directory).lstrip("/")))
+        )
+        return f"`dfs snapshot restore -- {operands}` restores it{_once_free(client, path)}"
     names = () if path == directory else (path, f"{path}.{version.snapshot.name}")
     target = next((it for it in names if _is_free(client, it)), paths.join(directory, f"restored-{version.time_ms}"))
     flag = "" if output.type_name(version.status) == "file" else "-r "
@@ -85,6 +90,18 @@ def restore_text(client: DfsClient, version: Version) -> str:
     if not client.exists(parent := paths.parent(target)):
         command = f"dfs mkdir -p {shell_quote(parent)} && {command}"
     return f"`{command}` restores it{'' if target == path else ' as a copy'}"
+
+
+def _is_valid(path: str) -> bool:
+    try:
+        paths.split(path)
+    except InvalidName:
+        return False
+    return True
+
+
+def _once_free(client: DfsClient, path: str) -> str:
+    return "" if _is_free(client, path) else f", once the current {output.display(path)} is renamed"
 
 
 def _is_free(client: DfsClient, path: str) -> bool:

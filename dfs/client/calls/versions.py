@@ -36,7 +36,7 @@ class Version:
 
     path: str  # the path that it had, which differs from the requested one if that leads through a symbolic link
     time_ms: int  # when the snapshot was taken or the entry was deleted
-    status: FileStatus | None  # in a snapshot, `status.path` is where it can be read
+    status: FileStatus | None  # in a snapshot, `status.path` is where it can be read, unless that path is too long
     snapshot: SnapshotStatus | None = None
     trash_entry: TrashEntry | None = None
 
@@ -130,7 +130,7 @@ def _in_snapshots(ask: Ask, routes: list[_Route]) -> Iterator[Version]:
         for candidate in candidates[snapshot]:
             found = _in_snapshot(ask, snapshot, candidate)
             if found is not None and (not found.link or candidate.path == routes[-1].path):  # not a followed link
-                path, status = _live(found.path), found
+                path, status = candidate.path if candidate.is_settled else _live(found.path), found
                 break
         yield Version(path, snapshot.created_ms, status, snapshot)
 

@@ -66,7 +66,7 @@ def run(client, *arguments):
 
 def follow_advice(client, text):
     """Run the first command of a message that restores something."""
-    words = shlex.split(re.search(r"`(dfs (?:cp|mkdir|undelete) [^`]*)`", text)[1])
+    words = shlex.split(re.search(r"`(dfs (?:cp|mkdir|undelete|snapshot restore) [^`]*)`", text)[1])
     for is_separator, command in itertools.groupby(words, lambda word: word == "&&"):
         if not is_separator:
             result = run(client, *list(command)[1:])
@@ -295,3 +295,13 @@ def test_messages_about_space_mention_snapshots(client, home):
     client.delete(f"{home}/a")
     for command in (["df"], ["expunge"], ["rm", "--skip-trash", f"{home}/b"]):
         assert "except what snapshots hold" in run(client, *command).stdout
+
+
+def test_path_at_the_length_limit_has_versions(client, home):
+    path = f"{home}{('/' + 'n' * 250) * 16}/".ljust(4096, "f")
+    put(client, path, b"old")
+    client.snapshots.create(home, "-s")
+    assert run(client, "explain", path).exit_code == run(client, "snapshot", "ls", path).exit_code == 0
+    client.delete(path, skip_trash=True)
+    follow_advice(client, run(client, "explain", path).output)
+    assert content(client, path) == b"old"
