@@ -19,7 +19,7 @@ from dfs import paths
 from dfs.cli.context import Cli, without_address
 from dfs.cli.exit_codes import Failures
 from dfs.cli.output import display, is_plain
-from dfs.errors import DfsError, LimitExceeded, NameCollision, NotADirectory, NotFound
+from dfs.errors import DfsError, LimitExceeded, LinkLoop, NameCollision, NotADirectory, NotFound
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -61,7 +61,7 @@ def has_magic(typed: str) -> bool:
 def expand(cli: Cli, typed: str) -> list[Operand]:
     """Expand `typed` to sorted paths; raise `NotFound` if a pattern matches nothing."""
     whole, typed = cli.resolve(typed), paths.from_local(without_address(typed))
-    if not has_magic(typed) or cli.client.exists(whole):
+    if not has_magic(typed) or _is_taken(cli, whole):
         return [Operand(typed, whole)]
     start = Operand("/", "/") if typed.startswith("/") else Operand("", cli.resolve("."))
     found = [start]
@@ -73,6 +73,15 @@ def expand(cli: Cli, typed: str) -> list[Operand]:
     if not found:
         raise NotFound(f"no path matches the pattern {typed!r}")
     return found
+
+
+def _is_taken(cli: Cli, path: str) -> bool:
+    """Return whether an entry has this name, even a dangling symbolic link."""
+    try:
+        cli.client.lstat(path)
+    except (NotFound, NotADirectory, LinkLoop):
+        return False
+    return True
 
 
 def _step(cli: Cli, found: Iterable[Operand], part: str) -> Iterator[Operand]:

@@ -305,3 +305,13 @@ def test_path_at_the_length_limit_has_versions(client, home):
     client.delete(path, skip_trash=True)
     follow_advice(client, run(client, "explain", path).output)
     assert content(client, path) == b"old"
+
+
+def test_name_of_a_dangling_link_is_not_taken_for_a_pattern(client, home):
+    put(client, f"{home}/a1", b"another file")
+    client.symlink("nowhere", link := f"{home}/a[1]")
+    client.snapshots.create(home, "s")
+    run(client, "rm", "--skip-trash", link)
+    assert [entry.path for entry in client.list(home)] == ["a1"]
+    follow_advice(client, run(client, "undelete", link).stderr)
+    assert client.lstat(link).link == b"nowhere"
