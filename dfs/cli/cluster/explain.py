@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import click
 
+from dfs import paths
 from dfs.cli import exit_codes, output
 from dfs.cli.cluster import explanation
 from dfs.cli.cluster.fsck import full_path, group_json
@@ -35,7 +36,8 @@ def explain_command(cli: Cli, path: str, as_json: bool) -> None:
     """
     full = cli.resolve(path)
     facts = explanation.Facts(cli.client.cluster_status(), cli.client.inspection.report())
-    found = without_current(cli.client, full, cli.client.versions(full))
+    is_live = paths.split_snapshot(full) is None  # nothing is ever deleted from a path in a snapshot
+    found = without_current(cli.client, full, cli.client.versions(full, with_trash=is_live))
     chunks = None
     try:
         status = cli.client.stat(full)

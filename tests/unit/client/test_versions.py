@@ -315,3 +315,12 @@ def test_name_of_a_dangling_link_is_not_taken_for_a_pattern(client, home):
     assert [entry.path for entry in client.list(home)] == ["a1"]
     follow_advice(client, run(client, "undelete", link).stderr)
     assert client.lstat(link).link == b"nowhere"
+
+
+def test_explain_does_not_call_a_path_in_a_snapshot_deleted(client, home):
+    put(client, f"{home}/f", b"x")
+    client.snapshots.create(home, "s")
+    client.delete(f"{home}/f")
+    assert "deleted" not in run(client, "explain", f"{home}/.snapshot/s/f").output
+    result = run(client, "explain", "--json", f"{home}/.snapshot/missing/f")
+    assert (result.exit_code, json.loads(result.stdout)["state"]) == (3, "unknown")
