@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from dfs import paths
 from dfs.cli import output
+from dfs.client.calls.undelete import entries_below
 from dfs.documents import Json, snapshot_json, trash_entry_json
 from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.formatting import shell_quote
@@ -40,11 +41,25 @@ def recovery_hint(client: DfsClient, path: str) -> str:
         found = without_current(client, path, client.versions(path))
         newest = {version.snapshot is None: version for version in reversed(found)}  # of the snapshots, and the trash
         hints = [_hint(client, version) for version in found if version in newest.values()]
+        below = deleted_below_text(client, path)
     except DfsError:  # such as a key without the list right; the first error is the one to report
         return ""
     if len(found) > len(hints):
         hints.append(f"`{list_command(path)}` lists all versions")
+    if below:
+        hints.insert(0, below)
     return "; " + "; ".join(hints or ["`dfs trash` lists deleted paths", no_snapshot_text(client)])
+
+
+def deleted_below_text(client: DfsClient, path: str) -> str:
+    """Return a clause that restores a missing directory whose files were deleted one at a time, or "".
+
+    Such entries are newer than any entry of the directory itself.
+    """
+    if client.exists(path) or not (below := entries_below(path, client.list_trash())):
+        return ""
+    entries = output.count_text(len(below), "trash entry", "trash entries")
+    return f"`dfs undelete {shell_quote(path)}` restores {entries} from below it"
 
 
 def no_snapshot_text(client: DfsClient) -> str:

@@ -13,8 +13,7 @@ from dfs.cli.cluster.fsck import full_path, group_json
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE
-from dfs.cli.versions import restore_text, without_current
-from dfs.client.calls.undelete import entries_below
+from dfs.cli.versions import deleted_below_text, restore_text, without_current
 from dfs.client.calls.versions import Version
 from dfs.errors import NotADirectory, NotFound
 from dfs.health.fsck import ChunkVerdict, Totals, classify_chunk, is_file_healthy, promised_racks
@@ -94,10 +93,10 @@ def _earlier(cli: Cli, path: str, found: list[Version], status: FileStatus | Non
     """Select the versions to describe. Of an existing path, they are its own trash entries and other file contents."""
     trashed = [it for it in found if it.trash_entry and (status is None or it.trash_entry.path == it.path)]
     saved = [it for it in found if it.snapshot and (status is None or status.kind is Kind.FILE)]
-    below = [] if status or trashed else entries_below(path, cli.client.list_trash())
+    below = deleted_below_text(cli.client, path)
 
     def restorable(version: Version) -> explanation.Restorable:
         return explanation.Restorable(version, restore_text(cli.client, version))
 
     newest = restorable(saved[0]) if saved else None
-    return explanation.Earlier([*map(restorable, trashed[:TRASHED_KEPT_MAX])], newest, len(saved), len(below))
+    return explanation.Earlier([*map(restorable, trashed[:TRASHED_KEPT_MAX])], newest, len(saved), below)

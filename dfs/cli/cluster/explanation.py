@@ -15,7 +15,6 @@ from dfs.cli import output
 from dfs.cli.output import count_text, display, duration_text, size_text
 from dfs.cli.versions import list_command, snapshot_text
 from dfs.erasure import UNREADABLE
-from dfs.formatting import shell_quote
 from dfs.health.fsck import ChunkVerdict, GroupVerdict, Member, Problem, Totals
 from dfs.ids import ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
@@ -53,7 +52,7 @@ class Earlier(NamedTuple):
     trashed: Sequence[Restorable] = ()  # newest first
     saved: Restorable | None = None  # the newest version in a snapshot
     saved_count: int = 0
-    below_count: int = 0  # trash entries of a missing directory whose files were deleted one at a time
+    below_text: str = ""  # the clause about a missing directory whose files were deleted one at a time
 
 
 @dataclass(slots=True)
@@ -445,7 +444,7 @@ def _has_room(server: ServerStatus, facts: Facts) -> bool:
 def explain_absent(path: str, earlier: Earlier, facts: Facts) -> list[str]:
     """Explain a nonexistent path."""
     shown = display(path)
-    if earlier.trashed or earlier.below_count:
+    if earlier.trashed or earlier.below_text:
         return [f"{shown} does not exist.", *explain_earlier(path, earlier, facts)]
     return [
         f"{shown} does not exist and is not in the trash.",
@@ -469,10 +468,8 @@ def _gone_text(facts: Facts) -> str:
 
 def explain_earlier(path: str, earlier: Earlier, facts: Facts) -> list[str]:
     """Describe the versions of a path in the trash and in snapshots."""
-    lines = [text for found in earlier.trashed for text in _trash_lines(found, facts)]
-    if earlier.below_count:
-        entries = count_text(earlier.below_count, "entry", "entries")
-        lines.append(f"The trash has {entries} from below it, which `dfs undelete {shell_quote(path)}` restores.")
+    lines = [f"Next: {earlier.below_text}."] if earlier.below_text else []
+    lines += [text for found in earlier.trashed for text in _trash_lines(found, facts)]
     if earlier.saved is not None and (snapshot := earlier.saved.version.snapshot) is not None:
         count = earlier.saved_count
         where = f"{count} snapshots have an earlier version; the newest is" if count > 1 else "An earlier version is in"

@@ -113,11 +113,15 @@ def _snapshot_row(snapshot: SnapshotStatus, sizes: Iterable[int], human: bool) -
 def _print_versions(cli: Cli, path: str, human: bool, as_json: bool) -> None:
     if as_json:
         output.print_json_array(map(versions.version_json, cli.client.versions(path)))
-    elif found := list(cli.client.versions(path)):
+        return
+    found, below = list(cli.client.versions(path)), versions.deleted_below_text(cli.client, path)
+    if below:
+        report(cli.command, f"{output.display(path)} does not exist; {below}")
+    if found:
         output.lines(versions.version_table(found, human=human))
-        if earlier := versions.without_current(cli.client, path, found):
+        if not below and (earlier := versions.without_current(cli.client, path, found)):
             report(cli.command, f"the newest earlier version: {versions.restore_text(cli.client, earlier[0])}")
-    else:
+    elif not below:
         output.line(f"{output.display(path)} is not in the trash; {versions.no_snapshot_text(cli.client)}")
 
 

@@ -242,11 +242,16 @@ def test_advice_never_replaces_anything(client, home):
     assert {content(client, f"{home}/{name}") for name in current} == {b"new"}
 
 
-def test_explain_finds_a_directory_whose_files_were_deleted_one_at_a_time(client, home):
+@pytest.mark.parametrize("command", ["explain", "snapshot ls", "snapshot ls --versions"])
+@pytest.mark.parametrize("was_deleted_before", [False, True])
+def test_command_finds_a_directory_whose_files_were_deleted_one_at_a_time(client, home, command, was_deleted_before):
+    if was_deleted_before:
+        put(client, f"{home}/d/f", b"older")
+        client.delete(f"{home}/d", recursive=True)
     put(client, f"{home}/d/f", b"x")
     client.delete(f"{home}/d/f")
     client.remove_directory(f"{home}/d")
-    follow_advice(client, run(client, "explain", f"{home}/d").output)
+    follow_advice(client, run(client, *command.split(), f"{home}/d").output)
     assert content(client, f"{home}/d/f") == b"x"
 
 
