@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dfs import paths
+from dfs.client.diff.trees import by_path
 from dfs.client.snapshots import name_for_now
 from dfs.errors import Conflict, LimitExceeded
 from dfs.formatting import shell_quote
@@ -39,7 +40,7 @@ class Attempt:
     wanted: m.IdentifiedSnapshot
     base: Base | None
     damaged: Collection[str]
-    position: m.Position | None  # of the source, no earlier than `wanted`
+    position: m.Position | None  # of the source, when it had `wanted`
     omissions: Omissions
     on_saved: Callable[[str], None]
     change_count: int = 0
@@ -57,13 +58,15 @@ class Attempt:
             raise Conflict("a snapshot was removed during the pull")
         if not omitted and _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
             raise Conflict(f"the copy of {paths.shown(root.path)} has other totals than its original; report this bug")
+        if self.target.takes_notes:
+            self.omissions.inherit(self.wanted.notes)
         if omitted and (same := self._equal_copy()):
             self.target.client.snapshots.remove(self.target.directory, m.PULL_PROGRESS)
             return same
         directory, name = self.target.directory, self.target.history().free_name(self.wanted.status.name)
-        missing = len(omitted), self.omissions.recorded()
+        notes = self.omissions.count, self.omissions.recorded(), bool(self.damaged) and self.target.takes_notes
         self.target.core.change(
-            lambda call: m.FinishPull(call, directory, transfer.serial, name, *missing), m.SnapshotReply
+            lambda call: m.FinishPull(call, directory, transfer.serial, name, *notes), m.SnapshotReply
         )
         return name
 
@@ -82,8 +85,9 @@ class Attempt:
         for last in self.history.pulled()[-1:]:
             origin, is_repeated = last.origin, original_id(last) == self.wanted.snapshot_id
             is_alike = origin is not None and not origin.is_promoted and not self.damaged
-            if is_repeated and is_alike and last.notes.missing_count == len(self.omissions.errors):
-                return "" if self.target.differs(last.status.name, m.PULL_PROGRESS) else last.status.name
+            if is_repeated and is_alike and last.notes.missing_count == self.omissions.count:
+                pairs = by_path(self.target.differ(last.status.name, m.PULL_PROGRESS))
+                return last.status.name if all(old and new and plan.is_equal(old, new) for _, old, new in pairs) else ""
         return ""
 
     def has_snapshots(self) -> bool:
@@ -149,7 +153,7 @@ class Attempt:
         """Apply the changes since a base. Return False if a full comparison must follow."""
         planner = self._planner(transfer, base.source.status.name, base.target.status.name)
         planner.base_us = (base.source.status.created_ms + CTIME_AHEAD_MS) * 1000
-        planner.renames = plan.find_renames(planner.source)
+        planner.lacking, planner.renames = base.lacking, plan.find_renames(planner.source, base.lacking)
         moves = plan.move_directories(planner.renames, planner.base_name, planner.staging, transfer.serial)
         transfer.apply(moves, are_optional=True)
         self.change_count += sum(old.entry.status.kind is Kind.DIRECTORY for old in planner.renames.values())

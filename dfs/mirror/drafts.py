@@ -60,6 +60,10 @@ class Drafts:
         Only one file can continue a draft.
         """
         name = str(write.entry.content_id)
+        for versions in self._earlier.values():  # the file may have been renamed, and another have its name
+            for version in [it for it in versions if it.donor.content_id == write.entry.content_id]:
+                versions.remove(version)
+                self._sizes[name] = version.size
         return f"{self.directory}/{name}", self._sizes.pop(name, 0), self._earlier.pop(write.path, [])
 
     def creation(self) -> Edit:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from itertools import chain, count
+from itertools import chain, count, pairwise
 from typing import Final, NamedTuple
 
 from dfs.net import messages as m
@@ -13,6 +13,7 @@ HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS
 MONDAY_MS: Final = 4 * DAY_MS  # the first Monday of 1970
 _SCHEDULED: Final = re.compile(r"(.+)-[0-9]{8}-[0-9]{4}(\.[0-9]+)?")  # the period is the first group
+GAPS_MAX: Final = 20  # snapshots that are kept because a later one lacks an entry
 _SAVED: Final = (m.LOCAL_CHANGES, m.LOST_AT_SOURCE)
 _STEM_MAX: Final = 60  # characters of a name that leave room for a suffix
 
@@ -22,6 +23,12 @@ class Base(NamedTuple):
 
     source: m.IdentifiedSnapshot
     target: m.IdentifiedSnapshot
+
+    @property
+    def lacking(self) -> frozenset[str]:
+        """The paths at which the target's snapshot differs."""
+        is_same = self.source.snapshot_id == self.target.snapshot_id
+        return frozenset(() if is_same else (entry.path for entry in self.target.notes.missing))
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,27 +118,43 @@ class History:
 
     def base(self, source: History) -> Base | None:
         """Return the newest of the source's snapshots that this directory has too. Either may be the original."""
-        own = {it.snapshot_id: it for it in sorted(self.complete(), key=_serial)}
+        own = self._bases()
         return next((Base(it, own[it.snapshot_id]) for it in source.complete()[::-1] if it.snapshot_id in own), None)
+
+    def _bases(self) -> dict[str, m.IdentifiedSnapshot]:
+        """Return the trusted snapshots by ID. A partial one that lists all it lacks also has its original's ID."""
+        trusted = [it for it in sorted(self.complete(), key=_serial) if not it.notes.is_suspect]
+        listed = {original_id(it): it for it in trusted if it.notes.missing_count == len(it.notes.missing)}
+        return listed | {it.snapshot_id: it for it in trusted}
 
     def free_name(self, name: str) -> str:
         taken = {it.status.name for it in self.snapshots}
         return next(it for it in chain([name], (f"{name[:_STEM_MAX]}.{n}" for n in count(1))) if it not in taken)
 
+    def _before_gaps(self) -> list[m.IdentifiedSnapshot]:
+        """Return the last snapshot before each entry that the mirror now lacks. It may have the only intact copy."""
+        found = []
+        for later, earlier in pairwise(reversed(self.pulled())):
+            if not later.notes.missing_count:
+                break
+            is_new = {it.path for it in later.notes.missing} - {it.path for it in earlier.notes.missing}
+            if is_new or later.notes.missing_count > earlier.notes.missing_count:
+                found.append(earlier)
+        return [*found[:GAPS_MAX], *found[-1:]]
+
     def expired(self, retention: m.Retention, source: History | None = None) -> list[str]:
         """Return the names of the pulled snapshots that `retention` does not keep.
 
-        The last, the newest and the last that lacks nothing stay, and so does the newest common one of each schedule.
+        The last and the newest stay, and so do the newest common one of each schedule, and `_before_gaps`.
         A period keeps its first snapshot, by this cluster's clock, so the source cannot displace it with later ones.
         """
         pulled = [it.status for it in self.pulled()]
         kept = {status.name for status in pulled[-max(1, retention.last) :]}
         by_age = sorted(self.pulled(), key=lambda it: 0 if it.origin is None else it.origin.taken_ms)
         kept.update(it.status.name for it in by_age[-1:])  # not the last one if the source went back in time
-        whole = {it.snapshot_id: it.status.name for it in self.pulled() if not it.notes.missing_count}
-        kept.update([it.status.name for it in self.pulled() if not it.notes.missing_count][-1:])
-        common = ((period, it.snapshot_id) for period, it in (source or History()).scheduled())
-        kept.update({m.period_kind(period): whole[id_] for period, id_ in common if id_ in whole}.values())
+        bases, scheduled = self._bases(), (source or History()).scheduled()
+        common = {m.period_kind(period): bases[it.snapshot_id] for period, it in scheduled if it.snapshot_id in bases}
+        kept.update(it.status.name for it in (*common.values(), *self._before_gaps()))
         for number, length_ms in (retention.hourly, HOUR_MS), (retention.daily, DAY_MS), (retention.weekly, 7 * DAY_MS):
             firsts: dict[int, str] = {}
             for status in pulled:

@@ -8,12 +8,14 @@ from typing import Final
 
 from dfs import errors
 from dfs.formatting import count_text
+from dfs.mirror.plan import prefixes
 from dfs.net import messages as m
 from dfs.paths import shown
 
 LOST_DATA: Final = (errors.ChunkCorrupt, errors.ChunkNotFound, errors.StaleReplica, errors.DiskFailed)
 ENTRY_ERRORS: Final = (*LOST_DATA, errors.QuotaExceeded, errors.LimitExceeded, errors.InvalidName, errors.HasSnapshots)
 _TEXT_MAX: Final = 500  # characters of a recorded path or reason
+_REASONS_MAX: Final = 10  # the other entries record only their paths
 
 
 class Omissions:
@@ -22,13 +24,14 @@ class Omissions:
     def __init__(self, *, are_allowed: bool) -> None:
         self._are_allowed = are_allowed
         self.errors: dict[str, errors.DfsError] = {}
+        self._unlisted_count = 0
 
     def __contains__(self, path: object) -> bool:
         return isinstance(path, str) and self.cause(path) is not None
 
     def cause(self, path: str) -> errors.DfsError | None:
         """Return the error of an entry, or of a directory above it."""
-        above = accumulate(path.split("/"), "{}/{}".format) if self.errors else ()
+        above = prefixes(path) if self.errors else ()
         return next((self.errors[it] for it in above if it in self.errors), None)
 
     def add(self, path: str, error: errors.DfsError) -> None:
@@ -39,11 +42,28 @@ class Omissions:
             raise type(error)(f"cannot pull {shown(path or '.')}: {error.message}", **error.details)
         self.errors[path] = error
 
+    def inherit(self, notes: m.PullNotes) -> None:
+        """Add what the source's snapshot lacks, if it was pulled itself."""
+        for entry in notes.missing:
+            self.errors.setdefault(entry.path, errors.ChunkNotFound("the source is a mirror that lacks it"))
+        self._unlisted_count = notes.missing_count - len(notes.missing)
+
+    @property
+    def count(self) -> int:
+        return len(self.errors) + self._unlisted_count
+
     def recorded(self) -> tuple[m.MissingEntry, ...]:
         """Return the first entries, as many as a snapshot can record."""
-        entries = [m.MissingEntry(path[:_TEXT_MAX], it.message[:_TEXT_MAX]) for path, it in self.errors.items()]
-        sizes = accumulate(1 + len(it.path) + len(it.reason) for it in entries)
+        entries = [
+            m.MissingEntry(_shortened(path), error.message[: _TEXT_MAX * (number < _REASONS_MAX)])
+            for number, (path, error) in enumerate(self.errors.items())
+        ]
+        sizes = accumulate(entry.size for entry in entries)
         return tuple(it for it, size in zip(entries, sizes, strict=True) if size <= m.MISSING_SIZE_MAX)
+
+
+def _shortened(path: str) -> str:
+    return path if len(path) <= _TEXT_MAX else path[:_TEXT_MAX].rpartition("/")[0]
 
 
 def summary(failures: Mapping[str, errors.DfsError], verb: str, outcome: str) -> errors.DfsError:

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import accumulate, groupby
 from typing import NamedTuple
 
 from dfs.client.diff.trees import Differ, Located, child, entries_below, is_directory, with_renames
@@ -55,10 +55,16 @@ def put_directory(path: str, status: FileStatus | None = None) -> Edit:
     return Edit(m.PulledChange(Action.DIRECTORY, path, attributes=None if status is None else attributes_of(status)))
 
 
-def find_renames(source: Differ) -> dict[str, Located]:
-    """Return the entry in the base for each path that the source has renamed something to."""
+def prefixes(path: str) -> Iterator[str]:
+    """Yield the directories above a relative path, without the root, and then the path."""
+    return accumulate(path.split("/"), "{}/{}".format)
+
+
+def find_renames(source: Differ, lacking: Collection[str] = ()) -> dict[str, Located]:
+    """Return the entry in the base for each path that the source has renamed something to, unless it is `lacking`."""
     matches = with_renames(source, prefers_names=False)
-    return {it.new.path: it.old for it in matches if it.is_renamed and it.old is not None and it.new is not None}
+    found = {it.new.path: it.old for it in matches if it.is_renamed and it.old is not None and it.new is not None}
+    return {path: old for path, old in found.items() if not any(it in lacking for it in prefixes(old.path))}
 
 
 def move_directories(renames: Mapping[str, Located], base_name: str, staging: str, serial: int) -> Iterator[Step]:
@@ -123,31 +129,49 @@ class Planner:
     base_us: int = 0  # no file in the source's base has a later ctime
     renames: Mapping[str, Located] = field(default_factory=dict)
     damaged: Container[str] = ()  # paths whose present content must not be used
+    lacking: Collection[str] = ()  # paths at which the target's base is no copy of the source's
     may_lack_links: bool = False  # set by `steps` if only a plan without a base can find all names of a file
     _linked: defaultdict[int, list[_Name]] = field(default_factory=lambda: defaultdict(list))  # by source inode
 
     def steps(self) -> Iterator[Step]:
         level = [_Directory("", "" if self.base_name else None, exists=True)]
+        ways: defaultdict[str | None, set[str]] = defaultdict(set)  # the names that lead to a lacking path, by parent
+        for path in (it for lacking in self.lacking for it in prefixes(lacking)):
+            ways[path.rpartition("/")[0]].add(path.rpartition("/")[2])
         while level:
             directories, level = level, []
-            for directory, remote, local in self._differences(directories):
-                yield from self._reconcile(directory, remote, local, level)
+            unseen = {it: set(ways[it.base]) for it in directories if it.base in ways}
+            for directory, name, remote, local in self._differences(directories):
+                if directory.base is None or child(directory.base, name) not in self.lacking:
+                    unseen.get(directory, set()).discard(name)
+                    yield from self._reconcile(directory, remote, local, level)
+            for directory, rest in unseen.items():
+                yield from self._revisit(directory, rest, level)
         kept: set[int] = set()
         for names in self._linked.values():
             yield from self._link(names, kept)
 
+    def _revisit(self, parent: _Directory, names: set[str], below: list[_Directory]) -> Iterator[Step]:
+        """Compare the lacking entries of a directory without a base, and enter the unchanged ones above others."""
+        lacking = {name for name in names if child(parent.base, name) in self.lacking}
+        above = sorted(names - lacking - {self.staging})
+        below += [_Directory(child(parent.path, name), child(parent.base, name), exists=True) for name in above]
+        for _, name, remote, local in self._differences([parent._replace(base=None)] if lacking else []):
+            if name in lacking:
+                yield from self._reconcile(parent, remote, local, below)
+
     def _differences(
         self, directories: Sequence[_Directory]
-    ) -> Iterator[tuple[_Directory, m.Difference | None, m.Difference | None]]:
+    ) -> Iterator[tuple[_Directory, str, m.Difference | None, m.Difference | None]]:
         remote = self.source([(it.base, it.path) for it in directories])
         local = self.target([(it.base, it.path if it.exists else None) for it in directories])
         merged = heapq.merge(
             ((it.pair, it.name, 0, it) for it in remote),
             ((it.pair, it.name, 1, it) for it in local if not _is_same_file(it.old, it.new)),
         )
-        for (index, _), group in groupby(merged, key=lambda item: item[:2]):
+        for (index, name), group in groupby(merged, key=lambda item: item[:2]):
             sides = {side: found for _, _, side, found in group}
-            yield directories[index], sides.get(0), sides.get(1)
+            yield directories[index], name, sides.get(0), sides.get(1)
 
     def _reconcile(
         self, parent: _Directory, remote: m.Difference | None, local: m.Difference | None, below: list[_Directory]

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import count
 from typing import Final
 
 from msgspec.structs import asdict, replace
@@ -29,6 +30,7 @@ from dfs.paths import AnyPath, shown
 RETENTION: Final = m.Retention(last=12, hourly=24, daily=30, weekly=12)
 MAX_AGE_S: Final = 26 * 3600  # suits a daily schedule
 ATTEMPTS_MAX: Final = 100  # each keeps the progress of the earlier ones
+STAGES_MAX: Final = 8  # per pull; on a slow link, new ones can appear as fast as they are pulled
 SAVED_PER_PULL_MAX: Final = 3  # with more local changes than this during one pull, a client is still writing
 _OVERTAKEN: Final = (errors.Conflict, errors.NotFound, errors.NotADirectory, errors.IsADirectory)
 _GENERAL: Final = (errors.Fenced, errors.NoQuorum, errors.OutcomeUnknown, ConnectionError, TimeoutError)
@@ -145,7 +147,6 @@ class _Puller:
 
     def run(self, *, verify: bool) -> PullResult:
         result = self._result
-        self._pull_stages()
         source = self._pull()
         unverified: Mapping[str, errors.DfsError] = {}
         if verify:
@@ -157,10 +158,12 @@ class _Puller:
         self._apply_settings(source)
         for path, error in self._omissions.errors.items():
             self._events.omitted(path, error.message)
+        repaired = f"; {len(result.differences)} differed at the target, and were copied again" * bool(
+            result.differences
+        )
         if self._omissions.errors:
-            raise summary(self._omissions.errors, "pull", f"snapshot {result.snapshot!r} has everything else")
+            raise summary(self._omissions.errors, "pull", f"snapshot {result.snapshot!r} has everything else{repaired}")
         if unverified:
-            repaired = f"; {len(result.differences)} differed, and were copied again" * bool(result.differences)
             raise summary(unverified, "verify", f"all other entries were compared{repaired}")
         return result
 
@@ -185,29 +188,18 @@ class _Puller:
                 )
         return history
 
-    def _pull_stages(self) -> None:
-        for stage in self._target_history().stages(self._source_history()):
-            try:
-                self._pull(stage.snapshot_id)
-            except errors.DfsError as error:
-                if not _concerns_snapshot(error):
-                    raise
-                log.warning("pull_stage_failed", snapshot=stage.status.name, reason=error.message)
-
-    def _pull(self, stage_id: str = "", damaged: Collection[str] = ()) -> History:
-        """Pull the newest snapshot, or an older one if it still exists. Return the source's snapshots."""
-        result, uses_base = self._result, not damaged
-        for attempts_left in reversed(range(ATTEMPTS_MAX)):
+    def _pull(self, damaged: Collection[str] = ()) -> History:
+        """Pull the newest snapshot, after any stages. Return the source's snapshots."""
+        result, uses_base, staged = self._result, not damaged, set[str]()
+        for number in count():
             theirs, ours = self._source_history(), self._target_history()
             self._keep_lost(theirs, ours)
-            wanted = next((it for it in reversed(theirs.complete()) if stage_id in ("", it.snapshot_id)), None)
-            if wanted is None:
-                break
-            result.source_snapshot, self._omissions = (
-                wanted.status.name,
-                Omissions(are_allowed=self._target.takes_notes),
-            )
-            if not damaged and (copy := ours.current_copy(wanted, self._name)) is not None:
+            stages = [] if damaged or len(staged) >= STAGES_MAX else ours.stages(theirs)
+            newest = theirs.complete()[-1]
+            wanted = next((it for it in stages if it.snapshot_id not in staged), newest)
+            result.source_snapshot = wanted.status.name
+            self._omissions = Omissions(are_allowed=self._target.takes_notes)
+            if not damaged and wanted is newest and (copy := ours.current_copy(wanted, self._name)) is not None:
                 result.snapshot = copy.status.name
                 break
             attempt = Attempt(
@@ -218,22 +210,27 @@ class _Puller:
                 wanted=wanted,
                 base=ours.base(theirs) if uses_base else None,
                 damaged=damaged,
-                position=theirs.position,
+                position=theirs.position and replace(theirs.position, snapshot_ms=wanted.status.created_ms),
                 omissions=self._omissions,
                 on_saved=self._report_saved,
             )
             try:
                 self._run(attempt)
-            except _OVERTAKEN as error:
-                if not attempts_left or len(result.saved) >= SAVED_PER_PULL_MAX:
+            except errors.DfsError as error:
+                may_repeat = number + 1 < ATTEMPTS_MAX and len(result.saved) < SAVED_PER_PULL_MAX
+                if may_repeat and isinstance(error, _OVERTAKEN):
+                    if m.MODIFIED_LOCALLY in error.details or not attempt.has_snapshots():
+                        continue
+                    if attempt.base is not None:
+                        log.warning("pull_base_rejected", directory=self._target.directory, reason=error.message)
+                        uses_base = False
+                        continue
+                if wanted is newest or not _concerns_snapshot(error):
                     raise
-                if m.MODIFIED_LOCALLY not in error.details and attempt.has_snapshots():
-                    if attempt.base is None:
-                        raise
-                    log.warning("pull_base_rejected", directory=self._target.directory, reason=error.message)
-                    uses_base = False
-            else:
+                log.warning("pull_stage_failed", snapshot=wanted.status.name, reason=error.message)
+            if wanted is newest:
                 break
+            staged.add(wanted.snapshot_id)
         return theirs
 
     def _keep_lost(self, theirs: History, ours: History) -> None:

@@ -99,6 +99,9 @@ class Matcher:
             return {}
         try:
             with self._target.core.download.open(path, parts[0]) as file:
+                parts = [
+                    part for part in parts if all(any(it.extent.handle) for it, _ in by_extent(file, part))
+                ]  # no holes
                 contents = file.read_ranges([(part.start, len(part)) for part in parts])
         except DfsError as error:
             self._record_failure(path, error)

@@ -79,9 +79,13 @@ class Transfer:
             yield Item(m.PulledChange(m.PullAction.FILE, path), path, error=error)
 
     def _check_quota(self, write: Write) -> None:
-        """Raise `QuotaExceeded` for a file that would be sent in vain. A draft needs room beside the old file."""
+        """Raise `QuotaExceeded` for a file that would be sent in vain."""
         size, drafts = write.entry.status.size, self.divider.drafts
-        path = f"{drafts.directory}/{write.entry.content_id}" if size > self.divider.batch_size else write.path
+        path = (
+            f"{drafts.directory}/{write.entry.content_id}"
+            if size > self.divider.batch_size and write.present is None
+            else write.path
+        )
         request = m.CheckPut(paths.join(self.target.directory, path), 0, size, self.replication, overwrite=True)
         try:
             self.target.core.ask(request, m.Done)
@@ -97,7 +101,8 @@ class Transfer:
         weight = size = 0
 
         def weight_of(item: Item) -> int:
-            return item.weight + sum(count for file, count in item.links if file not in linked) // 4
+            links = sum(count for file, count in item.links if file not in linked) // 4
+            return item.weight + (min(links, m.PULLED_CHANGES_MAX // 2) if self.target.takes_notes else links)
 
         for item in items:
             is_full = size + item.size > min(PACK_SIZE, self.divider.batch_size)

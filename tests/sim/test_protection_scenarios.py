@@ -343,3 +343,19 @@ async def test_a_disk_drains_while_a_leaving_server_offers_the_same_chunk(cluste
     leaving.evicting = draining.evicting = (handle,)
     await cluster.step(6)
     assert draining.server_id not in cluster.chunks.view(handle).servers
+
+
+@simulated("abc")
+async def test_a_file_whose_path_in_a_snapshot_is_too_long_is_salvaged(cluster):
+    path = (f"/{'x' * 200}" * 21)[:4090]
+    (handle,) = await cluster.put("/f", [MIB])
+    await cluster.change(m.MakeDirectory, path.rpartition("/")[0], True)
+    await cluster.change(m.Rename, "/f", path)
+    await cluster.change(m.CreateSnapshot, "/", "s")
+    await cluster.change(m.Delete, path, skip_trash=True)
+    await cluster.step(300)
+    for server in cluster.servers:
+        server.corrupt(handle, BLOCKS[1])
+        server.verify(handle)
+    await cluster.step(60)
+    assert 0 < cluster.master.cluster_status.current().compaction.copied_size < MIB

@@ -13,6 +13,8 @@ from dfs.clock import SYSTEM_CLOCK
 from dfs.documents import mirror_json
 from dfs.paths import join, shown
 
+UNRECORDED = "see the output of the pull"
+
 
 @click.command("mirrors", cls=Command)
 @click.argument("directory", required=False, type=REMOTE)
@@ -34,6 +36,6 @@ def mirrors_command(cli: Cli, directory: str | None, as_json: bool) -> None:
         for mirror in mirrors:
             missing = () if mirror.is_promoted else mirror.missing
             output.lines(
-                output.escape_controls(f"missing {shown(join(mirror.directory, it.path))}: {it.reason}")
+                output.escape_controls(f"missing {shown(join(mirror.directory, it.path))}: {it.reason or UNRECORDED}")
                 for it in missing
             )

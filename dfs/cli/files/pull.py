@@ -148,7 +148,8 @@ def _follow(cli: Cli, pull_once: Callable[[bool], mirror.PullResult], interval_s
 
 def _differences_text(result: mirror.PullResult) -> str:
     count, names = output.count_text(len(result.differences), "path"), names_text(map(paths.shown, result.differences))
-    return f"{count} differed from the source: {names}; snapshot {result.snapshot!r} has new copies"
+    earlier = "`dfs fsck --snapshots` lists any earlier snapshots that stay damaged"
+    return f"{count} differed from the source: {names}; snapshot {result.snapshot!r} has new copies; {earlier}"
 
 
 def _print(

@@ -101,7 +101,7 @@ class RollbackGuard:
         if not servers or last.time_ms <= parts.incarnation_start_ms:  # the operator has chosen a restored state
             return self.is_first_report_due
         awaited = {server.server_id for server in servers} - replaced_servers(servers, self._view)
-        self._is_confirmed = awaited <= self._heard or 2 * len(self._witnesses) >= len(awaited)
+        self._is_confirmed = awaited <= self._heard or 2 * len(self._witnesses) > len(awaited)
         return not self._is_confirmed
 
     def confirm(self) -> None:

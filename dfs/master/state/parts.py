@@ -55,6 +55,7 @@ from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below, stored_size_of, time_us
 from dfs.master.state.tree.quotas import QUOTAS, REMOVED_QUOTAS, QuotaTable, growths
+from dfs.master.state.tree.removed_snapshots import REMOVED_SNAPSHOTS, RemovedSnapshots
 from dfs.master.state.tree.restore import Restore, RestoreStep
 from dfs.master.state.tree.sharing import Sharing
 from dfs.master.state.tree.snapshots import SNAPSHOT_NOTES, SNAPSHOT_ORIGINS, SNAPSHOT_ROOTS, SnapshotTable
@@ -117,6 +118,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("delegates.working_sets", WORKING_SETS),
     owned_by("rejections", REJECTIONS),
     owned_by("snapshots", SNAPSHOT_NOTES),
+    owned_by("removed_snapshots", REMOVED_SNAPSHOTS),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
@@ -155,6 +157,7 @@ class StateParts:
         self.namespace = Namespace(self.sharing)
         self.has_links = False  # until a symbolic link exists, path resolution skips looking for links
         self.snapshots = SnapshotTable()
+        self.removed_snapshots = RemovedSnapshots()
         self.schedules = ScheduleTable()
         self.erasure_policies = PolicyTable()
         self.servers = ServerRegistry()
@@ -465,6 +468,7 @@ class StateParts:
         self.namespace.trash, self.namespace.adopt, self.index_build = self.trash, None, None
         self.namespace.unlinked = self.unlinked = UnlinkedList()
         self.snapshots = SnapshotTable()
+        self.removed_snapshots = RemovedSnapshots()
         budget = FREE_STEP_MAX
         while stack:
             node = stack.pop()

@@ -93,7 +93,7 @@ class DiffFileReply(Message, frozen=True, array_like=True):
 PULL_PROGRESS: Final = "pull-incomplete"  # the snapshot that exists until a pull is finished
 LOCAL_CHANGES: Final = "local-changes-"  # prefix of the snapshots that save what other clients changed in a mirror
 LOST_AT_SOURCE: Final = "lost-at-source-"  # prefix of the snapshots that keep a state which the source has lost
-MISSING_SIZE_MAX: Final = 4096  # characters of the missing entries that a snapshot records
+MISSING_SIZE_MAX: Final = 16 * 1024  # bytes of the missing entries that a snapshot records
 MIRRORS_PAGE_MAX: Final = 250  # entries in a ListMirrorsReply or ListOriginsReply
 
 
@@ -125,13 +125,18 @@ class Position(p.Part, frozen=True, array_like=True):
 
     change_count: int
     branch: int
+    snapshot_ms: int = 0  # when the cluster took a snapshot that it had at that point
 
 
 class MissingEntry(p.Part, frozen=True, array_like=True):
     """A relative path at which a pulled snapshot differs from its original, and why."""
 
-    path: str
-    reason: str
+    path: str  # of a directory above the entry, if its own is long
+    reason: str  # may be ""
+
+    @property
+    def size(self) -> int:
+        return 8 + len(self.path.encode()) + len(self.reason.encode())
 
 
 class PullNotes(p.Part, frozen=True, array_like=True):
@@ -140,6 +145,7 @@ class PullNotes(p.Part, frozen=True, array_like=True):
     position: Position | None = None  # of the source when the pull began; None once it is known to be lost
     missing_count: int = 0
     missing: tuple[MissingEntry, ...] = ()  # the first of them
+    is_suspect: bool = False  # a later verification has found damage, which this snapshot may share
 
 
 class IdentifiedSnapshot(p.Part, frozen=True, array_like=True):
@@ -291,6 +297,7 @@ class FinishPull(Mutation, frozen=True, array_like=True):
     name: str
     missing_count: int = 0
     missing: tuple[MissingEntry, ...] = ()
+    is_repair: bool = False  # makes all earlier snapshots suspect
 
 
 @message(0x0C0C)

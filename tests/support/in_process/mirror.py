@@ -86,7 +86,7 @@ class Sites:
         """Take a snapshot with the name that a schedule would give it."""
         return self.source.snapshots.create(self.root, f"{period}-20260101-{next(self._numbers)}").name
 
-    def back_up_source(self):
+    def back_up_source(self, *, restarts=True):
         """Return a function that rolls the source's masters back to their present state, as a VM snapshot would."""
         master = self.clusters[0].masters[0]
         pieces = [*master.state.dump()]
@@ -97,7 +97,8 @@ class Sites:
             master.state.load(pieces)
             parts = master.state.parts
             parts.sessions, parts.history = sessions, history  # the chunk servers go back too; the clients go on
-            skip_identifiers(parts, SkipIdentifiers(next_id + SKIP_MIN, SKIP_MIN))  # as at each start
+            if restarts:
+                skip_identifiers(parts, SkipIdentifiers(next_id + SKIP_MIN, SKIP_MIN))
 
         return roll_back
 

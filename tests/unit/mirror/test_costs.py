@@ -10,6 +10,8 @@ import pytest
 from dfs.master.state.queries import differences
 from dfs.master.state.tree.namespace import Namespace
 from dfs.mirror import reader
+from dfs.mirror.items import Item
+from dfs.mirror.transfer import Transfer
 from dfs.net import messages as m
 from tests.support.in_process.mirror import Killed
 
@@ -130,3 +132,10 @@ def test_hard_links_cost_the_masters_linear_time(sites, monkeypatch):
         sites.checked(result)
         assert len(walks) < 10 * len(names)
         walks.clear()
+
+
+def test_a_file_with_the_most_hard_links_takes_few_batches():
+    links = (-1, m.LINKS_MAX), (2, m.LINKS_MAX)
+    items = [Item(m.PulledChange(m.PullAction.LINK, "a", "b"), "a", links)] * m.LINKS_MAX
+    transfer = SimpleNamespace(divider=SimpleNamespace(batch_size=1), target=SimpleNamespace(takes_notes=True))
+    assert len([*Transfer._batches(transfer, items)]) == 4

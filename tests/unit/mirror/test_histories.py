@@ -68,6 +68,7 @@ def test_each_pull_equals_its_source(sites, seed, monkeypatch, caplog):
     assert not [record for record in caplog.records if record.name.startswith("dfs.mirror")]  # no fallback hid a bug
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_outages_rollbacks_and_damage_lose_nothing(sites, seed, monkeypatch, caplog):
     rng, source, target, root = Random(seed), sites.source, sites.target, sites.root
@@ -114,12 +115,14 @@ def after_rollback(sites, rng):
 
 
 def with_damage(sites, rng):
-    files = [path[len(sites.root) + 1 :] for path, it in sites.source.walk(sites.root) if it.extent_count]
-    damaged = rng.sample(files, min(3, len(files)))
-    with sites.damaged(*damaged, offset=rng.choice([0, 150_000])):
-        omitted = pull_the_rest(sites, errors.ChunkCorrupt)
-    inodes = [{sites.source.lstat(f"{sites.root}/{name}").inode for name in it} for it in (omitted, damaged)]
-    assert inodes[0] <= inodes[1]
+    """Partial snapshots serve as bases for each other."""
+    for _ in range(3):
+        files = {it.inode: path[len(sites.root) + 1 :] for path, it in sites.source.walk(sites.root) if it.extent_count}
+        damaged = rng.sample(sorted(files), min(3, len(files)))
+        with sites.damaged(*map(files.get, damaged), offset=rng.choice([0, 150_000])):
+            omitted = pull_the_rest(sites, errors.ChunkCorrupt)
+        assert {sites.source.lstat(f"{sites.root}/{name}").inode for name in omitted} <= {*damaged}
+        change_randomly(sites.source, sites.root, rng, rng.choice([0, 8]))
     return {}
 
 
@@ -129,6 +132,7 @@ def with_quota(sites, rng):
     sites.target.quotas.set(sites.root, names=names, stored_size=1 + usage.stored_size + rng.randrange(200_000))
     for _ in range(2):
         pull_the_rest(sites, errors.QuotaExceeded)
+        change_randomly(sites.source, sites.root, rng, rng.choice([0, 8]))
     sites.target.quotas.clear(sites.root)
     return {}
 

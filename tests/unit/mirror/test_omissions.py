@@ -9,7 +9,7 @@ import pytest
 from dfs import errors
 from dfs.client.namespace import core_of
 from dfs.health.fsck import classify_chunk
-from dfs.mirror import PullEvents, Retention, promote
+from dfs.mirror import PullEvents, Retention, promote, pull
 from dfs.mirror.omissions import LOST_DATA
 from dfs.mirror.site import Site
 from dfs.net import messages as m
@@ -186,3 +186,53 @@ def test_a_target_that_cannot_record_an_omission_fails_the_pull(sites, monkeypat
     with sites.damaged("f"), pytest.raises(errors.ChunkCorrupt, match="cannot pull 'f': damaged"):
         sites.pull()
     assert sites.names() == [m.PULL_PROGRESS]
+
+
+@pytest.mark.parametrize("is_base_expired", [False, True])
+def test_an_intact_copy_outlasts_the_renaming_of_its_damaged_original(sites, is_base_expired):
+    source, root = sites.source, sites.root
+    sites.mirror(retention=Retention(last=1))
+    source.put_many({f"{root}/bad": b"bad", f"{root}/d/doc": b"precious"}, parents=True)
+    name = sites.snapshot()
+    with sites.damaged("bad"):
+        pull_partly(sites, errors.ChunkCorrupt)
+    if is_base_expired:
+        source.snapshots.remove(root, name)
+    source.rename(f"{root}/d", f"{root}/e")
+    for _ in range(2):
+        sites.snapshot()
+        with sites.damaged("bad", "e/doc"):
+            assert pull_partly(sites, errors.ChunkCorrupt).paths == ["bad", "e/doc"][: 1 + is_base_expired]
+    assert content(sites, f".snapshot/{name}/d/doc" if is_base_expired else "e/doc") == b"precious"
+
+
+def test_a_retry_that_achieves_nothing_takes_no_snapshot(sites):
+    sites.source.link(sites.source.put(b"x", f"{sites.root}/a").path, f"{sites.root}/b")
+    sites.source.put(b"bad", f"{sites.root}/bad")
+    name = sites.snapshot()
+    with sites.damaged("bad"):
+        assert [pull_partly(sites, errors.ChunkCorrupt).paths for _ in range(3)] == [["bad"]] * 3
+    assert sites.names() == [name]
+
+
+def test_a_mirror_of_a_partial_mirror_is_partial(sites):
+    sites.source.put(b"bad", f"{sites.root}/bad")
+    sites.snapshot()
+    with sites.damaged("bad"):
+        pull_partly(sites, errors.ChunkCorrupt)
+    for _ in range(2):
+        with pytest.raises(errors.ChunkNotFound, match="is a mirror that lacks it"):
+            pull(sites.target, sites.root, sites.source, third := f"{sites.root}-third")
+    assert promote(sites.source, third).missing == ("bad",)
+
+
+def test_an_omission_does_not_keep_out_a_small_change_near_the_quota(sites):
+    path = sites.source.put(os.urandom(1024 * KIB), f"{sites.root}/image").path
+    sites.source.put(b"bad", f"{sites.root}/bad")
+    sites.target.quotas.set(sites.target.make_directory(sites.root).path, stored_size=1500 * KIB)
+    name = sites.snapshot()
+    with sites.damaged("bad"):
+        pull_partly(sites, errors.ChunkCorrupt)
+    sites.source.snapshots.remove(sites.root, name)
+    sites.source.write_at(path, 0, b"x")
+    assert sites.mirror().received_size < 10 * KIB

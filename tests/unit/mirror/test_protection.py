@@ -33,11 +33,12 @@ def interrupt(sites, step):
 
 
 @KEEPS
-@pytest.mark.parametrize("change_count", [0, 50], ids=["at once", "after more changes than were lost"])
-def test_the_state_that_a_source_has_lost_never_expires(sites, change_count):
+@pytest.mark.parametrize("change_count", [0, 10], ids=["at once", "after more changes than were lost"])
+@pytest.mark.parametrize("restarts", [True, False], ids=["from disk", "from a memory image"])
+def test_the_state_that_a_source_has_lost_never_expires(sites, change_count, restarts):
     source, target, root = sites.source, sites.target, sites.root
     sites.mirror(retention=LAST)
-    roll_back = sites.back_up_source()
+    roll_back = sites.back_up_source(restarts=restarts)
     source.put(b"only copy", f"{root}/friday")
     sites.mirror()
     lost = picture(target, root)
@@ -158,3 +159,42 @@ def test_a_corrupt_source_block_does_not_match_the_target(sites, clusters):
     sites.timeout_s = 0.5
     with pytest.raises(LOST_DATA, match=r"cannot pull 'disk\.img'"):
         sites.pull()
+
+
+def test_a_daily_snapshot_that_is_taken_during_a_pull_is_pulled(sites):
+    taken = [sites.scheduled("daily"), sites.scheduled("every-5m")]
+    sites.requests.at(0, lambda: taken.extend(map(sites.scheduled, ("daily", "every-5m"))), m.ApplyPull)
+    sites.checked(sites.pull(retention=LAST))
+    assert sites.names() == taken[2:]
+
+
+def test_a_snapshot_from_before_a_repair_is_no_base(sites, clusters):
+    path = sites.source.put(os.urandom(400 * KIB), f"{sites.root}/f").path
+    sites.scheduled("daily")
+    sites.mirror()
+    zero_block(clusters[1], sites.target, path)
+    sites.target_timeout_s = 0.5
+    assert sites.pull(verify=True).differences == ("f",)
+    remove_all(sites, "s")
+    sites.source.write_at(path, 300 * KIB, b"x")
+    assert sites.mirror().base == ""
+
+
+def test_written_zeros_do_not_match_a_hole(sites):
+    path = sites.source.put(os.urandom(128 * KIB), f"{sites.root}/f").path
+    sites.source.truncate(path, 1024 * KIB)
+    sites.mirror()
+    remove_all(sites)
+    sites.source.write_at(path, 512 * KIB, bytes(128 * KIB))
+    assert sites.mirror().received_size == 128 * KIB
+
+
+def test_a_draft_follows_its_file_when_another_takes_the_name(sites):
+    data, root = os.urandom(1024 * KIB), sites.root
+    sites.source.put(data, f"{root}/z")
+    sites.snapshot()
+    interrupt(sites, 6)
+    remove_all(sites)
+    sites.source.rename(f"{root}/z", f"{root}/a")
+    sites.source.put(data, f"{root}/z")
+    assert sites.mirror().received_size < 2 * len(data)

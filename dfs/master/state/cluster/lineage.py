@@ -51,12 +51,13 @@ class Lineage:
         self.gaps = ((gaps[0][0], gaps[1][1]), *gaps[2:]) if len(gaps) > GAPS_MAX else gaps
         self.base_ms = end.base_ms
 
-    def position(self, change_count: int) -> Position:
-        """Return the position of a change. Copies of the state that have parted before it give different results."""
-        return Position(change_count, branch_of(self.branches, change_count))
+    @property
+    def position(self) -> Position:
+        return Position(self.change_count, branch_of(self.branches, self.change_count))
 
     def has_passed(self, position: Position) -> bool:
-        return position.change_count <= self.change_count and self.position(position.change_count) == position
+        count = position.change_count
+        return count <= self.change_count and branch_of(self.branches, count) == position.branch
 
     def choose_salt(self, clock_ms: int, incarnation: int) -> None:
         digest = blake2b(f"{clock_ms} {incarnation}".encode(), digest_size=8).digest()

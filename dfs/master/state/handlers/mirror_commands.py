@@ -114,7 +114,7 @@ def _apply_changes(parts: StateParts, command: m.ApplyPull, stored: Iterator[Pac
 
 @mutation(
     m.FinishPull,
-    since=Since(LEVEL_MIRRORS, refuses={"missing_count": LEVEL_PULL_NOTES, "missing": LEVEL_PULL_NOTES}),
+    since=Since(LEVEL_MIRRORS, refuses=dict.fromkeys(("missing_count", "missing", "is_repair"), LEVEL_PULL_NOTES)),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -126,11 +126,15 @@ def _apply_changes(parts: StateParts, command: m.ApplyPull, stored: Iterator[Pac
 def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:
     origin = _running_pull(parts, command)
     check_new_snapshot(parts, command.path, command.name, live_directory(parts, command.path), replaced=1)
-    size = sum(1 + len(it.path) + len(it.reason) for it in command.missing)
+    size = sum(entry.size for entry in command.missing)
     if command.missing_count < len(command.missing) or size > m.MISSING_SIZE_MAX:
         raise InvalidArgument("the list of missing entries is too long")
     if command.missing_count:  # no pull may take it for a copy of its original
         origin = replace(origin, snapshot_id=f"{origin.snapshot_id}/{origin.serial}")
+    for name in parts.snapshots.origins(command.path) if command.is_repair else ():
+        parts.snapshots.set_notes(
+            command.path, name, replace(parts.snapshots.notes(command.path, name), is_suspect=True)
+        )
     position = parts.snapshots.notes(command.path, m.PULL_PROGRESS).position
     _record(parts, command.path, command.name, origin, m.PullNotes(position, command.missing_count, command.missing))
     return m.SnapshotReply(parts.snapshots.status(command.path, command.name))

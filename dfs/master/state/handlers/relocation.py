@@ -16,7 +16,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.errors import Conflict, DfsError, InvalidArgument, Overloaded
-from dfs.feature_level import LEVEL_COMPACTION
+from dfs.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_COMPACTION
 from dfs.ids import ChunkHandle, id_text
 from dfs.master.state import file_extents
 from dfs.master.state.content.extent_tree import Piece
@@ -27,7 +27,7 @@ from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import is_held
 from dfs.master.state.tree.detached import components, is_detached
-from dfs.master.state.tree.nodes import File, node_below
+from dfs.master.state.tree.nodes import File, Node, node_below
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent, Part
 
@@ -161,7 +161,7 @@ class _Editor:
         self._budget -= len(live)
         if holder.snapshot_path:
             try:
-                found = parts.find(holder.snapshot_path)
+                found = self._find_in_snapshot(holder.snapshot_path)
             except DfsError:
                 return []
             if not isinstance(found, File) or found.inode != holder.inode:
@@ -174,6 +174,13 @@ class _Editor:
         for record in live:
             left.pop(id(record), None)
         return [live, *([file] for file in left.values() if file.ctime_us >= holder.ctime_us)]
+
+    def _find_in_snapshot(self, path: str) -> Node:
+        """From `LEVEL_ANY_SNAPSHOT` on, the path may exceed the limits."""
+        if self._parts.level < LEVEL_ANY_SNAPSHOT:
+            return self._parts.find(path)
+        directory, _, inner = path.partition(f"{paths.SNAPSHOTS_MARK}/")
+        return self._parts.snapshots.find(directory or paths.ROOT, inner.split("/"), path)
 
     def _in_snapshots(self, path: str) -> Iterator[File]:
         names = () if is_detached(path) or not self._parts.snapshots.count else components(path)

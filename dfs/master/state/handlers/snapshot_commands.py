@@ -22,7 +22,7 @@ from dfs.errors import (
     LimitExceeded,
     NotADirectory,
 )
-from dfs.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_FIRST, LEVEL_INODES, LEVEL_NAMES
+from dfs.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_FIRST, LEVEL_INODES, LEVEL_NAMES, LEVEL_PULL_NOTES
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.tree_commands import stat_reply
 from dfs.master.state.operations.declarations import Change, mutation
@@ -177,10 +177,14 @@ def add_snapshot(parts: StateParts, path: str, name: str, directory: Directory) 
     if parts.snapshots.snapshot_dir(path) is None:
         parts.snapshots.create_snapshot_dir(path, parts.namespace.allocate_id(), parts.calendar_ms)
     parts.snapshots.add(path, name, share(directory), parts.calendar_ms)
+    if parts.level >= LEVEL_PULL_NOTES:
+        parts.removed_snapshots.record_creation(parts.calendar_ms)
     _report(parts, directory)
 
 
 def drop_snapshot(parts: StateParts, path: str, name: str, directory: Directory) -> None:
+    if name != m.PULL_PROGRESS:
+        parts.removed_snapshots.add(parts.snapshots.status(path, name).created_ms)
     parts.release(parts.snapshots.remove(path, name, parts.calendar_ms))
     parts.schedules.forget_snapshot(directory.inode, name)
     _report(parts, directory)

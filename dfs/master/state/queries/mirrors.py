@@ -17,8 +17,8 @@ from dfs.paths import is_below, shown
 def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
     if isinstance(parts.find(query.path), File):
         raise NotADirectory(f"{shown(query.path)} is a file; only directories have snapshots")
-    snapshots, lineage = parts.snapshots.snapshot_dir(query.path), parts.lineage
-    history = lineage.position(lineage.change_count), not (query.earlier is None or lineage.has_passed(query.earlier))
+    snapshots = parts.snapshots.snapshot_dir(query.path)
+    history = parts.lineage.position, query.earlier is not None and _has_lost(parts, query.earlier)
     if snapshots is None:
         return m.ListOriginsReply((), False, parts.calendar_ms, *history)
     roots, has_more = snapshots.content.entries.page(query.after, m.MIRRORS_PAGE_MAX)
@@ -30,6 +30,15 @@ def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
         snapshot_id = own_id if origin is None else origin.snapshot_id
         found.append(m.IdentifiedSnapshot(status, snapshot_id, origin, parts.snapshots.notes(query.path, name)))
     return m.ListOriginsReply(tuple(found), has_more, parts.calendar_ms, *history)
+
+
+def _has_lost(parts: StateParts, position: m.Position) -> bool:
+    if not parts.lineage.has_passed(position):
+        return True
+    existing = (found.created_ms.values() for _, found in parts.snapshots.snapshot_dirs())
+    return parts.removed_snapshots.lacks(position.snapshot_ms) and all(
+        position.snapshot_ms not in it for it in existing
+    )
 
 
 def mirror_statuses(parts: StateParts) -> Iterator[m.MirrorStatus]:
