@@ -19,6 +19,7 @@ from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.commit import send_attributes
 from dfs.mount.data.content import Content
+from dfs.mount.handover.calls import CallJournal
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE, GrowingStatus, with_mtime
 from dfs.net.attributes import XATTR_CREATE, XATTR_REPLACE
@@ -29,8 +30,8 @@ from dfs.s3 import portable
 class ObjectMetadata:
     """Thread-safe. `content` is that of the node if it is open."""
 
-    def __init__(self, client: MountClient, nodes: Nodes) -> None:
-        self._client, self._nodes = client, nodes
+    def __init__(self, client: MountClient, nodes: Nodes, calls: CallJournal) -> None:
+        self._client, self._nodes, self._calls = client, nodes, calls
 
     def set(self, node: Node, content: Content | None, encoded: bytes | None, flags: int) -> None:
         """Set the attribute as setxattr(2) does, or remove it if `encoded` is None."""
@@ -39,13 +40,12 @@ class ObjectMetadata:
             raise Unsupported(f"S3 metadata requires feature level {LEVEL_OBJECTS}")
         if content is not None:
             content.commit()
-        status = self._client.lookup(node.path)
-        if flags & XATTR_CREATE and portable.has_metadata(status):
-            raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
-        if (value is None or flags & XATTR_REPLACE) and not portable.has_metadata(status):
-            raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
-        if isinstance(status, GrowingStatus):  # an explicit time seals the tail, which would remove the metadata later
-            status = self._send(node, content, with_mtime(NewAttributes(), status.mtime_ns))
+        status = self._sealed(node, content)
+        if not self._calls.pending:  # otherwise the previous daemon has checked, and may have made the change
+            if flags & XATTR_CREATE and portable.has_metadata(status):
+                raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
+            if (value is None or flags & XATTR_REPLACE) and not portable.has_metadata(status):
+                raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
         if value is None:
             status = self._send(node, content, portable.REMOVAL)
         elif not (status.size and stat.S_ISREG(status.mode)):
@@ -80,6 +80,14 @@ class ObjectMetadata:
             with suppress(DfsError):  # the program has not asked for the metadata, so its close must not fail
                 self._verify_and_send(content.node, content, portable.of_status(before), needs_etag=True)
         content.described = None
+
+    def _sealed(self, node: Node, content: Content | None) -> FileStatus:
+        """Return the current status, after sealing an open tail. A later seal would remove the metadata."""
+        status = self._client.lookup(node.path)
+        if not isinstance(status, GrowingStatus):
+            return status
+        with self._calls.unrecorded():
+            return self._send(node, content, with_mtime(NewAttributes(), status.mtime_ns))  # an explicit time seals
 
     def _verify_and_send(
         self, node: Node, content: Content | None, value: portable.Portable, *, needs_etag: bool = False

@@ -137,7 +137,7 @@ class OpenFiles:
         self._services = Services(
             client, nodes, handover, memory, self._appenders, self._background, chunk_size, self._detach
         )
-        self._metadata = ObjectMetadata(client, nodes)
+        self._metadata = ObjectMetadata(client, nodes, handover.calls)
         self._pages = PageFollower(nodes.freshness, notify)
         self._lock = threading.Lock()  # guards `_contents` and the user counts
         self._files: dict[int, OpenFile] = {}

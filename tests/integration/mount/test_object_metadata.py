@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import os
 
 import pytest
@@ -134,3 +135,26 @@ def test_reading_the_attribute_and_a_small_write_cost_no_additional_request(coun
     counted.write(handle, b"x")
     counted.close(handle)
     assert counted.calls == {"WriteRange": 1}
+
+
+@pytest.mark.parametrize("case", ["create", "remove", "seal"])
+def test_a_resent_request_has_its_effect_once(cluster, other, monkeypatch, case):
+    value = portable.encode(portable.Portable(6, headers=dict(HEADERS)))
+    body = k.RemoveXattr(PORTABLE_XATTR) if case == "remove" else k.SetXattr(PORTABLE_XATTR, value, os.XATTR_CREATE)
+    stored = Metadata(6, b"", HEADERS).attributes()
+    for step in itertools.count(1):
+        server = begin(cluster)
+        with other.appender("/file") as appender:
+            if case == "seal":
+                appender.append(b"record").result()
+            else:
+                other.put(b"record", "/file", overwrite=True, attributes=stored if case == "remove" else None)
+            node = server.node("file")
+            if has_died := server.dies(monkeypatch, step, body, node):
+                unique, server = server.unique, server.successor()
+                server.ask(body, node, again=unique)
+        server.end()
+        assert other.stat("/file").xattrs == (() if case == "remove" else stored.xattrs)
+        if not has_died:
+            break
+    assert step > 2
