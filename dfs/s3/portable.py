@@ -22,7 +22,7 @@ from dfs.s3.protocol import checksums, metadata, tags
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.metadata import PARTS_MAX, Count, Metadata
 
-PENDING: Final = CONTENT_XATTRS + "s3-pending"  # a value that was set on an empty file, for the content that follows
+PENDING: Final = CONTENT_XATTRS + "s3-pending"  # the size and digests that an empty file expects of its next content
 PLAIN_SIZE_MAX: Final = 2048  # a longer value is compressed, because ext4 has 4 KiB for all attributes of a file
 TEXT_SIZE_MAX: Final = 128 * 1024  # of a decompressed value
 PIECE_SIZE: Final = 1024 * 1024
@@ -67,10 +67,14 @@ def has_metadata(status: FileStatus) -> bool:
 
 
 def of_status(status: FileStatus) -> Portable:
-    """Return the metadata and tags that the gateway serves for an entry."""
+    """Return the metadata and tags that the gateway serves for an entry, but with the pending size and digests."""
     stored, valid_tags = metadata.metadata_of(status), {}
     with suppress(S3Error):  # any client can set the stored attributes
         valid_tags = dict(tags.checked_tags(tags.tags_of(status), tags.OBJECT_TAGS_MAX))
+    headers = metadata.valid_headers(stored.headers)
+    if encoded := dict(status.xattrs).get(PENDING):
+        with suppress(InvalidArgument):
+            return replace(decode(encoded), headers=headers, tags=valid_tags)
     has_checksum = stored.algorithm in checksums.ALGORITHMS
     return Portable(
         stored.size,
@@ -78,7 +82,7 @@ def of_status(status: FileStatus) -> Portable:
         stored.part_runs,
         stored.algorithm if has_checksum else "",
         stored.checksum_text() if has_checksum else "",
-        metadata.valid_headers(stored.headers),
+        headers,
         valid_tags,
     )
 
@@ -88,13 +92,14 @@ def exported(status: FileStatus) -> dict[str, bytes]:
     xattrs = dict(status.xattrs)
     xattrs.pop(PORTABLE_XATTR, None)  # stored by a client that does not convert it, so it has no effect
     if has_metadata(status):
-        xattrs[PORTABLE_XATTR] = xattrs.get(PENDING) or encode(of_status(status))
+        xattrs[PORTABLE_XATTR] = encode(of_status(status))
     return xattrs
 
 
 def pending(value: Portable) -> NewAttributes:
-    """Return the change that replaces the metadata of an empty file with a value for its next content."""
-    return NewAttributes(xattrs=(*REMOVAL.xattrs, (PENDING, encode(value))))
+    """Return the change that replaces the metadata of an empty file with a value for it and for its next content."""
+    digests = encode(replace(value, headers={}, tags={}))
+    return NewAttributes(xattrs=(*replacement(value, verify(value, 0, bytes)).xattrs, (PENDING, digests)))
 
 
 def replacement(value: Portable, verified: Metadata) -> NewAttributes:

@@ -3,7 +3,7 @@
 The masters remove S3 metadata at each change of the content, but programs need not set it last:
 
 - tar sets it on an empty file, and then writes. The value is *pending*: it is part of the status with which the file is
-  opened, and so of the handover state, and it is stored when the written file is closed.
+  opened, and so of the handover state, and it is stored again when the written file is closed.
 - `rsync --inplace` rewrites a file and expects an attribute that was already right to remain. A file that is
   completely rewritten with the same bytes therefore gets its metadata back when it is closed.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 import stat
 from contextlib import suppress
 
-from dfs.errors import AlreadyExists, DfsError, InvalidArgument, NoAttribute, Unsupported
+from dfs.errors import AlreadyExists, DfsError, NoAttribute, Unsupported
 from dfs.feature_level import LEVEL_OBJECTS
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
@@ -49,10 +49,8 @@ class ObjectMetadata:
         if value is None:
             status = self._send(node, content, portable.REMOVAL)
         elif not (status.size and stat.S_ISREG(status.mode)):
-            is_pending = value.size and stat.S_ISREG(status.mode)
-            new = (
-                portable.pending(value) if is_pending else portable.replacement(value, portable.verify(value, 0, bytes))
-            )
+            is_file = stat.S_ISREG(status.mode)
+            new = portable.pending(value) if is_file else portable.replacement(value, portable.verify(value, 0, bytes))
             status = self._send(node, content, new, status.version)
         else:
             status = self._verify_and_send(node, content, value)
@@ -70,9 +68,9 @@ class ObjectMetadata:
         before = content.described
         if before is None or not content.size or portable.has_metadata(content.status):
             return
-        if encoded := dict(before.xattrs).get(portable.PENDING):
-            with suppress(InvalidArgument, *GONE):  # another client has forged the value, or changed the file since
-                value = portable.decode(encoded)
+        if portable.PENDING in dict(before.xattrs):
+            with suppress(*GONE):  # another client has changed the file since
+                value = portable.of_status(before)
                 self._verify_and_send(content.node, content, value)
                 if content.size < value.size:  # this may be the close of a duplicate descriptor
                     return

@@ -10,9 +10,10 @@ import pytest
 
 from dfs import errors
 from dfs.mount.fuse import protocol as k
-from dfs.net.parts import PORTABLE_XATTR
+from dfs.net.parts import PORTABLE_XATTR, NewAttributes
 from dfs.s3 import portable
 from dfs.s3.protocol.metadata import Metadata, metadata_of
+from dfs.s3.protocol.tags import tag_xattrs, tags_of
 from tests.support.mount.daemon import begin
 from tests.support.mount.machine import CHUNK
 
@@ -158,3 +159,20 @@ def test_a_resent_request_has_its_effect_once(cluster, other, monkeypatch, case)
         if not has_died:
             break
     assert step > 2
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 0), (0, 1)], ids=["emptied", "filled"])
+def test_a_backup_that_was_emptied_or_filled_gets_its_headers_and_tags(here, other, before, after):
+    node, value = here.put(f"resized-{after}", b""), portable.Portable(before, headers=dict(HEADERS), tags={"k": "v"})
+    here.ask(SET._replace(value=portable.encode(value)), node)
+    handle = here.open(node)
+    write(here, handle, b"x" * after)
+    here.close(handle)
+    status = other.stat(f"/resized-{after}")
+    assert (metadata_of(status).headers, tags_of(status)) == (HEADERS, (("k", "v"),))
+
+
+def test_a_pending_value_does_not_hide_later_tags(here, other):
+    here.ask(SET, node := here.put("tagged", b""))
+    other.set_attributes("/tagged", NewAttributes(xattrs=tag_xattrs((("k", "v"),))))
+    assert portable.decode(here.ask(GET, node)).tags == {"k": "v"}
