@@ -104,7 +104,12 @@ def pending(value: Portable) -> NewAttributes:
 
 def replacement(value: Portable, verified: Metadata) -> NewAttributes:
     """Return the change that replaces the metadata and tags of an entry. It is valid for only the verified version."""
-    return NewAttributes(xattrs=(*REMOVAL.xattrs, *verified.attributes(tuple(sorted(value.tags.items()))).xattrs))
+    return NewAttributes(xattrs=(*REMOVAL.xattrs, *addition(value, verified).xattrs))
+
+
+def addition(value: Portable, verified: Metadata) -> NewAttributes:
+    """Like `replacement`, for an entry that has no metadata."""
+    return verified.attributes(tuple(sorted(value.tags.items())))
 
 
 def verify(value: Portable, size: int, read: Callable[[int], bytes]) -> Metadata:

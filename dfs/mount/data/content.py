@@ -73,7 +73,7 @@ class Content:
         self.is_appended = False  # it was opened with O_APPEND
         self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
         # For dfs.mount.data.object_metadata
-        self.described: FileStatus | None = None  # the last status with S3 metadata
+        self.described: FileStatus | None = None  # the status with S3 metadata that the open writers have started from
         self.written_size = 0  # since that status
 
     def _state(self) -> FileState:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import stat
 from contextlib import suppress
 
-from dfs.errors import AlreadyExists, DfsError, NoAttribute, Unsupported
+from dfs.errors import AlreadyExists, Conflict, DfsError, NoAttribute, Unsupported
 from dfs.feature_level import LEVEL_OBJECTS
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
@@ -21,10 +21,11 @@ from dfs.mount.data.commit import send_attributes
 from dfs.mount.data.content import Content
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.remote.client import MountClient
-from dfs.mount.status import GONE, GrowingStatus, with_mtime
+from dfs.mount.status import GONE, GrowingStatus, version_of, with_mtime
 from dfs.net.attributes import XATTR_CREATE, XATTR_REPLACE
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
 from dfs.s3 import portable
+from dfs.s3.protocol.metadata import Metadata
 
 
 class ObjectMetadata:
@@ -48,35 +49,39 @@ class ObjectMetadata:
                 raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
         if value is None:
             status = self._send(node, content, portable.REMOVAL)
-        elif not (status.size and stat.S_ISREG(status.mode)):
-            is_file = stat.S_ISREG(status.mode)
-            new = portable.pending(value) if is_file else portable.replacement(value, portable.verify(value, 0, bytes))
-            status = self._send(node, content, new, status.version)
+        elif stat.S_ISREG(status.mode) and not status.size:
+            status = self._send(node, content, portable.pending(value), status.version)
         else:
-            status = self._verify_and_send(node, content, value)
+            new = portable.replacement(value, self._verified(node, status, value))
+            status = self._send(node, content, new, status.version)
         if content is not None:
             content.described = None
             self.opened(content, status)
 
     def opened(self, content: Content, status: FileStatus) -> None:
-        """Remember the metadata of a file that is opened for writing."""
-        if status.xattrs and portable.has_metadata(status):
+        """Remember the metadata of a file that is opened for writing, unless an earlier writer has done so."""
+        if status.xattrs and content.described is None and portable.has_metadata(status):
             content.described, content.written_size = status, 0
 
     def closed(self, content: Content) -> None:
         """Give a committed file the metadata that was pending, or that a rewrite with the same bytes has removed."""
-        before = content.described
-        if before is None or not content.size or portable.has_metadata(content.status):
+        before, node, status = content.described, content.node, content.status
+        if before is None or not content.size:
             return
-        if portable.PENDING in dict(before.xattrs):
-            with suppress(*GONE):  # another client has changed the file since
-                value = portable.of_status(before)
-                self._verify_and_send(content.node, content, value)
-                if content.size < value.size:  # this may be the close of a duplicate descriptor
-                    return
-        elif before.size == content.size <= content.written_size:
-            with suppress(DfsError):  # the program has not asked for the metadata, so its close must not fail
-                self._verify_and_send(content.node, content, portable.of_status(before), needs_etag=True)
+        value = portable.of_status(before)
+        is_pending = portable.PENDING in dict(before.xattrs)
+        # Only a pending value was asked for, so only its failure is reported, unless another client has caused it.
+        with suppress(*GONE if is_pending else (DfsError,)):
+            if is_pending and content.is_appended:
+                status = self._sealed(node, content)
+            if portable.has_metadata(status):
+                return
+            if is_pending or before.size == status.size <= content.written_size:
+                verified = self._verified(node, status, value)
+                if is_pending or verified.md5:
+                    self._send(node, content, portable.addition(value, verified), status.version)
+            if is_pending and status.size < value.size:  # this may be the close of a duplicate descriptor
+                return
         content.described = None
 
     def _sealed(self, node: Node, content: Content | None) -> FileStatus:
@@ -87,14 +92,15 @@ class ObjectMetadata:
         with self._calls.unrecorded():
             return self._send(node, content, with_mtime(NewAttributes(), status.mtime_ns))  # an explicit time seals
 
-    def _verify_and_send(
-        self, node: Node, content: Content | None, value: portable.Portable, *, needs_etag: bool = False
-    ) -> FileStatus:
+    def _verified(self, node: Node, status: FileStatus, value: portable.Portable) -> Metadata:
+        """Return the part of a value that is valid for the version in `status`; raise `Conflict` if that is gone."""
+        size = status.size if stat.S_ISREG(status.mode) else 0
+        if not 0 < size == value.size:
+            return portable.verify(value, size, bytes)  # it reads nothing
         with self._client.open_range(node.path, range(0), retain=True) as file:
-            verified = portable.verify(value, file.size, file.read)
-            if needs_etag and not verified.md5:
-                return file.status
-            return self._send(node, content, portable.replacement(value, verified), file.status.version)
+            if version_of(file.status) != version_of(status):
+                raise Conflict(f"{node.shown_path!r} changed while its S3 metadata was set")
+            return portable.verify(value, size, file.read)
 
     def _send(self, node: Node, content: Content | None, new: NewAttributes, version: int = 0) -> FileStatus:
         status = send_attributes(self._client, self._nodes, node, new, version)

@@ -485,6 +485,8 @@ class OpenFiles:
     def _release(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         with self._lock:  # `_detach` must not record the handle again
             file = self._files.pop(body[0], None)
+            if file and file.content.described and (file.content.user_count == 1 or not self._writers(file.content)):
+                file.content.described = None
         if file is not None:
             self._nodes.hold(file.node)  # a FORGET can overtake the commit, and a lookup must still find this node
             try:
@@ -495,6 +497,10 @@ class OpenFiles:
             finally:
                 self._nodes.forget(file.node.id, 1)
         return ()
+
+    def _writers(self, content: Content) -> dict[int, OpenFile]:
+        """Return the writable handles of a content. This visits all handles."""
+        return {key: file for key, file in tuple(self._files.items()) if file.content is content and file.is_writable}
 
     def _flush(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Commit at close. `echo x > f` closes a descriptor before it writes, so its truncation waits for the data."""
@@ -508,6 +514,7 @@ class OpenFiles:
         file.content.end_append(header.pid)
         if not file.is_flush_deferred:  # otherwise RELEASE commits
             file.commit(header)
+        if not self._is_append_only:  # such a key cannot set attributes
             self._metadata.closed(file.content)
         if file.content.user_count == 1:
             file.content.show_stored_ctime()

@@ -176,3 +176,49 @@ def test_a_pending_value_does_not_hide_later_tags(here, other):
     here.ask(SET, node := here.put("tagged", b""))
     other.set_attributes("/tagged", NewAttributes(xattrs=tag_xattrs((("k", "v"),))))
     assert portable.decode(here.ask(GET, node)).tags == {"k": "v"}
+
+
+@pytest.mark.parametrize("flags", [os.O_APPEND, os.O_TRUNC], ids=["append", "truncate"])
+def test_a_pending_value_is_stored_however_the_file_is_opened(here, other, flags):
+    here.ask(SET, node := here.put(f"opened-{flags}", b""))
+    handle = here.open(node, os.O_WRONLY | flags)
+    for offset in range(0, len(DATA), CHUNK // 8):
+        here.write(handle, DATA[offset : offset + CHUNK // 8], offset)
+        here.ask(k.Fsync(handle))
+    here.close(handle)  # /proc does not have the process, as for one in another PID namespace
+    other.utime(f"/opened-{flags}", (1, 1))
+    assert metadata_of(other.stat(f"/opened-{flags}")) == STORED
+
+
+def test_a_pending_value_survives_another_open(here, other):
+    here.ask(SET, node := here.put("reopened", b""))
+    handle = here.open(node)
+    here.write(handle, DATA[:10])
+    here.ask(k.Flush(handle))
+    here.close(here.open(node))
+    write(here, handle, DATA)
+    here.close(handle)
+    assert metadata_of(other.stat("/reopened")) == STORED
+
+
+def test_a_pending_value_does_not_reach_the_object_of_another_client(here, other):
+    here.ask(SET, node := here.put("replaced", b""))
+    handle = here.open(node)
+    write(here, handle, DATA)
+    here.ask(k.Fsync(handle))
+    theirs = Metadata(len(DATA), b"", (("content-disposition", "attachment"),))
+    other.put(DATA[::-1], "/replaced", overwrite=True, attributes=theirs.attributes())
+    here.close(handle)
+    assert metadata_of(other.stat("/replaced")) == theirs
+
+
+def test_a_pending_value_ends_with_the_last_writer(here, other):
+    here.ask(SET, node := here.put("abandoned", b""))
+    reader = here.open(node, os.O_RDONLY)
+    here.close(here.open(node))
+    other.put(b"theirs", "/abandoned", overwrite=True)
+    handle = here.open(node)
+    here.write(handle, b"x")
+    here.close(handle)
+    here.close(reader)
+    assert other.listxattr("/abandoned") == []
