@@ -2,8 +2,8 @@
 
 The masters remove S3 metadata at each change of the content, but programs need not set it last:
 
-- tar sets it on an empty file, and then writes. The value is *pending*: it is part of the status with which the file is
-  opened, and so of the handover state, and it is stored again when the written file is closed.
+- tar sets it on an empty file, and then writes. The value is *pending*: it is part of the status in the handover
+  records of the file's handles, and it is stored again when the written file is closed.
 - `rsync --inplace` rewrites a file and expects an attribute that was already right to remain. A file that is
   completely rewritten with the same bytes therefore gets its metadata back when it is closed.
 """

@@ -622,7 +622,16 @@ class OpenFiles:
         """Set the portable S3 metadata of a node, or remove it if `value` is None."""
         if node.is_in_snapshot or self._is_append_only:  # the masters would refuse only after the file has been read
             raise os_error(errno.EROFS if node.is_in_snapshot else errno.EACCES)
-        self._metadata.set(node, self._contents.get(node), value, flags)
+        content = self._contents.get(node)
+        self._metadata.set(node, content, value, flags)
+        if content is None:
+            return
+        with self._lock:  # a successor takes a pending value from the records of the handles
+            for handle, file in self._writers(content).items():
+                mode = os.O_RDWR | os.O_APPEND * file.is_appending | os.O_DIRECT * file.is_direct
+                status, writers = content.described or content.status, content.writers.ids
+                note = HandleNote(node.id, mode, status, writers=writers, is_stale=content.is_stale)
+                file.slot = self._handover.save_handle(handle, 0, note, file.slot)
 
     def drop_privileges(self, caller: k.Header, node: Node, *, unless_capable: bool = False) -> None:
         """Clear the set-id bits of a file before `caller` changes its data.

@@ -222,3 +222,15 @@ def test_a_pending_value_ends_with_the_last_writer(here, other):
     here.close(handle)
     here.close(reader)
     assert other.listxattr("/abandoned") == []
+
+
+def test_a_value_that_is_set_on_an_open_file_survives_the_daemon(cluster, other):
+    first = begin(cluster)
+    node, handle = first.create("open")
+    first.ask(SET, node)
+    write(first, handle, DATA)
+    first.ask(k.Fsync(handle))
+    second = first.successor()
+    second.ask(k.Flush(handle))
+    second.end()
+    assert metadata_of(other.stat("/open")) == STORED
