@@ -28,6 +28,11 @@ from dfs.s3 import portable
 from dfs.s3.protocol.metadata import Metadata
 
 
+def _is_described(content: Content | None) -> bool:
+    """Whether a writer may have seen the attribute, although a commit of its data has removed it since."""
+    return content is not None and content.described is not None
+
+
 class ObjectMetadata:
     """Thread-safe. `content` is that of the node if it is open."""
 
@@ -45,7 +50,9 @@ class ObjectMetadata:
         if not self._calls.pending:  # otherwise the previous daemon has checked, and may have made the change
             if flags & XATTR_CREATE and portable.has_metadata(status):
                 raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
-            if (value is None or flags & XATTR_REPLACE) and not portable.has_metadata(status):
+            if (value is None or flags & XATTR_REPLACE) and not (
+                portable.has_metadata(status) or _is_described(content)
+            ):
                 raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
         if value is None:
             status = self._send(node, content, portable.REMOVAL)
