@@ -2,6 +2,8 @@
 
 Mounts and `dfs sync` compute the attribute from the stored ones, and convert it back when it is set. Outside the
 cluster it outlives changes of the content, so its ETag and checksum are stored only if the content yields them.
+
+A stored attribute of the same name, from a client that does not convert it, is an ordinary attribute.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ TEXT_SIZE_MAX: Final = 128 * 1024  # of a decompressed value
 PIECE_SIZE: Final = 1024 * 1024
 _STORED: Final = (metadata.XATTR, tags.XATTR, PENDING)
 _ZLIB_START: Final = b"\x78"
-REMOVAL: Final = NewAttributes(xattrs=removal(_STORED))
+REMOVAL: Final = NewAttributes(xattrs=removal((*_STORED, PORTABLE_XATTR)))
 
 
 class Portable(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -48,14 +50,30 @@ def encode(value: Portable) -> bytes:
     return text if len(text) <= PLAIN_SIZE_MAX else zlib.compress(text, 9)
 
 
-def decode(encoded: bytes) -> Portable:
-    """Parse a value; raise `InvalidArgument` if it is malformed, or has headers or tags that S3 would refuse."""
+def _parsed(encoded: bytes) -> Portable:
     try:
         text = zlib.decompressobj().decompress(encoded, TEXT_SIZE_MAX) if encoded[:1] == _ZLIB_START else encoded
-        value = msgspec.json.decode(text, type=Portable)
-        tags.checked_tags(value.tags.items(), tags.OBJECT_TAGS_MAX)
-    except (zlib.error, msgspec.MsgspecError, UnicodeDecodeError, RecursionError, S3Error) as error:
+        return msgspec.json.decode(text, type=Portable)
+    except (zlib.error, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidArgument(f"{PORTABLE_XATTR} is not valid S3 metadata: {error}") from None
+
+
+def is_metadata(encoded: bytes) -> bool:
+    """Whether a value has the format of `Portable`. Any other is that of an ordinary attribute."""
+    try:
+        _parsed(encoded)
+    except InvalidArgument:
+        return False
+    return True
+
+
+def decode(encoded: bytes) -> Portable:
+    """Parse a value; raise `InvalidArgument` if it is malformed, or has headers or tags that S3 would refuse."""
+    value = _parsed(encoded)
+    try:
+        tags.checked_tags(value.tags.items(), tags.OBJECT_TAGS_MAX)
+    except S3Error as error:
+        raise InvalidArgument(f"{PORTABLE_XATTR} has invalid tags: {error}") from None
     if invalid := value.headers.keys() - metadata.valid_headers(value.headers.items()).keys():
         raise InvalidArgument(f"{PORTABLE_XATTR} has an invalid header {min(invalid)[:60]!r}")
     return value
@@ -87,11 +105,23 @@ def of_status(status: FileStatus) -> Portable:
     )
 
 
+def is_computed(status: FileStatus) -> bool:
+    """Whether the attribute shows the S3 metadata of an entry, whose status has all extended attributes."""
+    if not has_metadata(status):
+        return False
+    stored = dict(status.xattrs).get(PORTABLE_XATTR)
+    return stored is None or is_metadata(stored)
+
+
+def is_converted(status: FileStatus, encoded: bytes | None) -> bool:
+    """Whether setting the attribute, or with None removing it, concerns S3 metadata and not an ordinary attribute."""
+    return is_computed(status) or (encoded is not None and is_metadata(encoded))
+
+
 def exported(status: FileStatus) -> dict[str, bytes]:
-    """Return the extended attributes of an entry, with the portable one if, and only if, it has S3 metadata or tags."""
+    """Return the extended attributes of an entry, with its S3 metadata and tags in the portable one."""
     xattrs = dict(status.xattrs)
-    xattrs.pop(PORTABLE_XATTR, None)  # stored by a client that does not convert it, so it has no effect
-    if has_metadata(status):
+    if is_computed(status):
         xattrs[PORTABLE_XATTR] = encode(of_status(status))
     return xattrs
 

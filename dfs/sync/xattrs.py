@@ -111,8 +111,10 @@ def set_remote_xattrs(client: DfsClient, path: str, changes: XattrChanges, *, fo
         return
     from dfs.s3 import portable  # noqa: PLC0415
 
-    status = client.stat(path) if follow_symlinks else client.lstat(path)
-    if (encoded := changes[PORTABLE_XATTR]) is None:
+    status = client.stat(path, with_xattrs=True) if follow_symlinks else core_of(client).entry(path, with_xattrs=True)
+    if not portable.is_converted(status, encoded := changes[PORTABLE_XATTR]):
+        new = NewAttributes(xattrs=removal([PORTABLE_XATTR]) if encoded is None else ((PORTABLE_XATTR, encoded),))
+    elif encoded is None:
         new = portable.REMOVAL
     elif stat.S_ISREG(status.mode):
         with client.open(path) as file:
@@ -124,9 +126,12 @@ def set_remote_xattrs(client: DfsClient, path: str, changes: XattrChanges, *, fo
 
 def initial_xattrs(client: DfsClient, path: Path, preserve: Preserve) -> tuple[tuple[str, bytes | None], ...]:
     """Return the attributes with which to create the copy of a local entry. See `UnchangedFile` for its content."""
+    from dfs.s3 import portable  # noqa: PLC0415
+
     xattrs = dict(local_xattrs(path, preserve))
-    if (encoded := xattrs.pop(PORTABLE_XATTR, None)) is None:
+    if not portable.is_metadata(xattrs.get(PORTABLE_XATTR, b"")):
         return tuple(xattrs.items())
+    encoded = xattrs.pop(PORTABLE_XATTR)
     with contextlib.suppress(InvalidArgument), io.BytesIO() if path.is_dir() else path.open("rb") as file:
         size = 0 if path.is_dir() else os.fstat(file.fileno()).st_size
         converted = dict(_converted(client, encoded, size, file.read).xattrs)

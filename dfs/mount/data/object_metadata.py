@@ -28,32 +28,36 @@ from dfs.s3 import portable
 from dfs.s3.protocol.metadata import Metadata
 
 
-def _is_described(content: Content | None) -> bool:
-    """Whether a writer may have seen the attribute, although a commit of its data has removed it since."""
-    return content is not None and content.described is not None
-
-
 class ObjectMetadata:
     """Thread-safe. `content` is that of the node if it is open."""
 
     def __init__(self, client: MountClient, nodes: Nodes, calls: CallJournal) -> None:
         self._client, self._nodes, self._calls = client, nodes, calls
 
-    def set(self, node: Node, content: Content | None, encoded: bytes | None, flags: int) -> None:
-        """Set the attribute as setxattr(2) does, or remove it if `encoded` is None."""
+    def set(self, node: Node, content: Content | None, encoded: bytes | None, flags: int) -> bool:
+        """Set the attribute as setxattr(2) does, or remove it if `encoded` is None.
+
+        Return False, and change nothing, if the request concerns an ordinary attribute of that name.
+        """
+        if content is not None:
+            content.commit()
+        shown = self._client.core.entry(node.path, with_xattrs=True)
+        # A writer may have seen the attribute, although a commit of its data has removed it since.
+        is_described = (
+            content is not None and content.described is not None and PORTABLE_XATTR not in dict(shown.xattrs)
+        )
+        if not (is_described or portable.is_converted(shown, encoded)):
+            return False
         value = None if encoded is None else portable.decode(encoded)
         if not self._client.core.has_feature_level(LEVEL_OBJECTS):  # the metadata would outlive the content
             raise Unsupported(f"S3 metadata requires feature level {LEVEL_OBJECTS}")
-        if content is not None:
-            content.commit()
-        status = self._sealed(node, content)
-        if not self._calls.pending:  # otherwise the previous daemon has checked, and may have made the change
-            if flags & XATTR_CREATE and portable.has_metadata(status):
+        if flags and not self._calls.pending:  # otherwise the previous daemon has checked, and may have made the change
+            exists = PORTABLE_XATTR in portable.exported(shown)
+            if flags & XATTR_CREATE and exists:
                 raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
-            if (value is None or flags & XATTR_REPLACE) and not (
-                portable.has_metadata(status) or _is_described(content)
-            ):
+            if flags & XATTR_REPLACE and not (exists or is_described):
                 raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
+        status = self._sealed(node, content)
         if value is None:
             status = self._send(node, content, portable.REMOVAL)
         elif stat.S_ISREG(status.mode) and not status.size:
@@ -64,6 +68,7 @@ class ObjectMetadata:
         if content is not None:
             content.described = None
             self.opened(content, status)
+        return True
 
     def opened(self, content: Content, status: FileStatus) -> None:
         """Remember the metadata of a file that is opened for writing, unless an earlier writer has done so."""

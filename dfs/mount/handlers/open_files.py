@@ -39,7 +39,7 @@ from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import MountClient, status_of
 from dfs.mount.remote.fencing import Scope, session_of
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of
-from dfs.net.parts import DEVICE_XATTR, FileStatus, NewAttributes
+from dfs.net.parts import DEVICE_XATTR, PORTABLE_XATTR, FileStatus, NewAttributes
 
 COMMITTERS: Final = 4  # threads for background commits
 SHUTDOWN_S: Final = 20.0  # after an unmount, the time within which the commits of open files may start
@@ -623,7 +623,8 @@ class OpenFiles:
         if node.is_in_snapshot or self._is_append_only:  # the masters would refuse only after the file has been read
             raise os_error(errno.EROFS if node.is_in_snapshot else errno.EACCES)
         content = self._contents.get(node)
-        self._metadata.set(node, content, value, flags)
+        if not self._metadata.set(node, content, value, flags):
+            self.set_attributes(node, NewAttributes(xattrs=((PORTABLE_XATTR, value),), xattr_flags=flags))
         if content is None:
             return
         with self._lock:  # a successor takes a pending value from the records of the handles

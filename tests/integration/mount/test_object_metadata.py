@@ -246,3 +246,26 @@ def test_the_listed_attribute_of_a_written_file_can_be_removed(here, other, is_p
     here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
     here.close(handle)
     assert other.listxattr(f"/cleared-{is_pending}") == []
+
+
+def test_an_ordinary_attribute_of_the_same_name_stays_usable(here, other):
+    other.put(DATA, "/ordinary", attributes=STORED.attributes())
+    other.setxattr("/ordinary", PORTABLE_XATTR, b"mine")
+    node, copy = here.look("ordinary"), here.put("ordinary-copy", DATA)
+    handle = here.open(node)
+    write(here, handle, DATA)
+    here.close(handle)
+    here.ask(SET._replace(value=here.ask(GET, node)), copy)
+    for one in node, copy:
+        assert here.ask(k.ListXattr(4096), one) == PORTABLE_XATTR.encode() + b"\0"
+        assert here.ask(GET, one) == b"mine"
+        here.ask(k.RemoveXattr(PORTABLE_XATTR), one)
+    assert (here.ask(GET, node), other.listxattr("/ordinary-copy")) == (VALUE, [])
+
+
+def test_a_value_that_was_stored_unconverted_is_shown_until_it_is_replaced(here, other):
+    other.put(DATA, "/unconverted", attributes=NewAttributes(xattrs=((PORTABLE_XATTR, VALUE),)))
+    node = here.look("unconverted")
+    assert here.ask(GET, node) == VALUE
+    here.ask(SET._replace(flags=os.XATTR_REPLACE), node)
+    assert other.stat("/unconverted", with_xattrs=True).xattrs == STORED.attributes().xattrs

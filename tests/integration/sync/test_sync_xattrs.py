@@ -104,7 +104,7 @@ def test_s3_metadata_is_verified_changed_and_removed(client):
 
 
 def test_invalid_metadata_fails_only_itself(client):
-    write("local/bad", {PORTABLE_XATTR: b"{", "user.a": b"1"})
+    write("local/bad", {PORTABLE_XATTR: VALUE.replace(b"content-type", b"set-cookie"), "user.a": b"1"})
     write("local/good", {PORTABLE_XATTR: VALUE})
     assert "'local/bad'" in sync(client, "-aX local dfs:/b", code=1).stderr
     assert client.listxattr("/b/bad") == ["user.a"]
@@ -162,3 +162,17 @@ def test_a_key_that_can_only_add_stores_everything_at_creation(client, monkeypat
         monkeypatch.setattr(portable, "verify", verify_and_change)
         assert "changed while it was read" in sync(adder, "-aX local dfs:/adder/raced", code=1).stderr
         assert not client.exists("/adder/raced/d/object")
+
+
+def test_an_ordinary_attribute_with_the_name_of_the_s3_metadata_is_copied(client):
+    client.put(b"data", "/b/file", parents=True)
+    client.setxattr("/b/file", PORTABLE_XATTR, b"mine")
+    sync(client, "-X dfs:/b local")
+    sync(client, "-X local dfs:/copy")
+    client.make_directory("/added")
+    with client_with_key(client, "added", "read,list,append") as adder:
+        sync(adder, "-X local dfs:/added")
+    assert [client.getxattr(f"/{name}/file", PORTABLE_XATTR) for name in ("copy", "added")] == [b"mine"] * 2
+    os.removexattr("local/file", PORTABLE_XATTR)
+    sync(client, "-X local dfs:/copy")
+    assert client.listxattr("/copy/file") == []

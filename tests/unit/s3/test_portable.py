@@ -125,4 +125,4 @@ def test_only_what_the_gateway_serves_is_exported():
     forged = Metadata(13, b"", (("set-cookie", "a"), ("expires", "0")), "rot13").attributes((("<k>", ""),)).xattrs
     assert export(forged) == b'{"size":13,"headers":{"expires":"0"}}'
     assert export(((XATTR, b"\xff"),)) == b'{"size":13}'
-    assert export(((PORTABLE_XATTR, b'{"size":13}'),)) is None
+    assert export(((XATTR, b"\xff"), (PORTABLE_XATTR, b'{"size":1}'))) == b'{"size":13}', "an outdated copy"
