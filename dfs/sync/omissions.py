@@ -12,7 +12,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.errors import DfsError
+from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, NoQuorum, Overloaded
 from dfs.net.parts import CONTENT_XATTRS, PORTABLE_XATTR, Kind
 from dfs.sync.attributes import ACLS, Preserve
 from dfs.sync.patterns import Rules
@@ -61,7 +61,7 @@ class Omissions:
             return paths.join(root, path) if path else root
 
         def survey(directory: str, copied: list[str]) -> None:
-            with contextlib.suppress(DfsError):  # the note must not change the result of the sync
+            with self._tolerating_errors():
                 if len(copied) <= SINGLE_NAMES_MAX:
                     for path in copied:
                         self.record(client.listxattr(full(path), follow_symlinks=not path))
@@ -75,6 +75,16 @@ class Omissions:
             yield partial(survey, "", [""])
         while self._copied and not self.is_complete:
             yield partial(survey, *self._copied.popitem())
+
+    @contextlib.contextmanager
+    def _tolerating_errors(self) -> Iterator[None]:
+        """Keep an error from changing the result of the sync, and an outage from costing a timeout per directory."""
+        try:
+            yield
+        except (ConnectionFailed, DeadlineExceeded, NoQuorum, Overloaded):
+            self._unseen.clear()
+        except DfsError:
+            pass
 
     def note(self) -> str:
         """Return the sentence for the user, or "" if nothing was omitted."""

@@ -14,9 +14,13 @@ from click.testing import CliRunner
 from dfs import acl
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
+from dfs.errors import NoQuorum
 from dfs.net.parts import BUCKET_XATTRS, PORTABLE_XATTR
 from dfs.s3 import portable
 from dfs.s3.protocol.metadata import Metadata, metadata_of
+from dfs.sync.attributes import Preserve
+from dfs.sync.omissions import Omissions
+from dfs.sync.patterns import Rules
 from tests.support.credentials import client_with_key
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -176,3 +180,18 @@ def test_an_ordinary_attribute_with_the_name_of_the_s3_metadata_is_copied(client
     os.removexattr("local/file", PORTABLE_XATTR)
     sync(client, "-X local dfs:/copy")
     assert client.listxattr("/copy/file") == []
+
+
+def test_an_outage_ends_the_search_for_omissions(client, monkeypatch):
+    omissions, asked = Omissions(Preserve()), []
+    for number in range(9):
+        omissions.add_remote(f"{number}/file")
+
+    def time_out(path, **_):
+        asked.append(path)
+        raise NoQuorum("no leader")
+
+    monkeypatch.setattr(client, "listxattr", time_out)
+    for survey in omissions.surveys(client, "/b", Rules()):
+        survey()
+    assert asked == ["/b"]
