@@ -425,7 +425,7 @@ class Mounted(Interface):
         "delete": ("",),
         **dict.fromkeys(("put", "write", "append", "append record"), ("close", "close", "close", "fsync")),
         "truncate": ("close",),
-        **dict.fromkeys(("rename", "link", "set acl", "descriptor"), ("",)),
+        **dict.fromkeys(("rename", "link", "set acl", "set metadata", "descriptor"), ("",)),
     }
 
     def __init__(self, name: str, setup: MountSetup, point: Path) -> None:

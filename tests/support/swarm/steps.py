@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import hashlib
 import os
 import shutil
 import struct
@@ -12,6 +13,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from dfs import acl
+from dfs.net.parts import PORTABLE_XATTR
+from dfs.s3 import portable
 from tests.support.swarm import sequences
 from tests.support.swarm.actor import Actor, Descriptor, File, Skip, expect
 from tests.support.swarm.configuration import ACTORS, BURSTS, COUNTER, CROWD, GROUP, LOGS, ROOT, home_of
@@ -276,6 +279,26 @@ def set_acl(actor: Actor) -> None:
     actor.commit(actor.model.names[path])
     with actor.record("get acl", actor.admin, "", path):
         expect(lambda: actor.admin.client.getxattr(f"{ROOT}/{path}", acl.ACCESS), lambda: value)
+
+
+@step(2)
+def set_object_metadata(actor: Actor) -> None:
+    """Set S3 metadata as a restore does. Its ETag must be stored if, and only if, it is that of the content."""
+    path, (via, style) = actor.existing_path(), actor.interface("set metadata", "read write")
+    if not via.rights >= {"read", "write"}:  # whether it reads depends on the content
+        raise Skip
+    actor.prepare(via, path)
+    content, headers = actor.model.names[path].content, {"x-amz-meta-number": str(next(actor.numbers))}
+    is_edited = bool(content) and actor.rng.random() < 0.5
+    etag = hashlib.md5(content + b"!" * is_edited).hexdigest()
+    with actor.record("set metadata", via, style, path, "read write"):
+        os.setxattr(
+            via.point / path, PORTABLE_XATTR, portable.encode(portable.Portable(len(content), etag, headers=headers))
+        )
+    actor.commit(actor.model.names[path])
+    with actor.record("get metadata", actor.admin, "", path):
+        expected = portable.Portable(len(content), "" if is_edited else etag, headers=headers)
+        expect(lambda: portable.of_status(actor.admin.client.stat(f"{ROOT}/{path}")), lambda: expected)
 
 
 # --- snapshots of the home directory
