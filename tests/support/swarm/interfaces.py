@@ -230,7 +230,8 @@ class CommandLine(Interface):
         directory, name = path.split("/")
         (local := self._local(name)).write_bytes(content)
         if style == "sync":
-            self._run("sync", "--checksum", f"{self._scratch}/", f"dfs:{ROOT}/{directory}")
+            options = ["--checksum", *["--xattrs"] * (len(content) % 2)]
+            self._run("sync", *options, f"{self._scratch}/", f"dfs:{ROOT}/{directory}")
         else:
             source = "-" if style == "stdin" else local
             self._run("put", *(["-f"] if exists else []), source, f"{ROOT}/{path}", stdin=content)
