@@ -628,7 +628,9 @@ class OpenFiles:
         if content is None:
             return
         with self._lock:  # a successor takes a pending value from the records of the handles
-            for handle, file in self._writers(content).items():
+            if not (files := self._writers(content)):
+                content.described = None
+            for handle, file in files.items():
                 mode = os.O_RDWR | os.O_APPEND * file.is_appending | os.O_DIRECT * file.is_direct
                 status, writers = content.described or content.status, content.writers.ids
                 note = HandleNote(node.id, mode, status, writers=writers, is_stale=content.is_stale)

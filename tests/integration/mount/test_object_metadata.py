@@ -212,16 +212,19 @@ def test_a_pending_value_does_not_reach_the_object_of_another_client(here, other
     assert metadata_of(other.stat("/replaced")) == theirs
 
 
-def test_a_pending_value_ends_with_the_last_writer(here, other):
-    here.ask(SET, node := here.put("abandoned", b""))
-    reader = here.open(node, os.O_RDONLY)
-    here.close(here.open(node))
-    other.put(b"theirs", "/abandoned", overwrite=True)
+@pytest.mark.parametrize("has_writer", [False, True])
+def test_a_reader_does_not_prolong_a_pending_value(here, other, has_writer):
+    name = f"abandoned-{has_writer}"
+    reader = here.open(node := here.put(name, b""), os.O_RDONLY)
+    here.ask(SET, node)
+    if has_writer:
+        here.close(here.open(node))
+    other.put(b"theirs", f"/{name}", overwrite=True)
     handle = here.open(node)
     here.write(handle, b"x")
     here.close(handle)
     here.close(reader)
-    assert other.listxattr("/abandoned") == []
+    assert other.listxattr(f"/{name}") == []
 
 
 def test_a_value_that_is_set_on_an_open_file_survives_the_daemon(cluster, other):
