@@ -37,6 +37,7 @@ class ObjectMetadata:
     def set(self, node: Node, content: Content | None, encoded: bytes | None, flags: int) -> bool:
         """Set the attribute as setxattr(2) does, or remove it if `encoded` is None.
 
+        A removal keeps the object's metadata, because `rsync -X` removes the attribute if its source lacks it.
         Return False, and change nothing, if the request concerns an ordinary attribute of that name.
         """
         if content is not None:
@@ -57,6 +58,8 @@ class ObjectMetadata:
                 raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
             if flags & XATTR_REPLACE and not (exists or is_described):
                 raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
+        if value is None and not (is_described or {portable.PENDING, PORTABLE_XATTR} & dict(shown.xattrs).keys()):
+            return True
         status = self._sealed(node, content)
         if value is None:
             status = self._send(node, content, portable.REMOVAL)

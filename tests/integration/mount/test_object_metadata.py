@@ -93,7 +93,7 @@ def test_the_metadata_of_appended_records_survives_the_seal(here, other):
     assert metadata_of(other.stat("/log")).etag_text() == value.etag
 
 
-def test_flags_removal_and_bad_values_are_as_for_other_attributes(here, other):
+def test_flags_and_bad_values_are_as_for_other_attributes_but_a_removal_loses_nothing(here, other):
     node = here.put("flags", DATA)
     with pytest.raises(errors.NoAttribute):
         here.ask(SET._replace(flags=os.XATTR_REPLACE), node)
@@ -105,7 +105,8 @@ def test_flags_removal_and_bad_values_are_as_for_other_attributes(here, other):
     assert other.listxattr("/flags") == ["system.dfs.content.s3"]
     assert here.ask(GET, node) == VALUE
     here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
-    assert other.listxattr("/flags") == []
+    assert here.ask(GET, node) == VALUE
+    here.ask(k.RemoveXattr("system.dfs.content.s3"), node)
     with pytest.raises(OSError, match="No data"):
         here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
 
@@ -138,10 +139,10 @@ def test_reading_the_attribute_and_a_small_write_cost_no_additional_request(coun
     assert counted.calls == {"WriteRange": 1}
 
 
-@pytest.mark.parametrize("case", ["create", "remove", "seal"])
+@pytest.mark.parametrize("case", ["create", "seal"])
 def test_a_resent_request_has_its_effect_once(cluster, other, monkeypatch, case):
     value = portable.encode(portable.Portable(6, headers=dict(HEADERS)))
-    body = k.RemoveXattr(PORTABLE_XATTR) if case == "remove" else k.SetXattr(PORTABLE_XATTR, value, os.XATTR_CREATE)
+    body = k.SetXattr(PORTABLE_XATTR, value, os.XATTR_CREATE)
     stored = Metadata(6, b"", HEADERS).attributes()
     for step in itertools.count(1):
         server = begin(cluster)
@@ -149,13 +150,13 @@ def test_a_resent_request_has_its_effect_once(cluster, other, monkeypatch, case)
             if case == "seal":
                 appender.append(b"record").result()
             else:
-                other.put(b"record", "/file", overwrite=True, attributes=stored if case == "remove" else None)
+                other.put(b"record", "/file", overwrite=True)
             node = server.node("file")
             if has_died := server.dies(monkeypatch, step, body, node):
                 unique, server = server.unique, server.successor()
                 server.ask(body, node, again=unique)
         server.end()
-        assert other.stat("/file").xattrs == (() if case == "remove" else stored.xattrs)
+        assert other.stat("/file").xattrs == stored.xattrs
         if not has_died:
             break
     assert step > 2
