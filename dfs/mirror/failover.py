@@ -23,6 +23,7 @@ class Promotion:
     saved: str = ""  # a new snapshot with the local changes that the rollback reverted, or ""
     missing_count: int = 0  # the entries that `snapshot` lacks
     missing: tuple[str, ...] = ()  # the first of their paths
+    newer: str = ""  # a snapshot that was pulled earlier than `snapshot`, but taken later
 
 
 def promote(target: DfsClient, directory: AnyPath) -> Promotion:
@@ -37,9 +38,9 @@ def promote(target: DfsClient, directory: AnyPath) -> Promotion:
     history = site.history()
     names = {it.status.name for it in history.snapshots}
     previous = history.origin.previous if history.origin and history.origin.previous in names else status.snapshot
-    missing = status.missing_count, tuple(it.path for it in status.missing)
+    notes = status.missing_count, tuple(it.path for it in status.missing), history.newer_than(status.snapshot)
     if not status.is_incomplete or not previous:
-        return Promotion(status.snapshot, status.taken_ms, "", "", *missing)
+        return Promotion(status.snapshot, status.taken_ms, "", "", *notes)
     saved = history.free_name(name_for_now(m.LOCAL_CHANGES))
     try:
         snapshots.restore(site.directory, previous, safety_name=saved)
@@ -53,4 +54,4 @@ def promote(target: DfsClient, directory: AnyPath) -> Promotion:
         snapshots.remove(site.directory, saved)
         saved = ""
     snapshots.remove(site.directory, m.PULL_PROGRESS)
-    return Promotion(status.snapshot, status.taken_ms, previous, saved, *missing)
+    return Promotion(status.snapshot, status.taken_ms, previous, saved, *notes)

@@ -127,6 +127,12 @@ class History:
         listed = {original_id(it): it for it in trusted if it.notes.missing_count == len(it.notes.missing)}
         return listed | {it.snapshot_id: it for it in trusted}
 
+    def newer_than(self, name: str) -> str:
+        """Return the pulled snapshot that the source took last, if that was after the snapshot `name`."""
+        times = {it.status.name: taken_ms(it) for it in self.pulled()}
+        newest = max(times, key=times.__getitem__, default="")
+        return newest if name in times and times[newest] > times[name] else ""
+
     def free_name(self, name: str) -> str:
         taken = {it.status.name for it in self.snapshots}
         return next(it for it in chain([name], (f"{name[:_STEM_MAX]}.{n}" for n in count(1))) if it not in taken)

@@ -74,6 +74,8 @@ class PullResult:
     removed: tuple[str, ...] = ()  # snapshots that have expired
     differences: tuple[str, ...] = ()  # paths that failed verification; `snapshot` has new copies of them
     kept: tuple[str, ...] = ()  # new snapshots with a state that the source has lost
+    newer: str = ""  # a pulled snapshot that is newer than `snapshot`, and that the source no longer has
+    notices_losses: bool = True  # False if a cluster's release or feature level is too old for `kept`
 
 
 def pull(
@@ -268,6 +270,8 @@ class _Puller:
         target, history, settings = self._target, self._target_history(), (self._retention, self._max_age_s)
         if history.origin is not None and (history.origin.retention, history.origin.max_age_s) != settings:
             target.core.change(lambda call: m.SetMirror(call, target.directory, *settings), m.ListMirrorsReply)
+        self._result.newer = history.newer_than(self._result.snapshot)
+        self._result.notices_losses = source.position is not None and target.takes_notes
         for name in history.expired(self._retention, source):
             if name != self._result.snapshot:
                 with suppress(errors.NotFound):

@@ -90,6 +90,14 @@ def pull_command(
             sites = remote, directory, cli.client, cli.resolve(target)
             result = mirror.pull(*sites, verify=verifies, events=events, **options)
             listed.clear()
+            if result.newer:
+                cli.warn_once(
+                    f"the source no longer has snapshot {output.display(result.newer)}, which is its newest here"
+                )
+            if not (result.notices_losses or quiet):
+                cli.warn_once(
+                    "changes that the source loses are kept only once the upgrade of both clusters is finished"
+                )
             if is_same_cluster(remote, cli.client):
                 cli.warn_once("the source is in this cluster, so the mirror does not protect against its loss")
         if result.is_new or verifies or not follow:
@@ -100,7 +108,7 @@ def pull_command(
         _follow(cli, pull_once, interval_s, verify=verify)
     elif (result := pull_once(verify)).differences:
         raise CommandError(_differences_text(result), EXIT_FAILED)
-    elif not result.is_new:
+    elif not (result.is_new or result.newer):
         _warn_if_changed(cli, cli.resolve(target), result.snapshot)
 
 
@@ -235,6 +243,9 @@ def promote_command(cli: Cli, directory: str, as_json: bool) -> None:
         _warn_if_changed(cli, path, done.snapshot)
     elif not done.rolled_back_to:
         cli.warn_once("no pull was finished, so the directory has only a part of the source's files")
+    if done.newer:
+        command = f"dfs snapshot restore {shell_quote(path)} {shell_quote(done.newer)}"
+        cli.warn_once(f"the mirror also has a newer snapshot, which the source had removed; to use it: {command}")
     if done.missing_count:
         count, names = output.count_text(done.missing_count, "entry is", "entries are"), map(paths.shown, done.missing)
         more = ", and others" * (done.missing_count > len(done.missing))
