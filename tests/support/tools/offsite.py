@@ -32,7 +32,7 @@ def _store(key_name: str) -> Iterator[str]:
 
 
 def restic_s3(guest: Guest) -> None:
-    variables, prune, restore = _blocks("restic")
+    variables, prune, restore, _ = _blocks("restic")
     with _store("restic") as credentials:
         environment = credentials + variables
         backup = environment + blocks("restic on a snapshot")[0]
@@ -51,7 +51,7 @@ def restic_s3(guest: Guest) -> None:
 
 
 def rclone_s3(guest: Guest) -> None:
-    configuration, first, script, later, restore = _blocks("rclone")
+    configuration, first, script, later, restore, _ = _blocks("rclone")
     (SCRATCH / "offsite.conf").write_text(configuration, "utf-8")
     (SCRATCH / "push-changes").write_text(script, "utf-8")
     directory, number = Path(OTHER, "rclone-s3"), 1
