@@ -1,6 +1,6 @@
-"""Objects keep their metadata through ordinary backup tools, by way of a mount and a local file system.
+"""An object whose backup was edited is restored with its metadata, and without a stale digest.
 
-`MOUNT=all` adds restic, which spends seconds on deriving its keys.
+tests/integration/recovery/test_restore_drill.py restores unedited backups through a default mount.
 """
 
 from __future__ import annotations
@@ -31,11 +31,6 @@ METHODS = {
     "tar": """
         mkdir copy "$2"; tar -C "$1" --xattrs -c . | tar -C copy --xattrs -x; edit
         tar -C copy --xattrs -c . | tar -C "$2" --xattrs -x
-    """,
-    "restic": """
-        export RESTIC_PASSWORD=a RESTIC_REPOSITORY=$PWD/repository RESTIC_CACHE_DIR=$PWD/cache
-        restic -q init >/dev/null; (cd "$1"; restic -q backup .); restic -q restore latest --target "$2" >/dev/null
-        cp -a "$2" copy; edit; cp -a copy/edited copy/grown "$2"
     """,
 }
 
@@ -97,14 +92,11 @@ def check(s3, bucket):
         assert new == old, key
 
 
-@pytest.mark.parametrize("mount", ["first", "second"])
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize(("method", "mount"), [("rsync --inplace", "first"), *((it, "second") for it in METHODS)])
 def test_a_tool_restores_the_metadata_and_no_stale_digest(site, tmp_path, method, mount):
     pair, s3 = site
     if not shutil.which(program := method.split()[0]):
         pytest.skip(f"{program} is not installed")
-    if method == "restic" and os.environ.get("MOUNT") != "all":
-        pytest.skip("needs MOUNT=all")
     point, bucket = getattr(pair, mount), f"{method.replace(' -', '')}-{mount}"
     script = f"set -o pipefail; exec 2>&1; edit() {{ {EDIT}; }}; {METHODS[method]}"
     assert not pair.run(

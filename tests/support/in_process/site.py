@@ -52,7 +52,12 @@ class Site:
 
     def s3(self, key_file, method, target, body=b"", root="/"):
         """Return the status and body of a request that is signed with a key file, or anonymous if that is None."""
-        signed = AWSRequest(method, f"http://127.0.0.1{target}", {}, body)
+        status, _, content = self.exchange(key_file, method, target, body, root=root)
+        return status, content
+
+    def exchange(self, key_file, method, target, body=b"", headers=None, root="/"):
+        """As `s3`, but with headers; return (status, headers, body)."""
+        signed = AWSRequest(method, f"http://127.0.0.1{target}", headers or {}, body)
         if key_file is not None:
             key = KeyFile.load(self.folder / key_file).key
             S3SigV4Auth(Credentials(key.id.hex().upper(), key.secret.hex()), "s3", "us-east-1").add_auth(signed)
@@ -64,7 +69,8 @@ class Site:
         node = type(self.client)(self.client.access)
         with node, closing(Gateway(node, Settings(root), mock.Mock(), 0)) as gateway:
             response = gateway.handle(Request(method, path, query, headers, iter([body])))
-            return response.status, response.body if isinstance(response.body, bytes) else b"".join(response.body)
+            content = response.body if isinstance(response.body, bytes) else b"".join(response.body)
+            return response.status, {name.lower(): value for name, value in dict(response.headers).items()}, content
 
 
 @contextmanager

@@ -1,0 +1,135 @@
+"""The backup methods, by the commands of the documentation.
+
+Each is a context manager that backs up the source, and yields a new cluster into which it has restored the backup.
+`scratch` is an empty directory for the backup.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from contextlib import contextmanager
+from functools import partial
+
+from tests.support.deployment.guide import GUIDE, blocks
+from tests.support.frontends.s3 import new_credentials, running_gateway
+from tests.support.frontends.serve import CHOSEN
+from tests.support.mount.fuse_mounts import cut
+from tests.support.restore.sites import memory_site, served_site
+
+DOCS = GUIDE.parents[1]
+BACKUPS, OFFSITE = DOCS / "guide/backups.md", DOCS / "guide/offsite-s3.md"
+
+
+def confirmed(lines):
+    return [f"{line} --yes" if " apply " in line else line for line in lines]
+
+
+@contextmanager
+def archive(source, scratch):
+    back_up, (*extract, start) = blocks("back-up-move-and-restore", DOCS / "guide/serve.md")
+    assert source.serve.stop() == 0
+    source.shell(*back_up, *extract, cwd=scratch)
+    with served_site(scratch / start.removeprefix("dfs serve ")) as target:
+        yield target
+
+
+@contextmanager
+def mirror(source, scratch):
+    at_source, at_target = blocks("set-up", DOCS / "admin/mirror.md")[:2]
+    once, regularly, pull_settings = blocks("prepare")
+    source.run(*at_source, *once, *regularly)
+    source.run("dfs snapshot create /projects newest", "dfs snapshot create /settings newest")  # as the schedules will
+    with memory_site(scratch / "new") as target:
+        for name in "mirror.key", "mirror-settings.key":
+            shutil.copy(source.folder / name, target.folder)
+        target.run(*at_target, *pull_settings)
+        for lines in blocks("fail-over"):
+            target.run(*confirmed(lines))
+        yield target
+
+
+@contextmanager
+def local_copy(anchor, source, scratch):
+    back_up, restore = blocks(anchor, BACKUPS)
+    source.shell(*back_up, cwd=scratch)
+    with memory_site(scratch / "new") as target:
+        target.shell(*restore, cwd=scratch)
+        yield target
+
+
+@contextmanager
+def restic(source, scratch):
+    (back_up,) = blocks("restic-on-a-snapshot", DOCS / "guide/existing-tools.md")
+    *_, restore, move = blocks("restic", OFFSITE)
+    environ = {**os.environ, "RESTIC_REPOSITORY": scratch / "repository", "RESTIC_PASSWORD": "password"}
+    (scratch / "backup").mkdir()
+    try:
+        source.shell("restic init", *back_up, cwd=scratch, environ=environ)
+    finally:
+        cut(scratch)
+    with memory_site(scratch / "new") as target:
+        target.shell(*restore, *move, cwd=scratch, environ=environ)
+        yield target
+
+
+@contextmanager
+def _gateway(site):
+    with running_gateway(site) as gateway:
+        yield gateway, new_credentials(site.client, "rclone")
+
+
+@contextmanager
+def _rclone_store(scratch):
+    """Run an S3 store, and yield a function that returns rclone's environment for a gateway and its credentials."""
+    remotes = "".join(re.findall(r"```ini\n(.*?)```", OFFSITE.read_text("utf-8"), re.DOTALL))
+    with memory_site(scratch / "store", is_mounted=False) as site, _gateway(site) as (store, store_credentials):
+
+        def environment(gateway=store, credentials=store_credentials):
+            urls = iter([store.url, gateway.url])  # every endpoint is replaced, so rclone reaches only these
+            text = re.sub(r"(?m)(?<=^endpoint = ).*", lambda _: next(urls), remotes)
+            text = text.replace("KEY_ID", credentials.access_key).replace("SECRET", credentials.secret_key)
+            (scratch / "rclone.conf").write_text(text, "utf-8")
+            return {**store.environment(store_credentials), "RCLONE_CONFIG": scratch / "rclone.conf"}
+
+        yield environment
+
+
+@contextmanager
+def rclone_on_a_mount(source, scratch):
+    first, later, restore, move = blocks("rclone", OFFSITE)
+    script = re.search(r"```bash\n(.*?)```", OFFSITE.read_text("utf-8"), re.DOTALL)[1]
+    (source.folder / "push-changes").write_text(script.replace("/srv/dfs", str(source.mount_point)), "utf-8")
+    with _rclone_store(scratch) as environment, memory_site(scratch / "new") as target:
+        source.shell(*first, environ=environment())
+        source.client.put(b"later", "/projects/later/file", parents=True)
+        source.client.put(b"a part", "/projects/later/.s3-uploads/00001", parents=True)
+        source.shell(*later, environ=environment())
+        target.shell(*restore, *move, environ=environment())
+        assert target.client.exists("/projects/later/file")
+        yield target
+
+
+@contextmanager
+def rclone_through_s3(source, scratch):
+    back_up, restore = blocks("rclone-through-the-gateway", OFFSITE)
+    with _rclone_store(scratch) as environment, memory_site(scratch / "new") as target:
+        source.shell(*back_up, environ=environment(source.serve.gateway, CHOSEN))
+        with _gateway(target) as (gateway, credentials):
+            target.shell(*restore, environ=environment(gateway, credentials))
+        yield target
+
+
+# By the headings of the table: the method, and the programs that it needs. The archive stops the source, so it is last.
+METHODS = {
+    "Mirror": (mirror, ()),
+    "`dfs sync`": (partial(local_copy, "dfs-sync"), ()),
+    "rsync": (partial(local_copy, "rsync"), ("rsync",)),
+    "cp": (partial(local_copy, "cp"), ("cp", "getfattr", "setfattr")),
+    "tar": (partial(local_copy, "tar"), ("tar",)),
+    "restic": (restic, ("restic", "getfattr", "setfattr")),
+    "rclone on a mount": (rclone_on_a_mount, ("rclone",)),
+    "rclone through S3": (rclone_through_s3, ("rclone",)),
+    "Archive": (archive, ("tar",)),
+}
