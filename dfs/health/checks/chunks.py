@@ -75,7 +75,7 @@ def _check_replicas(status: GetClusterStatusReply) -> Iterator[Finding]:
     if count := status.healing.salvage_count:
         what = f"{share(count)} only damaged replicas"
         why = "a block that is corrupt in every replica cannot be read; all other blocks are kept and readable"
-        todo = "the chunks are rebuilt automatically; if this persists, restore the files that `dfs fsck --snapshots` lists"
+        todo = "the chunks are rebuilt automatically; if this persists, restore what `dfs fsck --snapshots` lists"
         todo += ". Files in snapshots and in the trash count too"
         summary = f"{count_text(count, 'chunk')} with only damaged replicas"
         yield problem(Code.CHUNKS_DAMAGED, "cluster", what, why, todo, summary=summary)
@@ -107,6 +107,7 @@ def _check_protection(protection: ProtectionStatus) -> Iterator[Finding]:
         what = f"the appended records of {count_text(count, 'file')} have too few replicas"
         why = "the newest records are on too few servers, or in only one rack"
         todo = "restart or add chunk servers; the tails are then sealed and repaired automatically"
+        todo += ". If no server has the records, see `dfs admin seal --help`"
         yield problem(Code.TAILS_UNDER_REPLICATED, "cluster", what, why, todo, summary=what)
 
 

@@ -55,6 +55,10 @@ async def converge(cluster: SimCluster, events: list[asyncio.Task[None]]) -> Non
 
 
 async def _remove_destroyed(cluster: SimCluster) -> None:
+    destroyed = {server.server_id for server in cluster.servers if server.is_destroyed}
+    for tail in [it for it in cluster.parts.tails.all() if destroyed.intersection(it.servers)]:
+        with contextlib.suppress(DfsError):  # a tail that no server has would prevent the removal
+            await cluster.ask(m.EndTail(tail.path, gives_up=True, is_forced=True))
     for server in cluster.servers:
         if server.is_destroyed and server.server_id in cluster.parts.servers:
             with contextlib.suppress(DfsError):  # the leader may have removed it meanwhile
