@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from dfs import paths
-from dfs.client.diff.trees import by_path
 from dfs.client.snapshots import name_for_now
 from dfs.errors import Conflict, LimitExceeded
 from dfs.formatting import shell_quote
@@ -52,19 +51,19 @@ class Attempt:
         transfer.apply([plan.put_directory("", root), *transfer.divider.drafts.stale])
         if self.base is None or not self._apply_changes(transfer, self.base):
             transfer.apply(self._counted(self._planner(transfer, "", "").steps()))
-        if removals := [*self._clear_staging(transfer.divider.drafts)]:
+        transfer.apply(self._unrepaired(), are_optional=True)
+        if (removals := [*self._clear_staging(transfer.divider.drafts)]) or omitted:
             transfer.apply([*removals, plan.put_directory("", root)])
         if not self.has_snapshots():
             raise Conflict("a snapshot was removed during the pull")
         if not omitted and _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
             raise Conflict(f"the copy of {paths.shown(root.path)} has other totals than its original; report this bug")
-        if self.target.takes_notes:
-            self.omissions.inherit(self.wanted.notes)
+        self.omissions.inherit(self.wanted.notes)
         if omitted and (same := self._equal_copy()):
             self.target.client.snapshots.remove(self.target.directory, m.PULL_PROGRESS)
             return same
         directory, name = self.target.directory, self.target.history().free_name(self.wanted.status.name)
-        notes = self.omissions.count, self.omissions.recorded(), bool(self.damaged) and self.target.takes_notes
+        notes = (self.omissions.count, self.omissions.recorded(), bool(self.damaged)) if self.target.takes_notes else ()
         self.target.core.change(
             lambda call: m.FinishPull(call, directory, transfer.serial, name, *notes), m.SnapshotReply
         )
@@ -80,14 +79,20 @@ class Attempt:
         elif (staging := self.target.status(m.PULL_PROGRESS, drafts.directory)) is not None:
             yield from plan.remove(differ, drafts.directory, staging)
 
+    def _unrepaired(self) -> Iterator[plan.Step]:
+        """Remove the damaged files that could not be replaced. A later pull would take them for current."""
+        for path in sorted(self.omissions.errors.keys() & self.damaged):
+            status = self.target.status(m.PULL_PROGRESS, path)
+            if status is not None and status.kind is not Kind.DIRECTORY:
+                yield from plan.remove(self.target.differ("", m.PULL_PROGRESS), path, status)
+
     def _equal_copy(self) -> str:
         """Return the name of the last pulled snapshot if this attempt has added nothing to it."""
         for last in self.history.pulled()[-1:]:
             origin, is_repeated = last.origin, original_id(last) == self.wanted.snapshot_id
             is_alike = origin is not None and not origin.is_promoted and not self.damaged
             if is_repeated and is_alike and last.notes.missing_count == self.omissions.count:
-                pairs = by_path(self.target.differ(last.status.name, m.PULL_PROGRESS))
-                return last.status.name if all(old and new and plan.is_equal(old, new) for _, old, new in pairs) else ""
+                return "" if self.target.differs(last.status.name, m.PULL_PROGRESS) else last.status.name
         return ""
 
     def has_snapshots(self) -> bool:

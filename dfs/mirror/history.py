@@ -96,10 +96,14 @@ class History:
         ]
 
     def unconfirmed(self, source: History) -> list[m.IdentifiedSnapshot]:
-        """Return the last finished and the unfinished pull, unless the source has that snapshot or a later one."""
+        """Return the snapshots with the last pulled version of an entry, unless the source has them or a later one."""
         theirs = {it.snapshot_id for it in source.complete()}
         confirmed = [it.status.created_ms for it in self.complete() if it.origin is None and it.snapshot_id in theirs]
-        last = [*self.pulled()[-1:], *(it for it in self.snapshots if it.status.name == m.PULL_PROGRESS)]
+        last = [
+            *self._before_gaps()[::-1],
+            *self.pulled()[-1:],
+            *(it for it in self.snapshots if it.status.name == m.PULL_PROGRESS),
+        ]
         return [
             it
             for it in last
@@ -114,7 +118,8 @@ class History:
         origin = self.origin
         if origin is None or origin.is_promoted or origin.source != source or self.unfinished_id is not None:
             return None
-        return next((it for it in reversed(self.pulled()) if it.snapshot_id == wanted.snapshot_id), None)
+        trusted = (it for it in reversed(self.pulled()) if not it.notes.is_suspect)
+        return next((it for it in trusted if it.snapshot_id == wanted.snapshot_id), None)
 
     def base(self, source: History) -> Base | None:
         """Return the newest of the source's snapshots that this directory has too. Either may be the original."""
@@ -139,14 +144,16 @@ class History:
 
     def _before_gaps(self) -> list[m.IdentifiedSnapshot]:
         """Return the last snapshot before each entry that the mirror now lacks. It may have the only intact copy."""
-        found = []
-        for later, earlier in pairwise(reversed(self.pulled())):
+        found, pulled = [], self.pulled()
+        last = pulled[-1].notes if pulled else m.PullNotes()
+        for later, earlier in pairwise(reversed(pulled)):
             if not later.notes.missing_count:
                 break
-            is_new = {it.path for it in later.notes.missing} - {it.path for it in earlier.notes.missing}
-            if is_new or later.notes.missing_count > earlier.notes.missing_count:
+            began = (_paths(later.notes) - _paths(earlier.notes)) & _paths(last)
+            is_unlisted = later.notes.missing_count > max(earlier.notes.missing_count, len(later.notes.missing))
+            if began or is_unlisted or not earlier.notes.missing_count:
                 found.append(earlier)
-        return [*found[:GAPS_MAX], *found[-1:]]
+        return found[-GAPS_MAX:]
 
     def expired(self, retention: m.Retention, source: History | None = None) -> list[str]:
         """Return the names of the pulled snapshots that `retention` does not keep.
@@ -167,6 +174,10 @@ class History:
                 firsts.setdefault((status.created_ms - MONDAY_MS) // length_ms, status.name)
             kept.update(list(firsts.values())[::-1][:number])
         return [status.name for status in pulled if status.name not in kept]
+
+
+def _paths(notes: m.PullNotes) -> set[str]:
+    return {entry.path for entry in notes.missing}
 
 
 def _serial(snapshot: m.IdentifiedSnapshot) -> int:

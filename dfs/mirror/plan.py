@@ -234,11 +234,14 @@ class Planner:
         """Yield the steps for the names of one file. `kept` has the target's inodes that other files keep."""
         status = names[0].wanted.status
         # A change of the file shows under all its names. Otherwise, these names may have arrived with their directory.
-        has_changed = status.ctime_us > self.base_us or any(name.has_same_inode for name in names)
+        has_changed = (status.ctime_us > self.base_us and not self.lacking) or any(
+            name.has_same_inode for name in names
+        )
         self.may_lack_links |= bool(self.base_name) and not has_changed and len(names) < status.link_count
         equal = {it.path: it.present.status.inode for it in names if it.present and self._is_current(it)}
         if self.base_name:
             done = [name.path for name in names if name.is_untouched and name.path in equal]
+            done = done or _names_of_one_file([name for name in names if name.path in equal])
         else:
             inode = next((inode for inode in equal.values() if inode not in kept), 0)
             done = [path for path in equal if equal[path] == inode]
@@ -251,6 +254,13 @@ class Planner:
             if name.path not in is_done:
                 links = ((-status.inode, status.link_count), *name.present_links)  # negative for the source's files
                 yield Edit(m.PulledChange(Action.LINK, name.path, done[0]), links)
+
+
+def _names_of_one_file(names: Sequence[_Name]) -> list[str]:
+    """Return the paths of the first name's file at the target, if it has no others."""
+    first = names[0].present if names else None
+    own = [it.path for it in names if first and it.present and it.present.status.inode == first.status.inode]
+    return own if first and len(own) == first.status.link_count else []
 
 
 def _has_same_content(one: m.DiffEntry, other: m.DiffEntry) -> bool:

@@ -160,9 +160,8 @@ class _Puller:
         self._apply_settings(source)
         for path, error in self._omissions.errors.items():
             self._events.omitted(path, error.message)
-        repaired = f"; {len(result.differences)} differed at the target, and were copied again" * bool(
-            result.differences
-        )
+        copied = sum(path not in self._omissions for path in result.differences)
+        repaired = f"; {copied} differed at the target, and were copied again" * bool(copied)
         if self._omissions.errors:
             raise summary(self._omissions.errors, "pull", f"snapshot {result.snapshot!r} has everything else{repaired}")
         if unverified:

@@ -65,7 +65,7 @@ class Transfer:
 
     def _items(self, step: Step, *, is_optional: bool) -> Iterator[Item]:
         path = step.change.path if isinstance(step, Edit) else step.path
-        if path in self.omissions:
+        if path in self.omissions and not is_optional:
             return
         if isinstance(step, Edit):
             yield edit_item(step, None if is_optional and self.target.takes_notes else path)

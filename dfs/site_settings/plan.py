@@ -144,8 +144,15 @@ def _key_file_steps(key: Step, target: Target) -> Iterator[Step]:
 
 def _tombstone_steps(key: Step, target: Target) -> Iterator[Step]:
     """A gateway creates the key of the credentials in its environment, unless the cluster knows its ID."""
-    if key.value.id and key.value.status == "revoked" and key.name not in target.settings.keys:
-        yield Step(TOMBSTONE, key.name, key.value, "a revoked key, so that gateways refuse its credentials")
+    known = target.settings.keys
+    if key.value.id and key.value.status == "revoked" and all(it.id != key.value.id for it in known.values()):
+        name = name_by_id(key.value.id) if key.name in known else key.name
+        yield Step(TOMBSTONE, name, key.value, "a revoked key, so that gateways refuse its credentials")
+
+
+def name_by_id(key_id: str) -> str:
+    """Return the name that a gateway gives its key if the usual one is taken."""
+    return f"s3-{key_id}"
 
 
 def key_file_name(key: str) -> str:

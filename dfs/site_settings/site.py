@@ -37,7 +37,7 @@ from dfs.site_settings.document import (
     Quota,
     SiteSettings,
 )
-from dfs.site_settings.plan import KEY, KEY_FILE, TOMBSTONE, Step, Target, key_file_name
+from dfs.site_settings.plan import KEY, KEY_FILE, TOMBSTONE, Step, Target, key_file_name, name_by_id
 
 TOMBSTONE_EXPIRY_MS: Final = 60_000  # limits the use of a tombstone if the command ends before it is revoked
 
@@ -88,7 +88,10 @@ def _read(node: DfsClient, statuses: Mapping[str, FileStatus]) -> tuple[SiteSett
     buckets |= {path: settings_of(status) for path, status in statuses.items()}
     records, now_ms = node.keys.list(), node.keys.now_ms()  # after the buckets, so that all their keys are listed
     current = {record.name: record for record in records if record.state is not m.KeyState.REVOKED}
-    keys = {name: _key(record, now_ms) for name, record in ({it.name: it for it in records} | current).items()}
+    named = {record.name: record for record in records} | current
+    reused = (it for it in records if named[it.name] is not it and is_own_key(it.name, it.key_id))
+    named = {name_by_id(it.key_id.hex()): it for it in reused} | named  # a gateway must go on refusing their IDs
+    keys = {name: _key(record, now_ms) for name, record in named.items()}
     key_names = {record.key_id: name for name, record in current.items()}
     found = defaultdict(Directory, {path: saved_form(table, key_names) for path, table in buckets.items()})
     for quota in node.quotas.list():

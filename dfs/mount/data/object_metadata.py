@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import stat
 from contextlib import suppress
+from typing import Final
 
 from dfs.errors import AlreadyExists, Conflict, DfsError, NoAttribute, Unsupported
 from dfs.feature_level import LEVEL_OBJECTS
@@ -22,10 +23,12 @@ from dfs.mount.data.content import Content
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE, GrowingStatus, version_of, with_mtime
-from dfs.net.attributes import XATTR_CREATE, XATTR_REPLACE
+from dfs.net.attributes import XATTR_CREATE, XATTR_REPLACE, removal
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
 from dfs.s3 import portable
 from dfs.s3.protocol.metadata import Metadata
+
+_REMOVAL: Final = NewAttributes(xattrs=removal((portable.PENDING, PORTABLE_XATTR)))
 
 
 class ObjectMetadata:
@@ -58,11 +61,9 @@ class ObjectMetadata:
                 raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
             if flags & XATTR_REPLACE and not (exists or is_described):
                 raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
-        if value is None and not (is_described or {portable.PENDING, PORTABLE_XATTR} & dict(shown.xattrs).keys()):
-            return True
         status = self._sealed(node, content)
         if value is None:
-            status = self._send(node, content, portable.REMOVAL)
+            status = self._send(node, content, _REMOVAL)
         elif stat.S_ISREG(status.mode) and not status.size:
             status = self._send(node, content, portable.pending(value), status.version)
         else:

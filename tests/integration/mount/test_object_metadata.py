@@ -273,3 +273,13 @@ def test_a_value_that_was_stored_unconverted_is_shown_until_it_is_replaced(here,
     assert here.ask(GET, node) == VALUE
     here.ask(SET._replace(flags=os.XATTR_REPLACE), node)
     assert other.stat("/unconverted", with_xattrs=True).xattrs == STORED.attributes().xattrs
+
+
+@pytest.mark.parametrize("data", [DATA, b""], ids=["open for writing", "pending"])
+def test_a_removal_never_erases_the_stored_metadata(here, other, data):
+    node = here.put(name := f"kept-{len(data)}", data)
+    here.ask(SET, node)
+    handle = here.open(node)
+    here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
+    here.close(handle)
+    assert other.listxattr(f"/{name}") == ["system.dfs.content.s3"]

@@ -236,3 +236,43 @@ def test_an_omission_does_not_keep_out_a_small_change_near_the_quota(sites):
     sites.source.snapshots.remove(sites.root, name)
     sites.source.write_at(path, 0, b"x")
     assert sites.mirror().received_size < 10 * KIB
+
+
+def test_retries_take_no_change_of_their_own_for_a_local_one(sites):
+    source, root, deep = sites.source, sites.root, "/".join(["d" * 200] * 3)
+    source.put_many({f"{root}/{deep}/bad": b"bad", f"{root}/other": b"x"}, parents=True)
+    source.link(source.put(b"x", f"{root}/{deep}/a").path, f"{root}/{deep}/b")
+    sites.snapshot()
+    with sites.damaged(f"{deep}/bad"):
+        for number in range(6):
+            if number == 3:
+                assert len(sites.names()) == 1
+                sites.target.delete(f"{root}/other")
+            with pytest.raises(errors.ChunkCorrupt):
+                sites.pull()
+    assert (sites.status().saved_count, len(sites.names())) == (1, 3)
+
+
+def test_a_damaged_copy_that_could_not_be_replaced_is_sent_later(sites, clusters):
+    path = sites.source.put(os.urandom(400 * KIB), f"{sites.root}/f").path
+    sites.mirror()
+    zero_block(clusters[1], sites.target, path)
+    sites.target_timeout_s = 0.5
+    sites.target.quotas.set(sites.root, stored_size=500 * KIB)
+    assert pull_partly(sites, errors.QuotaExceeded, verify=True).paths == ["f"]
+    assert sites.checked(sites.pull()).received_size == 400 * KIB
+
+
+def test_a_rollback_keeps_the_snapshot_before_an_omission(sites):
+    source, root = sites.source, sites.root
+    sites.mirror(retention=Retention(last=1))
+    roll_back = sites.back_up_source()
+    source.put(b"precious", f"{root}/doc")
+    sites.mirror()
+    source.rename(f"{root}/doc", f"{root}/edited")
+    source.write_at(f"{root}/edited", 0, b"P")
+    sites.snapshot()
+    with sites.damaged("edited"):
+        pull_partly(sites, errors.ChunkCorrupt)
+    roll_back()
+    assert content(sites, f".snapshot/{sites.mirror().kept[0]}/doc") == b"precious"

@@ -303,3 +303,15 @@ def test_the_plan_warns_of_a_schedule_that_shortens_the_history(new, deletes):
     saved = SiteSettings({}, {"/b": Directory(schedules=new)})
     (step,) = make_plan(saved, Target(present, 0, {"/b": mock.Mock()}), Consent())
     assert any("DELETES" in note for note in step.notes) == deletes
+
+
+def test_revoked_credentials_stay_revoked_although_their_name_was_reused(a, b):
+    choices = [Choice("test", "admin", "made-up-secret")]
+    (revoked,) = bind(a.client, "/", choices)
+    save(a)
+    a.client.keys.revoke("s3-admin")
+    a.run(f"{ALL} --recreate-revoked")
+    save(a)
+    b.run(ALL, ALL)
+    bind(b.client, "/", choices)
+    assert b.client.keys.get(revoked.key_id).status(0) == "revoked"

@@ -23,7 +23,7 @@ class RemovedSnapshots:
         self._created_ms: deque[int] = deque()
 
     def record_creation(self, created_ms: int) -> None:
-        self.since_ms = self.since_ms or created_ms - 1
+        self.since_ms = min(self.since_ms or created_ms, created_ms - 1)  # lower after a reset of the cluster time
 
     def add(self, created_ms: int) -> None:
         if self.since_ms:
