@@ -49,9 +49,10 @@ class Attempt:
         _, root = self.source.differ("", self.wanted.status.name).roots()
         transfer, omitted = self._transfer(self._begin(origin)), self.omissions.errors
         transfer.apply([plan.put_directory("", root), *transfer.divider.drafts.stale])
+        if self.damaged:
+            transfer.apply(plan.distrust(self.target.differ("", m.PULL_PROGRESS), self.damaged))
         if self.base is None or not self._apply_changes(transfer, self.base):
             transfer.apply(self._counted(self._planner(transfer, "", "").steps()))
-        transfer.apply(self._unrepaired(), are_optional=True)
         if (removals := [*self._clear_staging(transfer.divider.drafts)]) or omitted:
             transfer.apply([*removals, plan.put_directory("", root)])
         if not self.has_snapshots():
@@ -63,7 +64,7 @@ class Attempt:
             self.target.client.snapshots.remove(self.target.directory, m.PULL_PROGRESS)
             return same
         directory, name = self.target.directory, self.target.history().free_name(self.wanted.status.name)
-        notes = (self.omissions.count, self.omissions.recorded(), bool(self.damaged)) if self.target.takes_notes else ()
+        notes = (self.omissions.count, self.omissions.recorded()) if self.target.takes_notes else ()
         self.target.core.change(
             lambda call: m.FinishPull(call, directory, transfer.serial, name, *notes), m.SnapshotReply
         )
@@ -78,13 +79,6 @@ class Attempt:
                     yield from plan.remove(differ, f"{drafts.directory}/{entry.status.path}", entry.status)
         elif (staging := self.target.status(m.PULL_PROGRESS, drafts.directory)) is not None:
             yield from plan.remove(differ, drafts.directory, staging)
-
-    def _unrepaired(self) -> Iterator[plan.Step]:
-        """Remove the damaged files that could not be replaced. A later pull would take them for current."""
-        for path in sorted(self.omissions.errors.keys() & self.damaged):
-            status = self.target.status(m.PULL_PROGRESS, path)
-            if status is not None and status.kind is not Kind.DIRECTORY:
-                yield from plan.remove(self.target.differ("", m.PULL_PROGRESS), path, status)
 
     def _equal_copy(self) -> str:
         """Return the name of the last pulled snapshot if this attempt has added nothing to it."""
@@ -107,7 +101,8 @@ class Attempt:
         directory, serial = target.directory, 0 if known is None else known.serial
 
         def begin(expected: str) -> int:
-            fields = directory, serial, expected, origin, self.position if target.takes_notes else None
+            notes = (self.position, bool(self.damaged)) if target.takes_notes else ()
+            fields = directory, serial, expected, origin, *notes
             return target.core.change(lambda call: m.BeginPull(call, *fields), m.PullReply).serial
 
         unchanged = [

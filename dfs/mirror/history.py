@@ -100,7 +100,7 @@ class History:
         theirs = {it.snapshot_id for it in source.complete()}
         confirmed = [it.status.created_ms for it in self.complete() if it.origin is None and it.snapshot_id in theirs]
         last = [
-            *self._before_gaps()[::-1],
+            *self._before_gaps(),
             *self.pulled()[-1:],
             *(it for it in self.snapshots if it.status.name == m.PULL_PROGRESS),
         ]
@@ -143,17 +143,17 @@ class History:
         return next(it for it in chain([name], (f"{name[:_STEM_MAX]}.{n}" for n in count(1))) if it not in taken)
 
     def _before_gaps(self) -> list[m.IdentifiedSnapshot]:
-        """Return the last snapshot before each entry that the mirror now lacks. It may have the only intact copy."""
-        found, pulled = [], self.pulled()
-        last = pulled[-1].notes if pulled else m.PullNotes()
+        """While the mirror is partial, return the last snapshot before each gap. It may have the only intact copy."""
+        found: list[tuple[bool, int, m.IdentifiedSnapshot]] = []
+        pulled = self.pulled()
         for later, earlier in pairwise(reversed(pulled)):
             if not later.notes.missing_count:
                 break
-            began = (_paths(later.notes) - _paths(earlier.notes)) & _paths(last)
-            is_unlisted = later.notes.missing_count > max(earlier.notes.missing_count, len(later.notes.missing))
-            if began or is_unlisted or not earlier.notes.missing_count:
-                found.append(earlier)
-        return found[-GAPS_MAX:]
+            began = _paths(later.notes) - _paths(earlier.notes)
+            if began or later.notes.missing_count > earlier.notes.missing_count:
+                found.append((bool(began & _paths(pulled[-1].notes)), len(found), earlier))
+        chosen = sorted(found)[-GAPS_MAX:]  # preferably the oldest whose entry is still missing under the same path
+        return sorted((snapshot for _, _, snapshot in chosen), key=_serial)
 
     def expired(self, retention: m.Retention, source: History | None = None) -> list[str]:
         """Return the names of the pulled snapshots that `retention` does not keep.

@@ -35,7 +35,7 @@ class Run(NamedTuple):
 
 
 class Item(NamedTuple):
-    """A change without its extents. If it fails, the pull lacks the entry `owner`; with None, nothing."""
+    """A change, to which `runs` add extents. If it fails, the pull lacks the entry `owner`; with None, nothing."""
 
     change: m.PulledChange
     owner: str | None

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from dfs.client.diff.trees import Differ, Located, child, entries_below, is_directory, with_renames
 from dfs.net import messages as m
-from dfs.net.parts import TRUSTED_XATTRS, FileStatus, NewAttributes, split_time
+from dfs.net.parts import KEPT_NUMBER, TRUSTED_XATTRS, FileStatus, NewAttributes, NewExtent, split_time
 
 Action = m.PullAction
 Links = tuple[tuple[int, int], ...]  # (file, number of names) of the files with hard links that a step changes
@@ -88,6 +88,16 @@ def remove(target: Differ, path: str, status: FileStatus) -> Iterator[Step]:
     linked = [(links, inner) for inner, entry in below if (links := _links(entry.status))]
     yield from (Edit(m.PulledChange(Action.REMOVE, inner), links) for links, inner in sorted(linked))
     yield Edit(m.PulledChange(Action.REMOVE, path), _links(status))
+
+
+def distrust(target: Differ, damaged: Container[str]) -> Iterator[Step]:
+    """Yield the steps that give damaged files a content ID of their own, so that every pull tries to replace them."""
+    for path, entry in entries_below(target):
+        status, content_id = entry.status, entry.content_id
+        if path in damaged and status.extent_count:
+            whole, donor = (NewExtent(KEPT_NUMBER, 0, status.size),), f"{m.PULL_PROGRESS}/{path}"
+            change = m.PulledChange(Action.FILE, path, "", attributes_of(status), b"", 0, whole, donor, content_id)
+            yield Edit(change, _links(status))
 
 
 def _links(status: FileStatus) -> Links:
@@ -237,11 +247,14 @@ class Planner:
         has_changed = (status.ctime_us > self.base_us and not self.lacking) or any(
             name.has_same_inode for name in names
         )
-        self.may_lack_links |= bool(self.base_name) and not has_changed and len(names) < status.link_count
+        is_partial = bool(self.base_name) and not has_changed and len(names) < status.link_count
+        self.may_lack_links |= is_partial
         equal = {it.path: it.present.status.inode for it in names if it.present and self._is_current(it)}
+        if is_partial and len(equal) == len(names):
+            return
         if self.base_name:
             done = [name.path for name in names if name.is_untouched and name.path in equal]
-            done = done or _names_of_one_file([name for name in names if name.path in equal])
+            done = done or _names_of_one_file([it for it in names if it.path in equal and it.earlier is None])
         else:
             inode = next((inode for inode in equal.values() if inode not in kept), 0)
             done = [path for path in equal if equal[path] == inode]

@@ -202,6 +202,7 @@ class _Puller:
             self._omissions = Omissions(are_allowed=self._target.takes_notes)
             if not damaged and wanted is newest and (copy := ours.current_copy(wanted, self._name)) is not None:
                 result.snapshot = copy.status.name
+                self._omissions.inherit(wanted.notes)
                 break
             attempt = Attempt(
                 source=self._source,

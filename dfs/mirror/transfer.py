@@ -65,7 +65,7 @@ class Transfer:
 
     def _items(self, step: Step, *, is_optional: bool) -> Iterator[Item]:
         path = step.change.path if isinstance(step, Edit) else step.path
-        if path in self.omissions and not is_optional:
+        if path in self.omissions:
             return
         if isinstance(step, Edit):
             yield edit_item(step, None if is_optional and self.target.takes_notes else path)
@@ -199,4 +199,4 @@ def _with_extents(stored: _Stored, donors: dict[m.Donor, int]) -> m.PulledChange
             offset += len(span)
         else:
             extents.append(NewExtent(number, donors.setdefault(donor, len(donors) + 1) if donor else 0, len(span)))
-    return replace(stored.item.change, extents=tuple(extents))
+    return replace(stored.item.change, extents=(*stored.item.change.extents, *extents))

@@ -22,6 +22,7 @@ from dfs.log import get_logger
 from dfs.net.messages import KeyRecord, KeyState
 from dfs.net.security.access_key import KEY_ID_SIZE
 
+REVOKED_SUFFIX: Final = "-revoked"  # of a revoked key whose own name another key has
 ID_VARIABLE: Final = "DFS_S3_ACCESS_KEY_ID"
 SECRET_VARIABLE: Final = "DFS_S3_SECRET_ACCESS_KEY"  # noqa: S105 - the name of the variable
 FILE_SIZE_MAX: Final = 2**20  # bytes
@@ -176,7 +177,8 @@ def _own_key_id(access_key_id: str) -> bytes:
 
 def is_own_key(name: str, key_id: bytes) -> bool:
     """Whether a gateway gives this name and ID to the key of the credentials in its environment."""
-    return name == f"s3-{key_id.hex()}" or (name.startswith("s3-") and key_id == _own_key_id(name.removeprefix("s3-")))
+    is_named_by_id = name.removesuffix(REVOKED_SUFFIX) == f"s3-{key_id.hex()}"
+    return is_named_by_id or (name.startswith("s3-") and key_id == _own_key_id(name.removeprefix("s3-")))
 
 
 def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:

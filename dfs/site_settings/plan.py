@@ -20,6 +20,7 @@ from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.s3.bucket_settings import Setting
 from dfs.s3.context import OWNER_RIGHTS
+from dfs.s3.credentials import REVOKED_SUFFIX
 from dfs.s3.protocol import lifecycle
 from dfs.s3.protocol.bucket_policy import parse_policy
 from dfs.s3.protocol.errors import S3Error
@@ -108,8 +109,11 @@ def _key_step(name: str, key: Key, target: Target, consent: Consent) -> Step:
     step, known = Step(KEY, name, key, _key_text(key)), target.settings.keys.get(name)
     status = "expired" if key.status == "active" and 0 < key.expires_ms <= target.now_ms else key.status
     if status != "active":
-        if known is not None and known.status == "active":
-            return step.to(Action.BLOCKED, f"it is {status} in the file, but active here; run: dfs key revoke {name}")
+        for here, it in target.settings.keys.items():
+            if it.status == "active" and (here == name or (key.id and it.id == key.id)):
+                return step.to(
+                    Action.BLOCKED, f"it is {status} in the file, but active here; run: dfs key revoke {here}"
+                )
         if key.id and known is None and status != "revoked":
             return step.to(Action.SKIP, f"it is {status}, but a gateway that is given its credentials creates it again")
         return step.to(Action.SKIP, f"it is {status}")
@@ -151,8 +155,8 @@ def _tombstone_steps(key: Step, target: Target) -> Iterator[Step]:
 
 
 def name_by_id(key_id: str) -> str:
-    """Return the name that a gateway gives its key if the usual one is taken."""
-    return f"s3-{key_id}"
+    """Return a name for a revoked key of a gateway that no active key has."""
+    return f"s3-{key_id}{REVOKED_SUFFIX}"
 
 
 def key_file_name(key: str) -> str:

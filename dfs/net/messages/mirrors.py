@@ -262,6 +262,7 @@ class BeginPull(Mutation, frozen=True, array_like=True):
     expected: str
     origin: Origin
     position: Position | None = None
+    is_repair: bool = False  # makes all earlier snapshots suspect
 
 
 @message(0x0C09)
@@ -297,7 +298,6 @@ class FinishPull(Mutation, frozen=True, array_like=True):
     name: str
     missing_count: int = 0
     missing: tuple[MissingEntry, ...] = ()
-    is_repair: bool = False  # makes all earlier snapshots suspect
 
 
 @message(0x0C0C)

@@ -21,6 +21,7 @@ from dfs.master.state.handlers.history_commands import skip_identifiers
 from dfs.mirror import pull
 from dfs.mirror.reader import SourceReader
 from dfs.net import messages as m
+from tests.support.in_process.cluster import MemoryCluster
 
 NAMES = ("a", "b", "c", "d", "é\n")
 SIZES = (0, 1, 100, 100, 5000, 40_000, 300_000)
@@ -29,6 +30,10 @@ ACL = acl.VERSION + b"".join(
     struct.pack("<HHI", *entry)
     for entry in ((1, 7, NO_ID), (2, 5, 1234), (4, 5, NO_ID), (16, 5, NO_ID), (32, 0, NO_ID))
 )
+
+
+def start_cluster(tmp_path_factory):
+    return MemoryCluster(tmp_path_factory.mktemp("site"), chunk_servers=1, replication=1, chunk_size=128 * 1024)
 
 
 class Killed(BaseException):

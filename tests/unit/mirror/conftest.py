@@ -6,18 +6,14 @@ import itertools
 
 import pytest
 
-from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.mirror import Sites
+from tests.support.in_process.mirror import Sites, start_cluster
 
 _numbers = itertools.count()
 
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory):
-    def start():
-        return MemoryCluster(tmp_path_factory.mktemp("site"), chunk_servers=1, replication=1, chunk_size=128 * 1024)
-
-    with start() as source, start() as target:
+    with start_cluster(tmp_path_factory) as source, start_cluster(tmp_path_factory) as target:
         yield source, target
         target.masters[0].state.check_invariants()
 

@@ -18,7 +18,7 @@ from dfs.master.state.queries import differences
 from dfs.master.state.tree import nodes
 from dfs.mirror import PullEvents, attempt, items
 from dfs.net import messages as m
-from tests.support.in_process.mirror import Killed, change_randomly, picture
+from tests.support.in_process.mirror import Killed, Sites, change_randomly, picture, start_cluster
 
 SEEDS = range(int(os.environ.get("SEEDS", "4")))
 
@@ -66,6 +66,21 @@ def test_each_pull_equals_its_source(sites, seed, monkeypatch, caplog):
         if local != before:
             assert picture(sites.target, f"{sites.root}/.snapshot/{result.saved[0]}") == local
     assert not [record for record in caplog.records if record.name.startswith("dfs.mirror")]  # no fallback hid a bug
+
+
+@pytest.mark.long
+def test_clusters_at_level_4_are_mirrored_without_the_later_fields(tmp_path_factory, monkeypatch, caplog):
+    monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", 4)
+    with (
+        start_cluster(tmp_path_factory) as one,
+        start_cluster(tmp_path_factory) as other,
+        one.client() as source,
+        other.client() as target,
+    ):
+        sites = Sites(source, target, "/m")
+        test_each_pull_equals_its_source(sites, 0, monkeypatch, caplog)
+        assert (other.masters[0].state.level, sites.mirror().notices_losses) == (4, False)
+        other.masters[0].state.check_invariants()
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ from dfs.mirror.omissions import LOST_DATA
 from dfs.mirror.site import Site
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
-from tests.support.in_process.mirror import picture, zero_block
+from tests.support.in_process.mirror import Killed, picture, zero_block
 
 pytestmark = pytest.mark.guarantee("One bad entry stops nothing else")
 KIB = 1024
@@ -260,7 +260,34 @@ def test_a_damaged_copy_that_could_not_be_replaced_is_sent_later(sites, clusters
     sites.target_timeout_s = 0.5
     sites.target.quotas.set(sites.root, stored_size=500 * KIB)
     assert pull_partly(sites, errors.QuotaExceeded, verify=True).paths == ["f"]
+    assert sites.target.stat(path).size == 400 * KIB
+    sites.target.quotas.clear(sites.root)
     assert sites.checked(sites.pull()).received_size == 400 * KIB
+
+
+def test_an_interrupted_repair_is_completed_by_a_plain_pull(sites, clusters):
+    path = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f").path
+    sites.mirror()
+    zero_block(clusters[1], sites.target, path)
+    sites.target_timeout_s = 0.5
+    sites.requests.kill_at(2, m.ApplyPull)
+    with pytest.raises(Killed):
+        sites.pull(verify=True)
+    assert sites.checked(sites.pull()).received_size == 100 * KIB
+
+
+def test_the_snapshot_before_a_gap_stays_when_the_entry_is_renamed(sites):
+    source, root = sites.source, sites.root
+    source.put_many({f"{root}/bad": b"bad", f"{root}/log": b"precious"})
+    first = sites.snapshot()
+    for old, new in (None, "bad"), ("log", "log.1"), ("log.1", "log.2"):
+        if old:
+            source.write_at(f"{root}/{old}", 0, b"P")
+            source.rename(f"{root}/{old}", f"{root}/{new}")
+            sites.snapshot()
+        with sites.damaged("bad", new):
+            pull_partly(sites, errors.ChunkCorrupt, retention=Retention(last=1))
+    assert content(sites, f".snapshot/{first}/log") == b"precious"
 
 
 def test_a_rollback_keeps_the_snapshot_before_an_omission(sites):

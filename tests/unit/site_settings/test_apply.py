@@ -305,13 +305,21 @@ def test_the_plan_warns_of_a_schedule_that_shortens_the_history(new, deletes):
     assert any("DELETES" in note for note in step.notes) == deletes
 
 
-def test_revoked_credentials_stay_revoked_although_their_name_was_reused(a, b):
-    choices = [Choice("test", "admin", "made-up-secret")]
+@pytest.mark.parametrize("is_prepared", [False, True])
+@pytest.mark.parametrize("key_id", ["admin", "made-up-secret"], ids=["named as chosen", "named by ID"])
+def test_revoked_credentials_stay_revoked_although_their_name_was_reused(a, b, key_id, is_prepared):
+    choices = [Choice("test", key_id, "made-up-secret")]
     (revoked,) = bind(a.client, "/", choices)
+    name = a.client.keys.get(revoked.key_id).name
     save(a)
-    a.client.keys.revoke("s3-admin")
+    if is_prepared:
+        b.run(ALL)
+    a.client.keys.revoke(name)
     a.run(f"{ALL} --recreate-revoked")
     save(a)
+    if is_prepared:
+        assert f"run: dfs key revoke {name}" in b.run(ALL, code=1).stdout
+        return
     b.run(ALL, ALL)
     bind(b.client, "/", choices)
     assert b.client.keys.get(revoked.key_id).status(0) == "revoked"

@@ -26,7 +26,7 @@ from dfs.paths import shown
 
 @mutation(
     m.BeginPull,
-    since=Since(LEVEL_MIRRORS, drops={"position": LEVEL_PULL_NOTES}),
+    since=Since(LEVEL_MIRRORS, drops={"position": LEVEL_PULL_NOTES, "is_repair": LEVEL_PULL_NOTES}),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -49,6 +49,8 @@ def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
         origin = replace(origin, began_ms=parts.calendar_ms, previous=command.expected)
     else:
         origin = replace(origin, began_ms=interrupted.began_ms, previous=interrupted.previous)
+    for name in origins if command.is_repair else ():
+        parts.snapshots.set_notes(path, name, replace(parts.snapshots.notes(path, name), is_suspect=True))
     return m.PullReply(_record(parts, path, m.PULL_PROGRESS, origin, m.PullNotes(command.position)))
 
 
@@ -114,7 +116,7 @@ def _apply_changes(parts: StateParts, command: m.ApplyPull, stored: Iterator[Pac
 
 @mutation(
     m.FinishPull,
-    since=Since(LEVEL_MIRRORS, refuses=dict.fromkeys(("missing_count", "missing", "is_repair"), LEVEL_PULL_NOTES)),
+    since=Since(LEVEL_MIRRORS, refuses=dict.fromkeys(("missing_count", "missing"), LEVEL_PULL_NOTES)),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -131,10 +133,6 @@ def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:
         raise InvalidArgument("the list of missing entries is too long")
     if command.missing_count:  # no pull may take it for a copy of its original
         origin = replace(origin, snapshot_id=f"{origin.snapshot_id}/{origin.serial}")
-    for name in parts.snapshots.origins(command.path) if command.is_repair else ():
-        parts.snapshots.set_notes(
-            command.path, name, replace(parts.snapshots.notes(command.path, name), is_suspect=True)
-        )
     position = parts.snapshots.notes(command.path, m.PULL_PROGRESS).position
     _record(parts, command.path, command.name, origin, m.PullNotes(position, command.missing_count, command.missing))
     return m.SnapshotReply(parts.snapshots.status(command.path, command.name))
