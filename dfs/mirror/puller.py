@@ -127,6 +127,7 @@ class _Puller:
         self._reader = SourceReader(source.core, rate, self._events.received)
         self._name = f"{source.client.access.cluster}:{source.directory}"
         self._retention, self._max_age_s = RETENTION, MAX_AGE_S
+        self._last_pulled: list[m.IdentifiedSnapshot] = []  # before this pull
         self._overridden = 0  # the serial of the state that `force` was given for
         self._result, self._omissions = PullResult(), Omissions(are_allowed=False)  # of the last attempt
 
@@ -137,7 +138,8 @@ class _Puller:
         newest = self._source_history().complete()[-1]
         known = None
         with suppress(errors.NotFound):
-            known = target.history().origin
+            history = target.history()
+            known, self._last_pulled = history.origin, history.pulled()[-1:]
         if known is None:
             guards.check_not_nested(target)
             target.client.make_directory(target.directory, parents=True, attributes=NewAttributes(drops_xattrs=True))
@@ -149,6 +151,7 @@ class _Puller:
 
     def run(self, *, verify: bool) -> PullResult:
         result = self._result
+        verify = verify or any(it.notes.is_suspect for it in self._last_pulled)  # its repair was interrupted
         source = self._pull()
         unverified: Mapping[str, errors.DfsError] = {}
         if verify:

@@ -78,6 +78,7 @@ def test_clusters_at_level_4_are_mirrored_without_the_later_fields(tmp_path_fact
         other.client() as target,
     ):
         sites = Sites(source, target, "/m")
+        target.touch("/used")  # a new cluster reports the newest level
         test_each_pull_equals_its_source(sites, 0, monkeypatch, caplog)
         assert (other.masters[0].state.level, sites.mirror().notices_losses) == (4, False)
         other.masters[0].state.check_invariants()

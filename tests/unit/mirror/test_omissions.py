@@ -265,12 +265,13 @@ def test_a_damaged_copy_that_could_not_be_replaced_is_sent_later(sites, clusters
     assert sites.checked(sites.pull()).received_size == 400 * KIB
 
 
-def test_an_interrupted_repair_is_completed_by_a_plain_pull(sites, clusters):
+@pytest.mark.parametrize("step", [0, 2])
+def test_an_interrupted_repair_is_completed_by_a_plain_pull(sites, clusters, step):
     path = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f").path
     sites.mirror()
     zero_block(clusters[1], sites.target, path)
     sites.target_timeout_s = 0.5
-    sites.requests.kill_at(2, m.ApplyPull)
+    sites.requests.kill_at(step, m.ApplyPull)
     with pytest.raises(Killed):
         sites.pull(verify=True)
     assert sites.checked(sites.pull()).received_size == 100 * KIB
