@@ -22,9 +22,7 @@ from dfs.mirror.transfer import SLICES_PER_BATCH, Transfer
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 
-SAVED_MAX = (
-    100  # snapshots with local changes, or lost at the source; they never expire, and a cluster's snapshots are limited
-)
+SAVED_MAX = 100  # of each kind of snapshot that never expires, because a cluster's snapshots are limited
 CTIME_AHEAD_MS: Final = 2000  # how far the ctime of a file in a snapshot can be after the snapshot's time
 
 
