@@ -78,7 +78,7 @@ class WriteGuard:
 
     def check(self, command: m.Message) -> None:
         """Raise `ReadOnly`, or `Overloaded` while servers are awaited, if the command is a user's change."""
-        if self._is_open():
+        if self._is_open() or not self._leadership.is_leader:  # a follower hears no server, and refers to the leader
             return
         key_id = b""
         if isinstance(command, AsKey):

@@ -6,12 +6,13 @@ from unittest.mock import patch
 
 import pytest
 
-from dfs.errors import Overloaded, ReadOnly
+from dfs.errors import NotLeader, Overloaded, ReadOnly
 from dfs.ids import new_session_id
 from dfs.master.servers import chunk_report
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from tests.support.in_process.masters import MIB
+from tests.support.sim.cluster.network import call
 from tests.support.sim.cluster.scenarios import restore_newest, simulated, step_wall_clock, wait_for_leader
 
 
@@ -213,3 +214,16 @@ async def test_a_restore_is_writable_without_chunk_servers(cluster):
         server.stop()
     await cluster.step(30)
     await cluster.change(m.MakeDirectory, "/new")
+
+
+@simulated("abc")
+async def test_a_restarted_follower_refers_to_the_leader(cluster):
+    await cluster.put("/old", [MIB])
+    await cluster.step(30)
+    follower = next(it for it in cluster.masters if it is not cluster.leader)
+    follower.stop()
+    await cluster.step(5)
+    follower.start()
+    await cluster.step(2)
+    with pytest.raises(NotLeader):
+        await call(cluster, None, follower.address, m.MakeDirectory(CallId(new_session_id(), 1, 1), "/new"), 5)

@@ -100,7 +100,9 @@ class RollbackGuard:
         servers = [*parts.servers.all()]
         if not servers or last.time_ms <= parts.incarnation_start_ms:  # the operator has chosen a restored state
             return self.is_first_report_due
-        awaited = {server.server_id for server in servers} - replaced_servers(servers, self._view)
+        names = {server.name for server in servers if server.server_id in self._heard}  # a new disk keeps the name
+        awaited = {it.server_id for it in servers if it.server_id in self._heard or it.name not in names}
+        awaited -= replaced_servers(servers, self._view)
         self._is_confirmed = awaited <= self._heard or 2 * len(self._witnesses) > len(awaited)
         return not self._is_confirmed
 
