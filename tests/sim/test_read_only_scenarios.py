@@ -220,6 +220,7 @@ async def test_a_restore_is_writable_without_chunk_servers(cluster):
 async def test_a_restarted_follower_refers_to_the_leader(cluster):
     await cluster.put("/old", [MIB])
     await cluster.step(30)
+    cluster.paused.add("history")  # as in an idle cluster
     follower = next(it for it in cluster.masters if it is not cluster.leader)
     follower.stop()
     await cluster.step(5)

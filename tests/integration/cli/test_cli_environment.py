@@ -153,8 +153,8 @@ def test_suggested_commands_quote_cluster_names(client: DfsClient) -> None:
         client.put("large", f"{path}/large")
     assert pasted(str(refused.value), "dfs quota set .*")[-1] == path
     client.delete(path, recursive=True)
-    assert pasted(dfs("explain", path).stdout, "dfs undelete [^`]*")[2:] == [path]
-    assert pasted(dfs("undelete", f"{path}/file", code=3).stderr, "dfs undelete [^`]*")[2:] == [path]
+    assert pasted(dfs("explain", path).stdout, "dfs undelete [^`]*")[2:4] == [path, "--id"]
+    assert pasted(dfs("undelete", f"{path}/file", code=3).stderr, "dfs undelete [^`]*")[2:4] == [path, "--id"]
     assert pasted(dfs("find", AWKWARD, code=3).stderr, "dfs find -name [^`]*")[3:] == [AWKWARD]
 
 

@@ -89,7 +89,7 @@ def check_healthy(cluster: ClusterUnderTest) -> None:
     assert f"in {len(SIZES)} files, 1 directory\n" in report
     assert len(re.findall(r"State: +(?:alive|late|slow), heartbeat", report)) == 4
     deleted = cluster.run_cli("explain", "/old")
-    assert b"`dfs undelete /old` can restore it until" in deleted.stdout
+    assert re.search(rb"`dfs undelete /old --id \d+` restores it\. The entry expires at", deleted.stdout)
 
 
 def check_metrics(cluster: ClusterUnderTest) -> None:
