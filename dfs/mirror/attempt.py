@@ -14,7 +14,7 @@ from dfs.mirror import plan
 from dfs.mirror.drafts import Drafts
 from dfs.mirror.history import Base, History, original_id
 from dfs.mirror.items import Divider
-from dfs.mirror.omissions import LOST_DATA, Omissions
+from dfs.mirror.omissions import LOST_DATA, Omissions, summary
 from dfs.mirror.reader import SourceReader
 from dfs.mirror.reuse import Matcher
 from dfs.mirror.site import Site
@@ -49,6 +49,8 @@ class Attempt:
         transfer.apply([plan.put_directory("", root), *transfer.divider.drafts.stale])
         if self.damaged:
             transfer.apply(plan.distrust(self.target.differ("", m.PULL_PROGRESS), self.damaged))
+            if omitted:  # a finished repair would make later pulls trust those files
+                raise summary(omitted, "repair", "the next pull verifies the mirror again")
         if self.base is None or not self._apply_changes(transfer, self.base):
             transfer.apply(self._counted(self._planner(transfer, "", "").steps()))
         if (removals := [*self._clear_staging(transfer.divider.drafts)]) or omitted:

@@ -151,15 +151,15 @@ class _Puller:
 
     def run(self, *, verify: bool) -> PullResult:
         result = self._result
-        verify = verify or any(it.notes.is_suspect for it in self._last_pulled)  # its repair was interrupted
+        is_suspect = any(it.notes.is_suspect for it in self._last_pulled)  # a repair has not finished
         source = self._pull()
         unverified: Mapping[str, errors.DfsError] = {}
-        if verify:
+        if verify or is_suspect:
             self._events.verifying()
             check = Verification(self._source, result.source_snapshot, self._target, result.snapshot, self._reader)
             result.differences, unverified = tuple(check.run(self._omissions)), check.unreadable
-            if result.differences:
-                source = self._pull(damaged=frozenset(result.differences))
+            if result.differences or is_suspect:
+                source = self._pull(damaged=frozenset(result.differences or ["."]))
         self._apply_settings(source)
         for path, error in self._omissions.errors.items():
             self._events.omitted(path, error.message)

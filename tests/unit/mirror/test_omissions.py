@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+from unittest import mock
 
 import pytest
 
 from dfs import errors
 from dfs.client.namespace import core_of
 from dfs.health.fsck import classify_chunk
+from dfs.master.state.handlers import mirror_editor
 from dfs.mirror import PullEvents, Retention, promote, pull
 from dfs.mirror.omissions import LOST_DATA
 from dfs.mirror.site import Site
@@ -274,7 +276,24 @@ def test_an_interrupted_repair_is_completed_by_a_plain_pull(sites, clusters, ste
     sites.requests.kill_at(step, m.ApplyPull)
     with pytest.raises(Killed):
         sites.pull(verify=True)
-    assert sites.checked(sites.pull()).received_size == 100 * KIB
+    events = Events()
+    events.verifying = mock.Mock(side_effect=Killed)
+    with pytest.raises(Killed):
+        sites.pull(events=events)
+    assert sites.checked(sites.pull()).received_size + events.size >= 100 * KIB
+    assert not sites.pull(events=events).is_new
+
+
+def test_a_repair_that_cannot_mark_a_damaged_file_is_repeated(sites, clusters, monkeypatch):
+    path = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f").path
+    sites.mirror()
+    zero_block(clusters[1], sites.target, path)
+    sites.target_timeout_s = 0.5
+    with monkeypatch.context() as patched:
+        patched.setattr(mirror_editor, "require_extents", mock.Mock(side_effect=errors.LimitExceeded("too many")))
+        with pytest.raises(errors.LimitExceeded, match="cannot repair 'f'"):
+            sites.pull(verify=True)
+    assert sites.checked(sites.pull()).differences == ("f",)
 
 
 def test_the_snapshot_before_a_gap_stays_when_the_entry_is_renamed(sites):

@@ -51,7 +51,10 @@ def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
         origin = replace(origin, began_ms=interrupted.began_ms, previous=interrupted.previous)
     for name in origins if command.is_repair else ():
         parts.snapshots.set_notes(path, name, replace(parts.snapshots.notes(path, name), is_suspect=True))
-    return m.PullReply(_record(parts, path, m.PULL_PROGRESS, origin, m.PullNotes(command.position)))
+    last = max(origins.keys() - {m.PULL_PROGRESS}, key=lambda name: origins[name].serial, default="")
+    is_suspect = bool(last) and parts.snapshots.notes(path, last).is_suspect and not command.is_repair
+    notes = m.PullNotes(command.position, is_suspect=is_suspect)  # only a finished repair ends the suspicion
+    return m.PullReply(_record(parts, path, m.PULL_PROGRESS, origin, notes))
 
 
 def _shared_files(command: m.ApplyPull) -> Sequence[str]:
@@ -133,8 +136,9 @@ def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:
         raise InvalidArgument("the list of missing entries is too long")
     if command.missing_count:  # no pull may take it for a copy of its original
         origin = replace(origin, snapshot_id=f"{origin.snapshot_id}/{origin.serial}")
-    position = parts.snapshots.notes(command.path, m.PULL_PROGRESS).position
-    _record(parts, command.path, command.name, origin, m.PullNotes(position, command.missing_count, command.missing))
+    notes = parts.snapshots.notes(command.path, m.PULL_PROGRESS)
+    notes = replace(notes, missing_count=command.missing_count, missing=command.missing)
+    _record(parts, command.path, command.name, origin, notes)
     return m.SnapshotReply(parts.snapshots.status(command.path, command.name))
 
 
