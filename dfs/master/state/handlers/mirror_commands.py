@@ -18,7 +18,7 @@ from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
-from dfs.master.state.queries.mirrors import mirror_status
+from dfs.master.state.queries.mirrors import last_pulled, mirror_status
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, FileFailure, NewExtent
 from dfs.paths import shown
@@ -51,7 +51,7 @@ def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
         origin = replace(origin, began_ms=interrupted.began_ms, previous=interrupted.previous)
     for name in origins if command.is_repair else ():
         parts.snapshots.set_notes(path, name, replace(parts.snapshots.notes(path, name), is_suspect=True))
-    last = max(origins.keys() - {m.PULL_PROGRESS}, key=lambda name: origins[name].serial, default="")
+    last = last_pulled(origins)
     is_suspect = bool(last) and parts.snapshots.notes(path, last).is_suspect and not command.is_repair
     notes = m.PullNotes(command.position, is_suspect=is_suspect)  # only a finished repair ends the suspicion
     return m.PullReply(_record(parts, path, m.PULL_PROGRESS, origin, notes))
