@@ -110,18 +110,17 @@ class WriteGuard:
     def _is_state_missing(self) -> bool:
         """As `GetClusterStatusReply.is_state_missing`, without the cost of a status."""
         parts = self._state.parts
-        if parts.writers.is_imported or parts.history.floor_ms:
+        if parts.is_start_decided:
             return False
         if self._reports.stray_count - self._reports.orphan_count > len(parts.chunks):
             return True
         return self._history.has_foreign_marks or (parts.is_untouched and self._backups.status().foreign is not None)
 
     def _awaits_servers(self) -> bool:
-        """A state can be wrong only after all masters were stopped. One server knows whether it went back in time."""
+        """Whether the chunk servers have yet to rule out a rollback or an empty start."""
         parts, history = self._state.parts, self._history
         if not parts.is_untouched:
             return history.is_unconfirmed
-        is_decided = parts.writers.is_imported or parts.history.floor_ms
-        if is_decided or history.heard_count >= len(self._config.chunk_servers):
+        if parts.is_start_decided or history.heard_count >= len(self._config.chunk_servers):
             return False
         return history.is_first_report_due or self._view.is_new_leader(self._clock.monotonic())

@@ -114,7 +114,7 @@ class RollbackGuard:
     def has_foreign_marks(self) -> bool:
         """Whether the chunk servers have served a state that these masters lack, although nobody has replaced it."""
         parts = self._state.parts
-        if parts.writers.is_imported or parts.history.floor_ms or self.rollback is not None:
+        if parts.is_start_decided or self.rollback is not None:
             return False
         if parts.is_untouched:
             return self.has_seen_mark

@@ -226,6 +226,11 @@ class StateParts:
         return self.namespace.next_id == self.lineage.first_id
 
     @property
+    def is_start_decided(self) -> bool:
+        """Whether the state was imported or accepted, or has a long history, and so is no accidental empty start."""
+        return self.writers.is_imported or bool(self.history.floor_ms)
+
+    @property
     def balance(self) -> tuple[int, int]:
         """The balancer's mode and threshold, as set by `SetBalance`."""
         return self.balance_mode, self.balance_threshold_ppm
