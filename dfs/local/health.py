@@ -189,6 +189,8 @@ def pending_healing(cluster: GetClusterStatusReply, stopped: Collection[str]) ->
     healing = cluster.healing
     if not healing.is_surveyed:
         return "the leader has not scanned the chunk map"
+    if not cluster.protection.is_current:
+        return "the leader has not assessed the erasure groups"
     has_room = sum(server.state == "alive" for server in cluster.servers) >= cluster.replication
     # An erasure group without a free server stays degraded. The leader finds that out after `repair_after`.
     is_degraded = bool(cluster.erasure.degraded_count)

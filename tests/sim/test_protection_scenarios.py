@@ -13,6 +13,7 @@ from dfs.health.diagnosis import diagnose
 from dfs.health.fsck import classify_chunk, promised_racks
 from dfs.health.observation import Observation
 from dfs.ids import id_text
+from dfs.local.health import pending_healing
 from dfs.master.compaction.compactor import SALVAGE_RETRY_S, Compactor
 from dfs.master.erasure.plan import Job, PlannedGroup
 from dfs.master.healing.group_layout import GroupLocations
@@ -20,6 +21,7 @@ from dfs.master.state import file_extents
 from dfs.master.state.commands import HoldFile
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
+from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.disk import BLOCKS
 from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, simulated, wait_until
 from tests.support.sim.cluster.servers import SimServer
@@ -64,6 +66,26 @@ async def test_lost_members_are_replicated_until_their_machine_is_replaced(clust
         cluster.add_server(server.rack, server.number)
     await cluster.settle(lambda: stored_count(cluster, group) != 6 or codes(cluster))
     assert tolerances(cluster, group.data) == {(2, 1)}
+
+
+@pytest.mark.parametrize("late_task", ["groups", "repair"])
+def test_a_cluster_is_not_settled_before_its_groups_are_repaired(late_task):
+    async def scenario(cluster):
+        group, lost = await convert(cluster, "4+2", 4), cluster.servers[0]
+
+        def is_settled():
+            return pending_healing(cluster.master.cluster_status.current(), {lost.name}) is None
+
+        cluster.paused.add(late_task)
+        lost.destroy()
+        for _ in range(round(cluster.config.dead_after_s) + 5):
+            await cluster.step()
+            assert not is_settled()
+        cluster.paused.clear()
+        await wait_until(cluster, is_settled)
+        assert tolerances(cluster, group.data) == {(2, 1)}
+
+    SimCluster("aabbcc").run(scenario)
 
 
 @simulated("aabbcc")

@@ -128,7 +128,8 @@ class GroupRepairTask:
                 survey.take(shape)
             busy_s += self._clock.monotonic() - begun_s
             await asyncio.sleep(0)
-        self._monitor.groups, self._surveyed_servers, self._surveyed_version = survey, servers, version
+        self._monitor.set_groups(survey)
+        self._surveyed_servers, self._surveyed_version = servers, version
         self._not_before_s = self._clock.monotonic() + min(PAUSE_MAX_S, PAUSE_FACTOR * busy_s)
         return survey
 

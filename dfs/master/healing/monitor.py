@@ -55,7 +55,8 @@ class ReplicationMonitor:
         self.reset()
 
     def reset(self) -> None:
-        self.survey: Survey | None = None
+        self.survey: Survey | None = None  # of all chunks
+        self._replicated: Survey | None = None  # the same without the totals of `groups`
         self.groups: GroupSurvey | None = None  # None before this leader's first survey
         self.flows: Mapping[ServerId, Sequence[ServerId]] = {}
         self._backlog: dict[Bucket, dict[ChunkHandle, None]] = {}
@@ -75,6 +76,12 @@ class ReplicationMonitor:
     @property
     def are_groups_assessed(self) -> bool:
         return self.groups is not None or not self._state.parts.chunks.groups
+
+    def set_groups(self, groups: GroupSurvey) -> None:
+        """Adopt a new survey of the erasure groups, and update the totals at once so that a status is consistent."""
+        self.groups = groups
+        if self._replicated is not None:
+            self.survey = self._replicated.plus(groups.totals)
 
     def coded_tallies(self) -> list[Tally]:
         return [] if self.groups is None else list(self.groups.tallies())
@@ -149,6 +156,9 @@ class ReplicationMonitor:
             await asyncio.sleep(0)
         self._count_damaged(survey)
         self._count_coded(survey)
+        self._replicated = survey
+        if self.groups is not None:
+            survey = survey.plus(self.groups.totals)
         self.survey = survey
         self._not_before_s = self.clock.monotonic() + PAUSE_FACTOR * busy_s
         if self._is_scan_due(survey, in_progress):
@@ -156,9 +166,7 @@ class ReplicationMonitor:
         return survey
 
     def _count_coded(self, survey: Survey) -> None:
-        """Add the erasure groups. A live server is not drained until their trims have taken all its members."""
-        if self.groups is not None:
-            survey.add(self.groups.totals)
+        """Count the members of erasure groups by server. A live one is not drained until all are trimmed from it."""
         for row in self._state.parts.chunks.coded_sets():
             servers = survey.server_set.members_of(row.servers)
             for server in servers:

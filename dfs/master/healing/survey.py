@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from dfs.ids import ServerId
@@ -163,16 +163,19 @@ class Survey:
         left[0] += count
         left[1] += size
 
-    def add(self, groups: Survey) -> None:
-        """Add the totals of the erasure groups, whose work is queued elsewhere."""
-        self.waiting = [own + added for own, added in zip(self.waiting, groups.waiting, strict=True)]
-        self.waiting_size += groups.waiting_size
-        self.single_size += groups.single_size
-        self.deferred_count += groups.deferred_count
-        self.blocked_count += groups.blocked_count
-        self.surplus_count += groups.surplus_count
-        self.misplaced_count += groups.misplaced_count
-        self.is_repairing_groups = groups.is_repairing_groups
+    def plus(self, groups: Survey) -> Survey:
+        """Return these totals with those of the erasure groups, whose work is queued elsewhere."""
+        return replace(
+            self,
+            waiting=[own + added for own, added in zip(self.waiting, groups.waiting, strict=True)],
+            waiting_size=self.waiting_size + groups.waiting_size,
+            single_size=self.single_size + groups.single_size,
+            deferred_count=self.deferred_count + groups.deferred_count,
+            blocked_count=self.blocked_count + groups.blocked_count,
+            surplus_count=self.surplus_count + groups.surplus_count,
+            misplaced_count=self.misplaced_count + groups.misplaced_count,
+            is_repairing_groups=groups.is_repairing_groups,
+        )
 
     def take(self, row: ReplicaSet) -> None:
         """Add to the totals a group of chunks that have the same servers and replication factor."""

@@ -91,7 +91,6 @@ def test_a_chunk_is_missing_only_if_it_cannot_be_decoded(tmp_path, monkeypatch):
             admin.servers.maintain(name, 3600)
         cluster.kill(homes[0])
         operator.lose(homes[1], losses=0)
-        cluster.wait_settled()
         operator.fsck("--verify", missing_chunks=0, bad_file_count=4, verified_replicas=4)
         with admin.as_key(admin.keys.create("reader", "/d", "read,list")) as keyed:
             report = operator.run("fsck /d", keyed)
