@@ -37,6 +37,7 @@ class Code(enum.Enum):
     # metadata
     ROLLED_BACK = "rolled_back", "state", _FAIL, _DEGRADED
     STATE_MISSING = "state_missing", "state", _FAIL, _DEGRADED
+    STATE_UNCONFIRMED = "state_unconfirmed", "state", _FAIL, _DEGRADED
     MASTERS_EMPTY = "masters_empty", "state", _FAIL, _DEGRADED
     NEWER_COPY_KEPT = "newer_copy_kept", "state", _WARN, _NOTE
     STRAY_REPLICAS = "stray_replicas", "state", _WARN, _NOTE

@@ -29,6 +29,7 @@ STATUS_EXPLAINS: Final = (
     _METADATA
     | _NETWORK
     | {
+        Code.STATE_UNCONFIRMED,
         Code.MASTERS_EMPTY,
         Code.MASTER_STATE_DIFFERS,
         Code.CHECKSUMS_DISPUTED,
@@ -83,6 +84,7 @@ MASTER_EXPORTS: Final = frozenset(
 
 # The leader also exports these, which need no reply from another master.
 LEADER_EXPORTS: Final = (_METADATA | _HEARTBEAT | _NETWORK | _UNREADABLE) | {
+    Code.STATE_UNCONFIRMED,
     Code.NEWER_COPY_KEPT,
     Code.STRAY_REPLICAS,
     Code.BACKUP_DISABLED,

@@ -7,6 +7,9 @@ from unittest.mock import patch
 import pytest
 
 from dfs.errors import NotLeader, Overloaded, ReadOnly
+from dfs.health.codes import Code
+from dfs.health.diagnosis import diagnose
+from dfs.health.observation import Observation
 from dfs.ids import new_session_id
 from dfs.master.servers import chunk_report
 from dfs.net import messages as m
@@ -141,15 +144,22 @@ async def roll_back_without_servers(cluster, clock_error_s=0):
     step_wall_clock(cluster, -clock_error_s)
 
 
+async def metadata_findings(cluster):
+    findings = diagnose(Observation(cluster=await cluster.ask(m.GetClusterStatus()))).findings
+    return [it.code for it in findings if it.topic == "state"]
+
+
 async def waits_for(cluster, witness):
     for _ in range(3):  # also under the following leaders
         await cluster.step(60)
+        assert await metadata_findings(cluster) == [Code.STATE_UNCONFIRMED]
         with pytest.raises(Overloaded, match="dfs admin accept-rollback"):
             await cluster.change(m.MakeDirectory, "/new")
         cluster.elect()
     witness.start()
     with pytest.raises(ReadOnly, match="went back in time"):
         await cluster.change(m.MakeDirectory, "/new")
+    assert await metadata_findings(cluster) == [Code.ROLLED_BACK]
 
 
 @simulated("abc")
@@ -175,6 +185,7 @@ async def test_an_administrator_ends_the_wait_for_lost_servers(cluster):
     await roll_back_without_servers(cluster)
     await cluster.step(30)
     assert (await cluster.ask(m.AcceptRollback())).was_unconfirmed
+    assert await metadata_findings(cluster) == []
     for name in "/one", "/two":
         await cluster.change(m.MakeDirectory, name)
         await cluster.step(3)

@@ -95,6 +95,7 @@ class ClusterStatusReporter:
             has_foreign_mark=self._history.has_foreign_marks,
             is_start_accepted=bool(state.parts.history.floor_ms),
             orphan_count=self._reports.orphan_count,
+            is_unconfirmed=self._history.is_unconfirmed,
             protection=protection_status(
                 state.parts, self._monitor.server_set(), replicated, groups, self._config.replication
             ),

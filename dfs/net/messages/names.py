@@ -70,6 +70,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     has_foreign_mark: bool = False  # no file was ever created, but a chunk server has served masters that had some
     is_start_accepted: bool = False  # an administrator has decided to keep this state, or it has a long history
     orphan_count: int = 0  # the part of `stray_count` that this state has deleted or abandoned while a server was away
+    is_unconfirmed: bool = False  # changes wait until the chunk servers have ruled out a rollback of the masters
 
     @property
     def is_state_missing(self) -> bool:
