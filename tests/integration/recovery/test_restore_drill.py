@@ -14,7 +14,7 @@ from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.deployment.guide import blocks
 from tests.support.in_process.site import public_policy
 from tests.support.mount.fuse_mounts import require_permission, why_not_mountable
-from tests.support.restore.methods import BACKUPS, METHODS, confirmed
+from tests.support.restore.methods import BACKUPS, METHODS, SETTINGS
 from tests.support.restore.samples import PART, complete, fill, observe
 from tests.support.restore.sites import create_serve_directory, memory_site, served_site
 
@@ -87,12 +87,9 @@ def test_a_method_restores_what_the_table_says(source, tmp_path, name):
     require(*programs)
     cells = table()[name]
     with method(source.site, tmp_path.resolve()) as target:
-        check(source, target, cells, with_settings=name == "Mirror")  # the failover applies them
-        if name == "`dfs sync`":  # the settings do not depend on the method
-            save, apply = blocks("settings", BACKUPS)
-            source.site.run(*save)
-            shutil.copy(source.site.folder / "site.json", target.folder)
-            target.run("dfs mkdir /settings", *confirmed(apply))  # the mirror's test gives the source that directory
+        check(source, target, cells, with_settings=False)
+        if name in SETTINGS:
+            SETTINGS[name](source.site, target)
             check(source, target, cells, with_settings=True)
         completed = complete(target, "observer.key", "unfinished", source.upload_id)
         assert completed == (PART if cells["Unfinished uploads"] == "yes" else None)

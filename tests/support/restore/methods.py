@@ -45,9 +45,20 @@ def mirror(source, scratch):
         for name in "mirror.key", "mirror-settings.key":
             shutil.copy(source.folder / name, target.folder)
         target.run(*at_target, *pull_settings)
-        for lines in blocks("fail-over"):
-            target.run(*confirmed(lines))
+        target.run(*blocks("fail-over")[0])
         yield target
+
+
+def finish_failover(_source, target):
+    for lines in blocks("fail-over")[1:]:
+        target.run(*confirmed(lines))
+
+
+def copy_settings(source, target):
+    save, apply = blocks("settings", BACKUPS)
+    source.run(*save)
+    shutil.copy(source.folder / "site.json", target.folder)
+    target.run("dfs mkdir /settings", *confirmed(apply))  # the mirror's test gives the source that directory
 
 
 @contextmanager
@@ -107,7 +118,7 @@ def rclone_on_a_mount(source, scratch):
         source.client.put(b"a part", "/projects/later/.s3-uploads/00001", parents=True)
         source.shell(*later, environ=environment())
         target.shell(*restore, *move, environ=environment())
-        assert target.client.exists("/projects/later/file")
+        assert [it.path for it in target.client.list("/projects/later")] == ["file"]
         yield target
 
 
@@ -133,3 +144,5 @@ METHODS = {
     "rclone through S3": (rclone_through_s3, ("rclone",)),
     "Archive": (archive, ("tar",)),
 }
+# How the settings follow. `copy_settings` does not depend on the method, so one suffices.
+SETTINGS = {"Mirror": finish_failover, "`dfs sync`": copy_settings}

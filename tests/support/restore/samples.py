@@ -12,6 +12,7 @@ import os
 import re
 import stat
 import struct
+from collections import defaultdict
 from contextlib import suppress
 
 from dfs.net.parts import BUCKET_XATTRS
@@ -117,7 +118,11 @@ def observe(site, upload_id) -> dict[str, list]:
     """Return the values of the samples for each row of the table. That of a missing sample is None."""
     if not (site.folder / "observer.key").exists():
         site.run(f"dfs key create observer-{os.urandom(4).hex()} --path / --rights read,list,write -o observer.key")
-    return _observe_files(site) | _observe_objects(site, upload_id) | _observe_cluster(site)
+    found = defaultdict(list)
+    for rows in _observe_files(site), _observe_objects(site, upload_id), _observe_cluster(site):
+        for row, values in rows.items():
+            found[row] += values
+    return found
 
 
 def _observe_files(site):
@@ -175,6 +180,7 @@ def _observe_objects(site, upload_id):
     stored = [name for name, _ in xattrs if name.startswith(BUCKET_XATTRS)]
     parts = get(f"/unfinished?uploadId={upload_id}")
     return {
+        "Content": [get(f"/{key}") for key in (*heads, "plain", "large", "sparse")],
         "S3 headers and user metadata": [it.get(name) for it in heads.values() for name in HEADERS],
         "S3 tags": [re.findall(b"<Tag>.*</Tag>", get(f"/{key}?tagging") or b"") or None for key in heads],
         "ETags of single-part objects": [heads["cv.html"].get("etag")],
