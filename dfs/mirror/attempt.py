@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -36,18 +36,18 @@ class Attempt:
     history: History
     wanted: m.IdentifiedSnapshot
     base: Base | None
-    damaged: Collection[str]
+    damaged: Container[str] | None  # the paths to replace, if this is a repair
     position: m.Position | None  # of the source, when it had `wanted`
     omissions: Omissions
     on_saved: Callable[[str], None]
     change_count: int = 0
 
     def run(self, origin: m.Origin) -> str:
-        """Return the name of the new snapshot, or of the last one if that lacks the same entries."""
+        """Return the name of the new snapshot, or of the last one if that is partial or suspect in the same way."""
         _, root = self.source.differ("", self.wanted.status.name).roots()
         transfer, omitted = self._transfer(self._begin(origin)), self.omissions.errors
         transfer.apply([plan.put_directory("", root), *transfer.divider.drafts.stale])
-        if self.damaged:
+        if self.damaged is not None:
             transfer.apply(plan.distrust(self.target.differ("", m.PULL_PROGRESS), self.damaged))
             if omitted:  # a finished repair would make later pulls trust those files
                 raise summary(omitted, "repair", "the next pull verifies the mirror again")
@@ -60,11 +60,12 @@ class Attempt:
         if not omitted and _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
             raise Conflict(f"the copy of {paths.shown(root.path)} has other totals than its original; report this bug")
         self.omissions.inherit(self.wanted.notes)
-        if omitted and (same := self._equal_copy()):
+        if (omitted or self.history.is_suspect) and (same := self._equal_copy(origin.source)):
             self.target.client.snapshots.remove(self.target.directory, m.PULL_PROGRESS)
             return same
         directory, name = self.target.directory, self.target.history().free_name(self.wanted.status.name)
-        notes = (self.omissions.count, self.omissions.recorded()) if self.target.takes_notes else ()
+        is_repair = self.damaged is not None
+        notes = (self.omissions.count, self.omissions.recorded(), is_repair) if self.target.takes_notes else ()
         self.target.core.change(
             lambda call: m.FinishPull(call, directory, transfer.serial, name, *notes), m.SnapshotReply
         )
@@ -80,11 +81,11 @@ class Attempt:
         elif (staging := self.target.status(m.PULL_PROGRESS, drafts.directory)) is not None:
             yield from plan.remove(differ, drafts.directory, staging)
 
-    def _equal_copy(self) -> str:
+    def _equal_copy(self, source: str) -> str:
         """Return the name of the last pulled snapshot if this attempt has added nothing to it."""
-        for last in self.history.pulled()[-1:]:
+        for last in self.history.pulled()[-1:] if self.damaged is None else ():
             origin, is_repeated = last.origin, original_id(last) == self.wanted.snapshot_id
-            is_alike = origin is not None and not origin.is_promoted and not self.damaged
+            is_alike = origin is not None and origin.source == source and not origin.is_promoted
             if is_repeated and is_alike and last.notes.missing_count == self.omissions.count:
                 return "" if self.target.differs(last.status.name, m.PULL_PROGRESS) else last.status.name
         return ""
@@ -101,8 +102,7 @@ class Attempt:
         directory, serial = target.directory, 0 if known is None else known.serial
 
         def begin(expected: str) -> int:
-            notes = (self.position, bool(self.damaged)) if target.takes_notes else ()
-            fields = directory, serial, expected, origin, *notes
+            fields = directory, serial, expected, origin, self.position if target.takes_notes else None
             return target.core.change(lambda call: m.BeginPull(call, *fields), m.PullReply).serial
 
         unchanged = [
@@ -166,7 +166,7 @@ class Attempt:
             target=self.target.differ(target_base, m.PULL_PROGRESS),
             staging=transfer.divider.drafts.directory,
             base_name=target_base,
-            damaged=self.damaged,
+            damaged=self.damaged or (),
         )
 
     def _counted(self, steps: Iterable[plan.Step]) -> Iterator[plan.Step]:

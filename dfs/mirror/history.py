@@ -64,6 +64,12 @@ class History:
         return None if latest is None else latest.origin
 
     @property
+    def is_suspect(self) -> bool:
+        """Whether a verification has found damage, and no repair has finished since."""
+        latest = self.latest
+        return latest is not None and latest.notes.is_suspect
+
+    @property
     def unfinished_id(self) -> str | None:
         latest = self.latest
         return latest.snapshot_id if latest is not None and latest.status.name == m.PULL_PROGRESS else None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +20,7 @@ from dfs.mirror import guards
 from dfs.mirror.attempt import SAVED_MAX, Attempt
 from dfs.mirror.history import History, taken_ms
 from dfs.mirror.omissions import Omissions, summary
+from dfs.mirror.plan import prefixes
 from dfs.mirror.reader import SourceReader
 from dfs.mirror.site import Site
 from dfs.mirror.verification import Verification
@@ -121,13 +122,24 @@ def _keep_request(directory: str, name: str, new_name: str, call: CallId) -> m.K
     return m.KeepPulled(call, directory, name, new_name)
 
 
+@dataclass(frozen=True, slots=True)
+class _Damage:
+    """The files that a repair replaces. Damage that was found earlier may be at or below any `unverified` path."""
+
+    differing: frozenset[str]
+    unverified: frozenset[str]
+
+    def __contains__(self, path: object) -> bool:
+        return path in self.differing or not self.unverified.isdisjoint(prefixes(str(path)))
+
+
 class _Puller:
     def __init__(self, source: Site, target: Site, rate: int, events: PullEvents | None) -> None:
         self._source, self._target, self._events = source, target, events or PullEvents()
         self._reader = SourceReader(source.core, rate, self._events.received)
         self._name = f"{source.client.access.cluster}:{source.directory}"
         self._retention, self._max_age_s = RETENTION, MAX_AGE_S
-        self._last_pulled: list[m.IdentifiedSnapshot] = []  # before this pull
+        self._was_suspect = False  # before this pull
         self._overridden = 0  # the serial of the state that `force` was given for
         self._result, self._omissions = PullResult(), Omissions(are_allowed=False)  # of the last attempt
 
@@ -139,7 +151,7 @@ class _Puller:
         known = None
         with suppress(errors.NotFound):
             history = target.history()
-            known, self._last_pulled = history.origin, history.pulled()[-1:]
+            known, self._was_suspect = history.origin, history.is_suspect
         if known is None:
             guards.check_not_nested(target)
             target.client.make_directory(target.directory, parents=True, attributes=NewAttributes(drops_xattrs=True))
@@ -151,15 +163,18 @@ class _Puller:
 
     def run(self, *, verify: bool) -> PullResult:
         result = self._result
-        is_suspect = any(it.notes.is_suspect for it in self._last_pulled)  # a repair has not finished
         source = self._pull()
         unverified: Mapping[str, errors.DfsError] = {}
-        if verify or is_suspect:
-            self._events.verifying()
-            check = Verification(self._source, result.source_snapshot, self._target, result.snapshot, self._reader)
-            result.differences, unverified = tuple(check.run(self._omissions)), check.unreadable
-            if result.differences or is_suspect:
-                source = self._pull(damaged=frozenset(result.differences or ["."]))
+        try:
+            if verify or self._was_suspect:
+                unverified = self._verify()
+            if result.differences or self._was_suspect:
+                skipped = {*unverified, *self._omissions.errors} if self._was_suspect else set()
+                source = self._pull(_Damage(frozenset(result.differences), frozenset(skipped)))
+        except errors.DfsError:
+            with suppress(errors.DfsError):
+                self._apply_settings(source)  # or a repair that keeps failing would stop retention
+            raise
         self._apply_settings(source)
         for path, error in self._omissions.errors.items():
             self._events.omitted(path, error.message)
@@ -170,6 +185,21 @@ class _Puller:
         if unverified:
             raise summary(unverified, "verify", f"all other entries were compared{repaired}")
         return result
+
+    def _verify(self) -> Mapping[str, errors.DfsError]:
+        """Set the result's differences, and return the files that the source cannot read."""
+        result, target = self._result, self._target
+
+        def make_suspect() -> None:
+            if target.takes_notes:
+                target.core.change(
+                    lambda call: m.SetMirror(call, target.directory, is_suspect=True), m.ListMirrorsReply
+                )
+
+        self._events.verifying()
+        check = Verification(self._source, result.source_snapshot, target, result.snapshot, self._reader, make_suspect)
+        result.differences = tuple(check.run(self._omissions))
+        return check.unreadable
 
     def _source_history(self) -> History:
         history, directory = self._source.history(), self._source.directory
@@ -192,7 +222,7 @@ class _Puller:
                 )
         return history
 
-    def _pull(self, damaged: Collection[str] = ()) -> History:
+    def _pull(self, damaged: _Damage | None = None) -> History:
         """Pull the newest snapshot, after any stages. Return the source's snapshots."""
         result, uses_base, staged = self._result, not damaged, set[str]()
         for number in count():

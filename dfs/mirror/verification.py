@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 
 from dfs import paths
@@ -26,29 +26,42 @@ from dfs.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
 
 
 class Verification:
-    """Small files are compared byte by byte, and others by CRC32C, for which the source sends only partial chunks."""
+    """Small files are compared byte by byte, and others by CRC32C, for which the source sends only partial chunks.
 
-    def __init__(self, source: Site, original: str, target: Site, copy: str, reader: SourceReader) -> None:
-        self._source, self._target, self._reader = source, target, reader
+    `on_damage` is called at the first difference, because the rest of the comparison may be interrupted.
+    """
+
+    def __init__(
+        self, source: Site, original: str, target: Site, copy: str, reader: SourceReader, on_damage: Callable[[], None]
+    ) -> None:
+        self._source, self._target, self._reader, self._on_damage = source, target, reader, on_damage
         self._original, self._copy = source.differ("", original), target.differ("", copy)
-        self._found: list[str] = []
+        self._found: set[str] = set()
         self._lost_chunks: set[str] = set()  # the handles of those that could not be read at the target
         self.unreadable: dict[str, DfsError] = {}  # the files that the source has lost
 
     def run(self, omitted: Omissions) -> list[str]:
         """Return the sorted relative paths that differ, or that use a chunk which the target has lost."""
         if _facts(self._original.roots()[1]) != _facts(self._copy.roots()[1]):
-            self._found.append(".")
+            self._record(".")
         size_max = min(PACKED_FILE_SIZE_MAX, self._reader.slice_size)
         for group in grouped(
             self._compare_entries(omitted), lambda file: (1, file[1].size), (LOCATE_FILES_MAX, PACK_SIZE)
         ):
             lost = {path[len(self._copy.new) + 1 :] for path in self._without_replicas(dict(group))}
-            self._found += lost
+            self._record(*lost)
             files = [(path, status) for path, status in group if path not in lost]
             self._compare_small({path: status for path, status in files if status.size <= size_max})
-            self._found += [path for path, it in files if it.size > size_max and not self._has_checksum(path, it)]
-        return sorted({*self._found, *self._in_damaged_chunks()})
+            for path, status in files:
+                if status.size > size_max and not self._has_checksum(path, status):
+                    self._record(path)
+        self._record(*self._in_damaged_chunks())
+        return sorted(self._found)
+
+    def _record(self, *differing: str) -> None:
+        if differing and not self._found:
+            self._on_damage()
+        self._found.update(differing)
 
     def _compare_entries(self, omitted: Omissions) -> Iterator[tuple[str, FileStatus]]:
         """Compare names, attributes and hard links; yield the files whose content remains to be compared."""
@@ -58,7 +71,7 @@ class Verification:
             if omitted.errors and ("/".join(names) in omitted or names[0].startswith(STAGING_PREFIX)):
                 continue
             if [(_facts(it[2]), it[3]) for it in others] != [(_facts(status), first_name)]:
-                self._found.append("/".join(names))
+                self._record("/".join(names))
             elif status.extent_count:
                 yield "/".join(names), status
 
@@ -73,12 +86,12 @@ class Verification:
             elif isinstance(original, DfsError):
                 self._record_unreadable(path, original)
             elif copy != original:
-                self._found.append(path)
+                self._record(path)
 
     def _record_loss(self, path: str, error: DfsError) -> None:
         if not isinstance(error, LOST_DATA):
             raise error
-        self._found.append(path)
+        self._record(path)
         self._lost_chunks.add(error.details.get("handle", ""))
 
     def _record_unreadable(self, path: str, error: DfsError) -> None:

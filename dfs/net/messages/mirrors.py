@@ -262,7 +262,6 @@ class BeginPull(Mutation, frozen=True, array_like=True):
     expected: str
     origin: Origin
     position: Position | None = None
-    is_repair: bool = False  # makes all earlier snapshots suspect
 
 
 @message(0x0C09)
@@ -298,6 +297,7 @@ class FinishPull(Mutation, frozen=True, array_like=True):
     name: str
     missing_count: int = 0
     missing: tuple[MissingEntry, ...] = ()
+    is_repair: bool = False  # every file has been verified or marked for replacement, so the snapshot is not suspect
 
 
 @message(0x0C0C)
@@ -308,6 +308,7 @@ class SetMirror(Mutation, frozen=True, array_like=True):
     retention: Retention | None = None
     max_age_s: int = 0
     promote: bool = False
+    is_suspect: bool = False  # makes all snapshots suspect, and those that follow until a repair
 
 
 @message(0x0C0D)

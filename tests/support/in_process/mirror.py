@@ -15,10 +15,13 @@ from dfs.client import DfsClient, Kind, NewAttributes
 from dfs.client.core import Core
 from dfs.client.namespace import core_of
 from dfs.client.rpc.interceptors import Interceptor
+from dfs.clock import NOW
 from dfs.master.state.cluster.lineage import SKIP_MIN
 from dfs.master.state.commands import SkipIdentifiers
+from dfs.master.state.handlers import mirror_editor
 from dfs.master.state.handlers.history_commands import skip_identifiers
 from dfs.mirror import pull
+from dfs.mirror.omissions import LOST_DATA
 from dfs.mirror.reader import SourceReader
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
@@ -79,7 +82,8 @@ class Sites:
 
     def __init__(self, source, target, root, clusters=()):
         self.source, self.target, self.root, self.clusters = source, target, root, clusters
-        self.timeout_s = self.target_timeout_s = 30  # of a pull's clients
+        self.timeout_s = 30  # of a pull's source client
+        self._awaits_repair = True
         self.key = source.keys.create(root[1:], root, "read,list")
         self.requests = Requests()
         self._numbers = itertools.count(1000)
@@ -126,6 +130,13 @@ class Sites:
         with mock.patch.multiple(SourceReader, read_files=files, read_ranges=ranges):
             yield
 
+    def zero_block(self, site, path):
+        """Overwrite the beginning of a file on the only chunk server of `site`, which is `source` or `target`."""
+        extent = core_of(site).ask(m.Locate(path), m.LocateReply).extents[0]
+        _, fd, _ = self.clusters[site is self.target].chunk_servers[0].store._held[extent.handle]
+        os.pwrite(fd, bytes(min(extent.length, 64 * 1024)), extent.chunk_offset)
+        self._awaits_repair = False
+
     def status(self):
         return next(self.target.snapshots.mirrors(self.root))
 
@@ -137,7 +148,7 @@ class Sites:
         with (
             self.source.as_key(self.key) as keyed,
             self._observed(keyed, self.timeout_s) as source,
-            self._observed(self.target, self.target_timeout_s) as target,
+            self._observed(self.target, 30) as target,
         ):
             try:
                 return pull(source, self.root, target, self.root, **options)
@@ -147,6 +158,8 @@ class Sites:
     def _observed(self, like, timeout_s):
         client = DfsClient.__new__(DfsClient)
         client._attach(Core(like.access, timeout_s=timeout_s, interceptors=[self.requests]))
+        if not self._awaits_repair:
+            _fail_fast(core_of(client).reader)
         return client
 
     def mirror(self, **options):
@@ -162,11 +175,22 @@ class Sites:
         return result
 
 
-def zero_block(cluster, client, path):
-    """Overwrite the beginning of a file in the store of a cluster's only chunk server."""
-    extent = core_of(client).ask(m.Locate(path), m.LocateReply).extents[0]
-    _, fd, _ = cluster.chunk_servers[0].store._held[extent.handle]
-    os.pwrite(fd, bytes(min(extent.length, 64 * 1024)), extent.chunk_offset)
+def refused_files():
+    """Make the target refuse every file of a pull, as at a limit."""
+    return mock.patch.object(mirror_editor, "require_extents", side_effect=errors.LimitExceeded("too many"))
+
+
+def _fail_fast(reader):
+    """Let a read of lost data time out at once. A short timeout would also end other requests on a busy machine."""
+    read_round = reader._read_round
+
+    def expire(reading):
+        is_retryable = read_round(reading)
+        if reading.left and (not reading.replicas or isinstance(reading.last_error, LOST_DATA)):
+            reading.deadline = NOW
+        return is_retryable
+
+    reader._read_round = expire
 
 
 def picture(client, root):

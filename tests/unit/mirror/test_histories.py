@@ -12,13 +12,14 @@ from random import Random
 import pytest
 
 from dfs import errors
+from dfs.client import NewAttributes
 from dfs.client.diff import trees
 from dfs.client.snapshots import ChangeKind
 from dfs.master.state.queries import differences
 from dfs.master.state.tree import nodes
 from dfs.mirror import PullEvents, attempt, items
 from dfs.net import messages as m
-from tests.support.in_process.mirror import Killed, Sites, change_randomly, picture, start_cluster
+from tests.support.in_process.mirror import Killed, Sites, change_randomly, picture, refused_files, start_cluster
 
 SEEDS = range(int(os.environ.get("SEEDS", "4")))
 
@@ -104,6 +105,40 @@ def test_outages_rollbacks_and_damage_lose_nothing(sites, seed, monkeypatch, cap
         assert result.base
     assert {name: picture(target, f"{root}/.snapshot/{name}") for name in kept} == kept
     assert not [it for it in caplog.records if it.name.startswith("dfs.mirror")]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_pull_succeeds_with_damage_that_a_verification_has_found(sites, seed, monkeypatch):
+    rng, source, root = Random(seed), sites.source, sites.root
+    lower_limits(monkeypatch, rng)
+    change_randomly(source, root, rng, 15)
+    for number in range(3):
+        path = source.put(rng.randbytes(rng.choice([60_000, 300_000])), f"{root}/damaged{number}").path
+        if rng.random() < 0.5:
+            source.link(path, f"{path}-link")
+        sites.mirror(retention=m.Retention(last=2))
+        sites.zero_block(sites.target, path)
+        sites.requests.kill_at(0, rng.choice([m.BeginPull, m.ApplyPull, m.FinishPull]))
+        with pytest.raises(Killed):
+            sites.pull(verify=True)
+        for _ in range(rng.randrange(4)):
+            with obstacle(sites, rng, path), contextlib.suppress(Killed, errors.ChunkCorrupt, errors.LimitExceeded):
+                sites.checked(sites.pull())
+        sites.checked(sites.pull())
+
+
+def obstacle(sites, rng, path):
+    """Prepare or return something that interferes with the repair of a file."""
+    if rng.random() < 0.5:
+        sites.source.set_attributes(path, NewAttributes(uid=rng.randrange(1000)))
+        sites.snapshot()
+    if rng.random() < 0.3 and m.PULL_PROGRESS in sites.names():
+        for name in sorted({*sites.names()} - {m.PULL_PROGRESS}):
+            sites.target.snapshots.remove(sites.root, name)
+    if rng.random() < 0.5:
+        sites.requests.kill_at(rng.randrange(8), m.BeginPull | m.ApplyPull | m.FinishPull)
+    return rng.choice([sites.damaged(path[len(sites.root) + 1 :]), refused_files(), contextlib.nullcontext()])
 
 
 def after_outage(sites, rng):

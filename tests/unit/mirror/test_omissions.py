@@ -8,15 +8,15 @@ from unittest import mock
 import pytest
 
 from dfs import errors
+from dfs.client import NewAttributes
 from dfs.client.namespace import core_of
 from dfs.health.fsck import classify_chunk
-from dfs.master.state.handlers import mirror_editor
 from dfs.mirror import PullEvents, Retention, promote, pull
 from dfs.mirror.omissions import LOST_DATA
 from dfs.mirror.site import Site
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
-from tests.support.in_process.mirror import Killed, picture, zero_block
+from tests.support.in_process.mirror import Killed, picture, refused_files
 
 pytestmark = pytest.mark.guarantee("One bad entry stops nothing else")
 KIB = 1024
@@ -49,14 +49,14 @@ def content(sites, name):
     return sites.target.read_file(f"{sites.root}/{name}")[1]
 
 
-def test_a_damaged_file_keeps_its_older_version_and_the_rest_survives_a_failover(sites, clusters):
+def test_a_damaged_file_keeps_its_older_version_and_the_rest_survives_a_failover(sites):
     source, root = sites.source, sites.root
     source.put(b"old", f"{root}/log")
     whole = sites.mirror(retention=Retention(last=1)).snapshot
     source.link(source.put(os.urandom(100 * KIB), f"{root}/log", overwrite=True).path, f"{root}/same")
     source.put(b"signed", f"{root}/contract")
-    name, sites.timeout_s = sites.snapshot(), 0.5
-    zero_block(clusters[0], source, f"{root}/log")
+    name = sites.snapshot()
+    sites.zero_block(source, f"{root}/log")
     for _ in range(2):
         assert pull_partly(sites, LOST_DATA, verify=True).paths == ["log", "same"]
         assert sites.names() == [whole, name]
@@ -162,12 +162,11 @@ def test_a_huge_sparse_file_prevents_no_snapshot(sites):
     source.delete(f"{root}/sparse", skip_trash=True)
 
 
-def test_verification_replaces_every_file_in_a_damaged_chunk(sites, clusters):
+def test_verification_replaces_every_file_in_a_damaged_chunk(sites):
     root, target = sites.root, sites.target
     sites.source.put_many({f"{root}/{name}": os.urandom(size * KIB) for name, size in (("a", 64), ("b", 30))})
     sites.mirror()
-    zero_block(clusters[1], target, f"{root}/a")
-    sites.target_timeout_s = 0.5
+    sites.zero_block(target, f"{root}/a")
     assert sites.checked(sites.pull(verify=True)).differences == ("a", "b")
     (page,) = target.inspection.survey(root, with_tokens=True)
     findings = target.inspection.verify(root, page)
@@ -255,11 +254,10 @@ def test_retries_take_no_change_of_their_own_for_a_local_one(sites):
     assert (sites.status().saved_count, len(sites.names())) == (1, 3)
 
 
-def test_a_damaged_copy_that_could_not_be_replaced_is_sent_later(sites, clusters):
+def test_a_damaged_copy_that_could_not_be_replaced_is_sent_later(sites):
     path = sites.source.put(os.urandom(400 * KIB), f"{sites.root}/f").path
     sites.mirror()
-    zero_block(clusters[1], sites.target, path)
-    sites.target_timeout_s = 0.5
+    sites.zero_block(sites.target, path)
     sites.target.quotas.set(sites.root, stored_size=500 * KIB)
     assert pull_partly(sites, errors.QuotaExceeded, verify=True).paths == ["f"]
     assert sites.target.stat(path).size == 400 * KIB
@@ -268,11 +266,7 @@ def test_a_damaged_copy_that_could_not_be_replaced_is_sent_later(sites, clusters
 
 
 @pytest.mark.parametrize("step", [0, 2])
-def test_an_interrupted_repair_is_completed_by_a_plain_pull(sites, clusters, step):
-    path = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f").path
-    sites.mirror()
-    zero_block(clusters[1], sites.target, path)
-    sites.target_timeout_s = 0.5
+def test_an_interrupted_repair_is_completed_by_a_plain_pull(sites, damaged, step):
     sites.requests.kill_at(step, m.ApplyPull)
     with pytest.raises(Killed):
         sites.pull(verify=True)
@@ -284,16 +278,65 @@ def test_an_interrupted_repair_is_completed_by_a_plain_pull(sites, clusters, ste
     assert not sites.pull(events=events).is_new
 
 
-def test_a_repair_that_cannot_mark_a_damaged_file_is_repeated(sites, clusters, monkeypatch):
+@pytest.fixture
+def damaged(sites):
+    """The path of a pulled file whose copy is damaged."""
     path = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f").path
-    sites.mirror()
-    zero_block(clusters[1], sites.target, path)
-    sites.target_timeout_s = 0.5
-    with monkeypatch.context() as patched:
-        patched.setattr(mirror_editor, "require_extents", mock.Mock(side_effect=errors.LimitExceeded("too many")))
-        with pytest.raises(errors.LimitExceeded, match="cannot repair 'f'"):
-            sites.pull(verify=True)
+    sites.mirror(retention=Retention(last=1))
+    sites.zero_block(sites.target, path)
+    return path
+
+
+def kill_repair(sites, kind):
+    sites.requests.kill_at(0, kind)
+    with pytest.raises(Killed):
+        sites.pull(verify=True)
+
+
+def test_a_repair_that_keeps_failing_is_repeated_without_adding_snapshots(sites, damaged):
+    with refused_files():
+        for number in range(5):
+            if number != 1:
+                newest = sites.snapshot()
+            with pytest.raises(errors.LimitExceeded, match="cannot repair 'f'"):
+                sites.pull(verify=not number)
+            assert sorted(sites.names()) == [m.PULL_PROGRESS, newest]
     assert sites.checked(sites.pull()).differences == ("f",)
+
+
+def test_damage_is_recorded_before_the_repair_begins(sites, damaged):
+    kill_repair(sites, m.BeginPull)
+    assert sites.checked(sites.pull()).differences == ("f",)
+
+
+def test_the_suspicion_outlives_the_damaged_snapshots(sites, damaged):
+    kill_repair(sites, m.ApplyPull)
+    sites.target.snapshots.remove(sites.root, sites.status().snapshot)
+    assert sites.checked(sites.pull()).differences == ("f",)
+
+
+def test_a_former_source_does_not_reuse_the_damage_in_its_own_snapshots(sites):
+    source, target, root = sites.source, sites.target, sites.root
+    path = target.put(os.urandom(400 * KIB), f"{root}/f", parents=True).path
+    target.snapshots.create(root, "own")
+    pull(target, root, source, root)
+    promote(source, root)
+    name = sites.mirror().snapshot
+    sites.zero_block(target, path)
+    assert sites.pull(verify=True).differences == ("f",)
+    source.snapshots.remove(root, name)
+    source.write_at(path, 300 * KIB, b"x")
+    sites.snapshot()
+    assert not sites.pull(verify=True).differences
+
+
+def test_a_repair_does_not_trust_a_file_that_was_not_verified(sites, damaged):
+    kill_repair(sites, m.ApplyPull)
+    sites.source.set_attributes(damaged, NewAttributes(mode=0o600))
+    sites.snapshot()
+    with refused_files(), pytest.raises(errors.LimitExceeded):
+        sites.pull()
+    assert sites.checked(sites.pull()).received_size == 100 * KIB
 
 
 def test_the_snapshot_before_a_gap_stays_when_the_entry_is_renamed(sites):

@@ -12,7 +12,7 @@ from dfs.mirror.history import DAY_MS, History
 from dfs.mirror.omissions import LOST_DATA
 from dfs.net import messages as m
 from dfs.net.parts import SnapshotStatus
-from tests.support.in_process.mirror import Killed, picture, zero_block
+from tests.support.in_process.mirror import Killed, picture
 
 KIB = 1024
 LAST = Retention(last=1)
@@ -148,15 +148,14 @@ def test_a_file_that_changes_faster_than_it_is_sent_arrives(sites, monkeypatch):
         pytest.fail("the pull does not converge")
 
 
-def test_a_corrupt_source_block_does_not_match_the_target(sites, clusters):
+def test_a_corrupt_source_block_does_not_match_the_target(sites):
     """Zeros are the likeliest content of both a bad block and a disk image."""
     path = sites.source.put(bytes(512 * KIB), f"{sites.root}/disk.img").path
     sites.mirror()
     remove_all(sites)
     sites.source.write_at(path, 0, os.urandom(100 * KIB))
     sites.snapshot()
-    zero_block(clusters[0], sites.source, path)
-    sites.timeout_s = 0.5
+    sites.zero_block(sites.source, path)
     with pytest.raises(LOST_DATA, match=r"cannot pull 'disk\.img'"):
         sites.pull()
 
@@ -168,12 +167,11 @@ def test_a_daily_snapshot_that_is_taken_during_a_pull_is_pulled(sites):
     assert sites.names() == taken[2:]
 
 
-def test_a_snapshot_from_before_a_repair_is_no_base(sites, clusters):
+def test_a_snapshot_from_before_a_repair_is_no_base(sites):
     path = sites.source.put(os.urandom(400 * KIB), f"{sites.root}/f").path
     sites.scheduled("daily")
     sites.mirror()
-    zero_block(clusters[1], sites.target, path)
-    sites.target_timeout_s = 0.5
+    sites.zero_block(sites.target, path)
     assert sites.pull(verify=True).differences == ("f",)
     remove_all(sites, "s")
     sites.source.write_at(path, 300 * KIB, b"x")

@@ -18,7 +18,7 @@ from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
-from dfs.master.state.queries.mirrors import last_pulled, mirror_status
+from dfs.master.state.queries.mirrors import mirror_status
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, FileFailure, NewExtent
 from dfs.paths import shown
@@ -26,7 +26,7 @@ from dfs.paths import shown
 
 @mutation(
     m.BeginPull,
-    since=Since(LEVEL_MIRRORS, drops={"position": LEVEL_PULL_NOTES, "is_repair": LEVEL_PULL_NOTES}),
+    since=Since(LEVEL_MIRRORS, drops={"position": LEVEL_PULL_NOTES}),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -49,11 +49,8 @@ def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
         origin = replace(origin, began_ms=parts.calendar_ms, previous=command.expected)
     else:
         origin = replace(origin, began_ms=interrupted.began_ms, previous=interrupted.previous)
-    for name in origins if command.is_repair else ():
-        parts.snapshots.set_notes(path, name, replace(parts.snapshots.notes(path, name), is_suspect=True))
-    last = last_pulled(origins)
-    is_suspect = bool(last) and parts.snapshots.notes(path, last).is_suspect and not command.is_repair
-    notes = m.PullNotes(command.position, is_suspect=is_suspect)  # only a finished repair ends the suspicion
+    latest = max(origins, key=lambda name: origins[name].serial, default="")
+    notes = m.PullNotes(command.position, is_suspect=bool(latest) and parts.snapshots.notes(path, latest).is_suspect)
     return m.PullReply(_record(parts, path, m.PULL_PROGRESS, origin, notes))
 
 
@@ -119,7 +116,7 @@ def _apply_changes(parts: StateParts, command: m.ApplyPull, stored: Iterator[Pac
 
 @mutation(
     m.FinishPull,
-    since=Since(LEVEL_MIRRORS, refuses=dict.fromkeys(("missing_count", "missing"), LEVEL_PULL_NOTES)),
+    since=Since(LEVEL_MIRRORS, refuses=dict.fromkeys(("missing_count", "missing", "is_repair"), LEVEL_PULL_NOTES)),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -137,7 +134,8 @@ def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:
     if command.missing_count:  # no pull may take it for a copy of its original
         origin = replace(origin, snapshot_id=f"{origin.snapshot_id}/{origin.serial}")
     notes = parts.snapshots.notes(command.path, m.PULL_PROGRESS)
-    notes = replace(notes, missing_count=command.missing_count, missing=command.missing)
+    is_suspect = notes.is_suspect and not command.is_repair
+    notes = replace(notes, missing_count=command.missing_count, missing=command.missing, is_suspect=is_suspect)
     _record(parts, command.path, command.name, origin, notes)
     return m.SnapshotReply(parts.snapshots.status(command.path, command.name))
 
@@ -169,7 +167,7 @@ def keep_pulled(parts: StateParts, command: m.KeepPulled) -> m.SnapshotReply:
 
 @mutation(
     m.SetMirror,
-    since=LEVEL_MIRRORS,
+    since=Since(LEVEL_MIRRORS, refuses={"is_suspect": LEVEL_PULL_NOTES}),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=False,
@@ -191,6 +189,9 @@ def set_mirror(parts: StateParts, command: m.SetMirror) -> m.ListMirrorsReply:
             is_promoted=command.promote or origin.is_promoted,
             serial=parts.namespace.allocate_id(),
         )
+    for name in snapshots.created_ms if command.is_suspect else ():  # after a failback, its own are bases too
+        notes = parts.snapshots.notes(command.path, name)
+        parts.snapshots.set_notes(command.path, name, replace(notes, is_suspect=True))
     return m.ListMirrorsReply((mirror_status(command.path, snapshots),), False)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import islice
 
@@ -52,15 +52,10 @@ def list_mirrors(parts: StateParts, query: m.ListMirrors) -> m.ListMirrorsReply:
     return m.ListMirrorsReply(tuple(islice(wanted, m.MIRRORS_PAGE_MAX)), next(wanted, None) is not None)
 
 
-def last_pulled(origins: Mapping[str, m.Origin]) -> str:
-    """Return the name of the snapshot of the last finished pull; empty if none has finished."""
-    return max(origins.keys() - {m.PULL_PROGRESS}, key=lambda name: origins[name].serial, default="")
-
-
 def mirror_status(path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:
     origins = snapshots.origins
     latest = max(origins.values(), key=lambda origin: origin.serial)
-    name = last_pulled(origins)
+    name = max(origins.keys() - {m.PULL_PROGRESS}, key=lambda name: origins[name].serial, default="")
     pulled_ms, notes = snapshots.created_ms.get(name, 0), snapshots.notes.get(name, NO_NOTES)
     return m.MirrorStatus(
         directory=path,

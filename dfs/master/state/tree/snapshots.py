@@ -31,7 +31,7 @@ class SnapshotDirectory:
     content: Directory
     created_ms: dict[str, int] = field(default_factory=dict)
     origins: dict[str, Origin] = field(default_factory=dict)  # of those that were pulled from another cluster
-    notes: dict[str, PullNotes] = field(default_factory=dict)  # of some of the pulled ones
+    notes: dict[str, PullNotes] = field(default_factory=dict)  # of some of the snapshots
 
 
 class SnapshotTable:
@@ -292,13 +292,14 @@ def _notes_rows(snapshots: SnapshotTable) -> Iterator[tuple[int, NotesRow]]:
 
 
 def _restore_notes(snapshots: SnapshotTable, row: NotesRow) -> None:
-    require(row.name in snapshots.origins(row.directory), "notes of a snapshot that was not pulled")
+    snapshot_dir = snapshots.snapshot_dir(row.directory)
+    require(snapshot_dir is not None and row.name in snapshot_dir.created_ms, "notes of an unknown snapshot")
     snapshots.set_notes(row.directory, row.name, row.notes)
 
 
 def _check_notes(snapshots: SnapshotTable) -> None:
     for path, snapshot_dir in snapshots.snapshot_dirs():
-        assert snapshot_dir.notes.keys() <= snapshot_dir.origins.keys(), f"{path}: notes have no pulled snapshot"
+        assert snapshot_dir.notes.keys() <= snapshot_dir.created_ms.keys(), f"{path}: notes have no snapshot"
 
 
 SNAPSHOT_NOTES: Final = Table[SnapshotTable, NotesRow](
