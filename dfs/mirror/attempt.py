@@ -41,6 +41,7 @@ class Attempt:
     omissions: Omissions
     on_saved: Callable[[str], None]
     change_count: int = 0
+    has_marked: bool = False  # the damaged files, so that any pull replaces them
 
     def run(self, origin: m.Origin) -> str:
         """Return the name of the new snapshot, or of the last one if that is partial or suspect in the same way."""
@@ -51,6 +52,7 @@ class Attempt:
             transfer.apply(plan.distrust(self.target.differ("", m.PULL_PROGRESS), self.damaged))
             if omitted:  # a finished repair would make later pulls trust those files
                 raise summary(omitted, "repair", "the next pull verifies the mirror again")
+            self.has_marked = True
         if self.base is None or not self._apply_changes(transfer, self.base):
             transfer.apply(self._counted(self._planner(transfer, "", "").steps()))
         if (removals := [*self._clear_staging(transfer.divider.drafts)]) or omitted:

@@ -169,6 +169,8 @@ class History:
         """
         pulled = [it.status for it in self.pulled()]
         kept = {status.name for status in pulled[-max(1, retention.last) :]}
+        copies = {original_id(it): it.status.name for it in self.pulled()}  # repairs must not displace other states
+        kept.update([*copies.values()][-max(1, retention.last) :])
         by_age = sorted(self.pulled(), key=lambda it: 0 if it.origin is None else it.origin.taken_ms)
         kept.update(it.status.name for it in by_age[-1:])  # not the last one if the source went back in time
         bases, scheduled = self._bases(), (source or History()).scheduled()

@@ -32,6 +32,7 @@ RETENTION: Final = m.Retention(last=12, hourly=24, daily=30, weekly=12)
 MAX_AGE_S: Final = 26 * 3600  # suits a daily schedule
 ATTEMPTS_MAX: Final = 100  # each keeps the progress of the earlier ones
 STAGES_MAX: Final = 8  # per pull; on a slow link, new ones can appear as fast as they are pulled
+VERIFICATIONS_MAX: Final = 3  # one is repeated if the mirror has changed before its repair
 SAVED_PER_PULL_MAX: Final = 3  # with more local changes than this during one pull, a client is still writing
 _OVERTAKEN: Final = (errors.Conflict, errors.NotFound, errors.NotADirectory, errors.IsADirectory)
 _GENERAL: Final = (errors.Fenced, errors.NoQuorum, errors.OutcomeUnknown, ConnectionError, TimeoutError)
@@ -108,8 +109,9 @@ def pull(
         raise errors.InvalidArgument(
             "the rate and retention must be integers from 0, and the maximum age from 1 second"
         )
-    puller = _Puller(Site(source, source_directory, "source"), Site(target, target_directory, "target"), rate, events)
-    puller.prepare(counts, max_age_s, force=force)
+    sites = Site(source, source_directory, "source"), Site(target, target_directory, "target")
+    puller = _Puller(*sites, rate, _Settings(counts, max_age_s), events)
+    puller.prepare(force=force)
     return puller.run(verify=verify)
 
 
@@ -123,9 +125,26 @@ def _keep_request(directory: str, name: str, new_name: str, call: CallId) -> m.K
 
 
 @dataclass(frozen=True, slots=True)
+class _Settings:
+    """Only the settings that the caller gave. Another pull can change the others at any time."""
+
+    retention: Mapping[str, int]
+    max_age_s: int | None
+
+    def over(self, stored: m.Origin | None) -> tuple[m.Retention, int]:
+        retention, max_age_s = (RETENTION, MAX_AGE_S) if stored is None else (stored.retention, stored.max_age_s)
+        return replace(retention, **self.retention), self.max_age_s or max_age_s
+
+
+class _OutdatedError(Exception):
+    """The mirror is no longer in the state that was verified."""
+
+
+@dataclass(frozen=True, slots=True)
 class _Damage:
     """The files that a repair replaces. Damage that was found earlier may be at or below any `unverified` path."""
 
+    snapshot: str  # the one that was verified
     differing: frozenset[str]
     unverified: frozenset[str]
 
@@ -134,43 +153,39 @@ class _Damage:
 
 
 class _Puller:
-    def __init__(self, source: Site, target: Site, rate: int, events: PullEvents | None) -> None:
+    def __init__(self, source: Site, target: Site, rate: int, settings: _Settings, events: PullEvents | None) -> None:
         self._source, self._target, self._events = source, target, events or PullEvents()
         self._reader = SourceReader(source.core, rate, self._events.received)
         self._name = f"{source.client.access.cluster}:{source.directory}"
-        self._retention, self._max_age_s = RETENTION, MAX_AGE_S
-        self._was_suspect = False  # before this pull
+        self._settings = settings
+        self._is_suspect = False  # when the last attempt began
+        self._adopts_files = False  # they may be damaged copies whose suspect snapshots were removed
         self._overridden = 0  # the serial of the state that `force` was given for
         self._result, self._omissions = PullResult(), Omissions(are_allowed=False)  # of the last attempt
 
-    def prepare(self, retention: Mapping[str, int], max_age_s: int | None, *, force: bool) -> None:
-        """Refuse what cannot work before anything changes, then create the target and choose its settings."""
+    def prepare(self, *, force: bool) -> None:
+        """Refuse what cannot work before anything changes, then create the target."""
         source, target = self._source, self._target
         guards.check_sites(source, target)
-        newest = self._source_history().complete()[-1]
-        known = None
+        theirs, ours = self._source_history(), History()
         with suppress(errors.NotFound):
-            history = target.history()
-            known, self._was_suspect = history.origin, history.is_suspect
-        if known is None:
+            ours = target.history()
+        if (known := ours.origin) is None:
             guards.check_not_nested(target)
             target.client.make_directory(target.directory, parents=True, attributes=NewAttributes(drops_xattrs=True))
             if not force:
-                guards.check_related(source, newest.status.name, target)
-        self._retention = replace(RETENTION if known is None else known.retention, **retention)
-        self._max_age_s = max_age_s or (MAX_AGE_S if known is None else known.max_age_s)
+                guards.check_related(source, theirs.complete()[-1].status.name, target)
+            self._adopts_files = ours.base(theirs) is None and any(target.client.list(target.directory, limit=1))
         self._overridden = known.serial if known is not None and force else 0
 
     def run(self, *, verify: bool) -> PullResult:
         result = self._result
-        source = self._pull()
-        unverified: Mapping[str, errors.DfsError] = {}
+        source, unverified = self._pull(), dict[str, errors.DfsError]()
         try:
-            if verify or self._was_suspect:
-                unverified = self._verify()
-            if result.differences or self._was_suspect:
-                skipped = {*unverified, *self._omissions.errors} if self._was_suspect else set()
-                source = self._pull(_Damage(frozenset(result.differences), frozenset(skipped)))
+            if verify or self._is_suspect or self._adopts_files:
+                source, unverified = self._verify_and_repair(source)
+        except errors.Fenced:
+            raise
         except errors.DfsError:
             with suppress(errors.DfsError):
                 self._apply_settings(source)  # or a repair that keeps failing would stop retention
@@ -186,20 +201,29 @@ class _Puller:
             raise summary(unverified, "verify", f"all other entries were compared{repaired}")
         return result
 
-    def _verify(self) -> Mapping[str, errors.DfsError]:
-        """Set the result's differences, and return the files that the source cannot read."""
+    def _verify_and_repair(self, source: History) -> tuple[History, dict[str, errors.DfsError]]:
+        """Return the source's latest snapshots, and the files that it cannot read."""
         result, target = self._result, self._target
+        for _ in range(VERIFICATIONS_MAX):
+            self._events.verifying()
+            check = Verification(
+                self._source, result.source_snapshot, target, result.snapshot, self._reader, self._make_suspect
+            )
+            differing = frozenset(check.run(self._omissions))
+            result.differences = tuple(sorted(differing.union(result.differences)))
+            if not (differing or self._is_suspect):
+                return source, check.unreadable
+            skipped = frozenset([*check.unreadable, *self._omissions.errors] if self._is_suspect else ())
+            try:
+                return self._pull(_Damage(result.snapshot, differing, skipped)), check.unreadable
+            except _OutdatedError:
+                source = self._pull()
+        raise errors.Conflict(f"{shown(target.directory)} keeps changing during its repair; stop the other pulls")
 
-        def make_suspect() -> None:
-            if target.takes_notes:
-                target.core.change(
-                    lambda call: m.SetMirror(call, target.directory, is_suspect=True), m.ListMirrorsReply
-                )
-
-        self._events.verifying()
-        check = Verification(self._source, result.source_snapshot, target, result.snapshot, self._reader, make_suspect)
-        result.differences = tuple(check.run(self._omissions))
-        return check.unreadable
+    def _make_suspect(self) -> None:
+        target = self._target
+        if target.takes_notes:
+            target.core.change(lambda call: m.SetMirror(call, target.directory, is_suspect=True), m.ListMirrorsReply)
 
     def _source_history(self) -> History:
         history, directory = self._source.history(), self._source.directory
@@ -225,8 +249,12 @@ class _Puller:
     def _pull(self, damaged: _Damage | None = None) -> History:
         """Pull the newest snapshot, after any stages. Return the source's snapshots."""
         result, uses_base, staged = self._result, not damaged, set[str]()
+        verified = damaged.snapshot if damaged and self._target.takes_notes else ""  # until the damage is marked
         for number in count():
             theirs, ours = self._source_history(), self._target_history()
+            if verified and (ours.latest is None or ours.latest.status.name != verified):
+                raise _OutdatedError
+            self._is_suspect = ours.is_suspect
             self._keep_lost(theirs, ours)
             stages = [] if damaged or len(staged) >= STAGES_MAX else ours.stages(theirs)
             newest = theirs.complete()[-1]
@@ -252,6 +280,7 @@ class _Puller:
             try:
                 self._run(attempt)
             except errors.DfsError as error:
+                verified = "" if attempt.has_marked else verified
                 may_repeat = number + 1 < ATTEMPTS_MAX and len(result.saved) < SAVED_PER_PULL_MAX
                 if may_repeat and isinstance(error, _OVERTAKEN):
                     if m.MODIFIED_LOCALLY in error.details or not attempt.has_snapshots():
@@ -286,7 +315,8 @@ class _Puller:
 
     def _run(self, attempt: Attempt) -> None:
         result, wanted, received_size = self._result, attempt.wanted, self._reader.received_size
-        origin = m.Origin(self._name, wanted.snapshot_id, taken_ms(wanted), self._retention, self._max_age_s)
+        settings = self._settings.over(attempt.history.origin)
+        origin = m.Origin(self._name, wanted.snapshot_id, taken_ms(wanted), *settings)
         result.base = "" if attempt.base is None else attempt.base.source.status.name
         self._events.started(wanted.status, result.base, attempt.history.latest is None and attempt.base is None)
         try:
@@ -300,12 +330,13 @@ class _Puller:
         self._events.saved(name)
 
     def _apply_settings(self, source: History) -> None:
-        target, history, settings = self._target, self._target_history(), (self._retention, self._max_age_s)
+        target, history = self._target, self._target_history()
+        settings = self._settings.over(history.origin)
         if history.origin is not None and (history.origin.retention, history.origin.max_age_s) != settings:
             target.core.change(lambda call: m.SetMirror(call, target.directory, *settings), m.ListMirrorsReply)
         self._result.newer = history.newer_than(self._result.snapshot)
         self._result.notices_losses = source.position is not None and target.takes_notes
-        for name in history.expired(self._retention, source):
+        for name in history.expired(settings[0], source):
             if name != self._result.snapshot:
                 with suppress(errors.NotFound):
                     target.client.snapshots.remove(target.directory, name)

@@ -133,7 +133,7 @@ def obstacle(sites, rng, path):
     if rng.random() < 0.5:
         sites.source.set_attributes(path, NewAttributes(uid=rng.randrange(1000)))
         sites.snapshot()
-    if rng.random() < 0.3 and m.PULL_PROGRESS in sites.names():
+    if rng.random() < 0.3 and m.PULL_PROGRESS in sites.names():  # without it, the directory is no mirror
         for name in sorted({*sites.names()} - {m.PULL_PROGRESS}):
             sites.target.snapshots.remove(sites.root, name)
     if rng.random() < 0.5:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
@@ -309,10 +310,59 @@ def test_damage_is_recorded_before_the_repair_begins(sites, damaged):
     assert sites.checked(sites.pull()).differences == ("f",)
 
 
-def test_the_suspicion_outlives_the_damaged_snapshots(sites, damaged):
+@pytest.mark.parametrize("kept", [{m.PULL_PROGRESS}, set()], ids=["finished", "all"])
+def test_removing_the_damaged_snapshots_does_not_hide_the_damage(sites, damaged, kept):
     kill_repair(sites, m.ApplyPull)
-    sites.target.snapshots.remove(sites.root, sites.status().snapshot)
+    for name in {*sites.names()} - kept:
+        sites.target.snapshots.remove(sites.root, name)
     assert sites.checked(sites.pull()).differences == ("f",)
+
+
+def test_a_repair_starts_only_from_the_snapshot_that_was_verified(sites, damaged):
+    def rename_and_pull():
+        events.verifying = lambda: None
+        sites.source.rename(damaged, f"{damaged}2")
+        sites.snapshot()
+        sites.pull(retention={"last": 9})
+
+    events = Events()
+    events.verifying = rename_and_pull
+    assert sites.checked(sites.pull(verify=True, events=events)).differences == ("f", "f2")
+
+
+def test_a_pull_notices_damage_that_was_found_after_its_start(sites, damaged):
+    sites.requests.at(2, lambda: kill_repair(sites, m.BeginPull), m.ListOrigins)
+    assert sites.checked(sites.pull()).differences == ("f",)
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_a_pull_keeps_the_retention_that_a_later_one_has_set(sites, is_fenced):
+    path = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f").path
+    sites.mirror(retention=Retention(last=1))
+    events, names = Events(), []
+
+    def take_over():
+        sites.requests.before = lambda _: None
+        names.extend(sites.mirror(retention={"last": 50}).snapshot for _ in range(3))
+
+    if is_fenced:
+        sites.zero_block(sites.target, path)
+        sites.requests.at(0, take_over, m.FinishPull)
+    else:
+        events.verifying = take_over
+    with pytest.raises(errors.Fenced) if is_fenced else nullcontext():
+        sites.pull(verify=True, events=events)
+    assert {*names} <= {*sites.names()}
+    assert Site(sites.target, sites.root, "target").history().origin.retention.last == 50
+
+
+def test_further_copies_of_a_snapshot_do_not_displace_earlier_ones(sites):
+    path = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f").path
+    earlier, _ = (sites.mirror(retention=Retention(last=2)).snapshot for _ in range(2))
+    for _ in range(2):
+        sites.zero_block(sites.target, path)
+        assert sites.pull(verify=True).differences == ("f",)
+    assert (sites.names()[0], len(sites.names())) == (earlier, 3)
 
 
 def test_a_former_source_does_not_reuse_the_damage_in_its_own_snapshots(sites):
