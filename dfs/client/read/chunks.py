@@ -128,7 +128,7 @@ class ReplicaReader:
         rounds = 0
         while True:
             reading.check_covered()
-            reading.stall_s = self.stall_s(rounds)
+            reading.stall_s, reading.is_link_slow = self.stall_s(rounds), rounds > 0
             before = reading.left
             is_retryable = self._read_round(reading)
             if not reading.left:

@@ -150,6 +150,7 @@ class _ChunkRead:
     """The progress and failures of one chunk read. `server` is the server tried last."""
 
     stall_s = 0.0  # fail over after this long without data
+    is_link_slow = False  # suspected once all replicas have failed
     deadline = NOW  # for the next progress from any server
 
     def __init__(self, plan: ReadPlan, cancellation: Cancellation, asked: Asked | None = None) -> None:
@@ -167,6 +168,15 @@ class _ChunkRead:
     def is_hole(self) -> bool:
         """Whether the extent is a hole, which reads as zeros and has no replicas."""
         return not any(self.extent.handle)
+
+    def _fill(self, channel: Channel, view: memoryview) -> None:
+        """Receive data. A replica has one stall timeout for all of it or, on a slow link, for each block."""
+        if not self.is_link_slow:
+            channel.receive_into(view, Deadline.after(self.stall_s))
+            return
+        for start in range(0, len(view), BLOCK_SIZE):
+            self.cancellation.check()
+            channel.receive_into(view[start : start + BLOCK_SIZE], Deadline.after(self.stall_s))
 
     def check_covered(self) -> None:
         """Raise unless the token covers the planned bytes. An access key receives zeros outside its extent."""
@@ -211,7 +221,7 @@ class BlockReading(_ChunkRead):
             position = self._position
             size = min(PIECE_SIZE, end - position)
             view = self._destination.window(position, size)
-            channel.receive_into(view, Deadline.after(self.stall_s))
+            self._fill(channel, view)
             first = (position - start) // BLOCK_SIZE * CRC_SIZE
             bad = first_bad_block(view, reply.checksums[first : first + block_count(size) * CRC_SIZE])
             if bad is not None:
@@ -292,8 +302,7 @@ class RangeReading(_ChunkRead):
         return m.ReadRanges(self.extent.handle, self.extent.token, offsets, lengths, must_decode)
 
     def receive(self, channel: Channel) -> None:
-        deadline = Deadline.after(self.stall_s)
-        received = channel.receive(deadline)
+        received = channel.receive(Deadline.after(self.stall_s))
         reply = expect(received.message, m.ReadRangesReply)
         slices, length = self._next(), self.extent.chunk_length
         size = sum(len(part.view) for part in slices)
@@ -301,7 +310,7 @@ class RangeReading(_ChunkRead):
         if received.payload_size != size or len(reply.edges) != len(slices) * EDGES_SIZE:
             raise _wrong_size(channel.address, size, received.payload_size)
         data = slices[0].view if len(slices) == 1 else memoryview(bytearray(size))
-        channel.receive_into(data, deadline)
+        self._fill(channel, data)
         position = listed = 0
         for number, part in enumerate(slices):
             if len(slices) > 1:

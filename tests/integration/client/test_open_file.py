@@ -405,6 +405,24 @@ def test_readahead_shrinks_with_more_concurrent_streams(
     assert not client._reader.ahead
 
 
+def test_a_link_that_carries_one_block_per_timeout_is_waited_for(
+    shared: MemoryCluster, content: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    receive_into = Channel.receive_into
+
+    def receive_slowly(channel: Channel, buffer: memoryview, deadline: Deadline) -> None:
+        if len(buffer) > BLOCK_SIZE:
+            raise DeadlineExceeded("too much for this network")
+        receive_into(channel, buffer, deadline)
+
+    monkeypatch.setattr(Channel, "receive_into", receive_slowly)
+    with shared.client(reads=TRANSPORTS["network"]) as client:
+        assert client.read_file("/data")[1] == content
+        with client.open("/data") as file:
+            ranges = [(5, 2 * BLOCK_SIZE), (3 * BLOCK_SIZE + 7, 100)]
+            assert file.read_ranges(ranges) == [content[offset : offset + size] for offset, size in ranges]
+
+
 def test_readahead_shrinks_on_a_slow_network(
     shared: MemoryCluster, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
