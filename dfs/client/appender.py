@@ -329,8 +329,9 @@ class Appender:
         group = RecordGroup(self.identity, sequence, sequence, lengths, crcs, is_closing)
         attempt = 0
         failed_tail = _FailedTail()
+        reason: DfsError | None = None
         while True:
-            target = self._target or self._open(failed_tail, deadline, is_retry=attempt > 0, may_create=not is_closing)
+            target = self._target or self._open(failed_tail, deadline, retried=reason, may_create=not is_closing)
             if max(group.lengths, default=0) > self._record_size_max:
                 raise _too_large(max(group.lengths), self._record_size_max)
             try:
@@ -369,12 +370,12 @@ class Appender:
             return expect(channel.receive(sending).message, m.AppendRecordsReply)
 
     def _open(
-        self, failed_tail: _FailedTail, deadline: Deadline, *, is_retry: bool = False, may_create: bool = True
+        self, failed_tail: _FailedTail, deadline: Deadline, *, retried: DfsError | None = None, may_create: bool = True
     ) -> _Target:
         """Ask the leader for the file's tail, the open chunk to append records to.
 
-        `is_retry` means that the records were sent before and may be in the file. `may_create` is false for the closing
-        request, which must not recreate a file that was renamed or deleted.
+        `retried` is the failure of an earlier attempt, whose records may be in the file. `may_create` is false for the
+        closing request, which must not recreate a file that was renamed or deleted.
         """
         is_created = self._create and may_create
         request = m.OpenTail(
@@ -390,9 +391,11 @@ class Appender:
         try:
             reply = self._masters.call(request, m.OpenTailReply, deadline)
         except (errors.ConnectionFailed, errors.DeadlineExceeded, errors.NoQuorum, errors.NotEnoughServers) as error:
+            if retried is not None:  # which may have left the masters almost no time
+                error.message = f"{retried.message}; then, in the remaining time: {error.message}"
             raise self._timeout_error(error) from None
         except DfsError as error:
-            if is_retry:
+            if retried is not None:
                 error.message += "; unacknowledged records may or may not be in the file"
                 error.details[errors.MAY_HAVE_HAPPENED] = "yes"
             raise

@@ -543,8 +543,8 @@ def _brief(error: DfsError) -> str:
         case NotLeader() | NoQuorum():
             return NO_LEADER
         case ConnectionFailed():  # keep only REASON of "cannot connect to ADDRESS: REASON; ADVICE"
-            why = error.message.partition(": ")[2].partition(";")[0]
-            return (why or error.message)[:BRIEF_MAX]
+            why = error.message.partition(": ")[2]
+            return (why or error.message).partition(";")[0][:BRIEF_MAX]
         case _:
             return error.message.partition(";")[0][:BRIEF_MAX]
 

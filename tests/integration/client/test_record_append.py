@@ -425,6 +425,20 @@ def test_indeterminate_record_is_never_resent_to_another_file(
     assert (content(client, "/log.1"), content(client)) == (b"once", b"of the new file")
 
 
+def test_a_timeout_names_the_server_that_used_up_the_time(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    def unanswered(*_: Any) -> Any:
+        raise ConnectionFailed("cannot reach any master")
+
+    def stalled(appender: Appender, *_: Any) -> Any:
+        monkeypatch.setattr(appender._masters, "call", unanswered)
+        raise ConnectionFailed("c2 did not answer")
+
+    monkeypatch.setattr(Appender, "_attempt", stalled)
+    with pytest.raises(DeadlineExceeded, match=r"c2 did not answer.*cannot reach any master"):
+        client.append_record("/log", b"once")
+    monkeypatch.undo()
+
+
 @pytest.mark.guarantee("Quotas are exact")
 def test_open_tails_use_a_quota_fully_and_never_exceed_it(cluster: MemoryCluster, client: DfsClient) -> None:
     """16 files grow under a quota with room for 40 records in total, and exactly 40 are accepted."""
