@@ -20,10 +20,11 @@ class Promotion:
     snapshot: str  # the last one that was pulled
     taken_ms: int  # when the source took it
     rolled_back_to: str = ""  # the snapshot with the state before an unfinished pull, or ""
-    saved: str = ""  # a new snapshot with the local changes that the rollback reverted, or ""
+    saved: str = ""  # a new snapshot with the local changes or the repaired files that the rollback reverted, or ""
     missing_count: int = 0  # the entries that `snapshot` lacks
     missing: tuple[str, ...] = ()  # the first of their paths
     newer: str = ""  # a snapshot that was pulled earlier than `snapshot`, but taken later
+    is_suspect: bool = False  # a verification has found damage, and its repair has not finished
 
 
 def promote(target: DfsClient, directory: AnyPath) -> Promotion:
@@ -38,7 +39,8 @@ def promote(target: DfsClient, directory: AnyPath) -> Promotion:
     history = site.history()
     names = {it.status.name for it in history.snapshots}
     previous = history.origin.previous if history.origin and history.origin.previous in names else status.snapshot
-    notes = status.missing_count, tuple(it.path for it in status.missing), history.newer_than(status.snapshot)
+    missing = tuple(it.path for it in status.missing)
+    notes = status.missing_count, missing, history.newer_than(status.snapshot), history.is_suspect
     if not status.is_incomplete or not previous:
         return Promotion(status.snapshot, status.taken_ms, "", "", *notes)
     saved = history.free_name(name_for_now(m.LOCAL_CHANGES))
@@ -50,7 +52,7 @@ def promote(target: DfsClient, directory: AnyPath) -> Promotion:
             "have snapshots; remove those and promote again, or use a copy: "
             f"dfs cp -r {shell_quote(site.path(previous))} NEW_DIRECTORY"
         ) from None
-    if not site.differs(m.PULL_PROGRESS, saved):
+    if not (history.is_suspect or site.differs(m.PULL_PROGRESS, saved)):  # it may have the only intact copies
         snapshots.remove(site.directory, saved)
         saved = ""
     snapshots.remove(site.directory, m.PULL_PROGRESS)

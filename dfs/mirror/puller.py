@@ -23,7 +23,7 @@ from dfs.mirror.omissions import Omissions, summary
 from dfs.mirror.plan import prefixes
 from dfs.mirror.reader import SourceReader
 from dfs.mirror.site import Site
-from dfs.mirror.verification import Verification
+from dfs.mirror.verification import Verification, has_known_damage
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewAttributes, SnapshotStatus
 from dfs.paths import AnyPath, shown
@@ -182,7 +182,7 @@ class _Puller:
         result = self._result
         source, unverified = self._pull(), dict[str, errors.DfsError]()
         try:
-            if verify or self._is_suspect or self._adopts_files:
+            if verify or self._doubts_copy():
                 source, unverified = self._verify_and_repair(source)
         except errors.Fenced:
             raise
@@ -200,6 +200,12 @@ class _Puller:
         if unverified:
             raise summary(unverified, "verify", f"all other entries were compared{repaired}")
         return result
+
+    def _doubts_copy(self) -> bool:
+        """Return whether the pulled snapshot must be verified although the caller has not asked for that."""
+        if self._is_suspect or self._adopts_files:
+            return True
+        return self._result.is_new and has_known_damage(self._target, self._result.snapshot, self._omissions)
 
     def _verify_and_repair(self, source: History) -> tuple[History, dict[str, errors.DfsError]]:
         """Return the source's latest snapshots, and the files that it cannot read."""

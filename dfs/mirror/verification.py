@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 
 from dfs import paths
@@ -55,7 +55,7 @@ class Verification:
             for path, status in files:
                 if status.size > size_max and not self._has_checksum(path, status):
                     self._record(path)
-        self._record(*self._in_damaged_chunks())
+        self._record(*_in_damaged_chunks(self._target, self._copy.new, self._lost_chunks))
         return sorted(self._found)
 
     def _record(self, *differing: str) -> None:
@@ -106,13 +106,6 @@ class Verification:
         for _, page in located_pages(locate, (paths.join(self._copy.new, path) for path in files)):
             yield from without_replicas(page)
 
-    def _in_damaged_chunks(self) -> Iterator[str]:
-        """Yield the files that `fsck` would reject, although their own part of a damaged chunk may be intact."""
-        for page in self._target.client.inspection.survey(self._copy.new):
-            found = (classify_chunk(chunk, page.servers, {}, frozenset()) for chunk in page.chunks)
-            is_lost = [id_text(it.chunk.handle) in self._lost_chunks or Problem.DAMAGED in it.problems for it in found]
-            yield from (file.path for file in page.files if any(is_lost[extent.chunk] for extent in file.extents))
-
     def _has_checksum(self, path: str, status: FileStatus) -> bool:
         """Read the target's data, except for holes, which can be of any size."""
         total = 0
@@ -142,6 +135,22 @@ class Verification:
                 for run, crc, _ in group:
                     total = combine(total, crc or 0, len(run))
         return total
+
+
+def has_known_damage(target: Site, snapshot: str, omitted: Omissions) -> bool:
+    """Return whether the target's masters know that a pulled file of a snapshot is damaged. No data is read."""
+    if not target.client.cluster_status().healing.salvage_count:
+        return False
+    damaged = _in_damaged_chunks(target, target.path(snapshot), ())
+    return any(not (path in omitted or path.startswith(STAGING_PREFIX)) for path in damaged)
+
+
+def _in_damaged_chunks(site: Site, root: str, lost_chunks: Container[str]) -> Iterator[str]:
+    """Yield the files that `fsck` would reject, although their own part of a damaged chunk may be intact."""
+    for page in site.client.inspection.survey(root):
+        found = (classify_chunk(chunk, page.servers, {}, frozenset()) for chunk in page.chunks)
+        is_lost = [id_text(it.chunk.handle) in lost_chunks or Problem.DAMAGED in it.problems for it in found]
+        yield from (file.path for file in page.files if any(is_lost[extent.chunk] for extent in file.extents))
 
 
 def _extents(site: Site, path: str) -> Iterator[tuple[range, int | None, bool]]:

@@ -250,5 +250,11 @@ def promote_command(cli: Cli, directory: str, as_json: bool) -> None:
         count, names = output.count_text(done.missing_count, "entry is", "entries are"), map(paths.shown, done.missing)
         more = ", and others" * (done.missing_count > len(done.missing))
         cli.warn_once(f"{count} missing or out of date: {', '.join(names)}{more}")
+    if done.is_suspect:
+        command = f"dfs fsck --verify {shell_quote(path)}"
+        cli.warn_once(
+            f"a verification has found damaged files, and their repair has not finished; list them: {command}"
+        )
     if done.saved:
-        cli.warn_once(f"the rollback reverted local changes; they are saved in snapshot {done.saved}")
+        what = "any repairs and local changes" if done.is_suspect else "local changes"
+        cli.warn_once(f"the rollback reverted {what}; they are saved in snapshot {done.saved}")

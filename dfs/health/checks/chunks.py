@@ -76,7 +76,7 @@ def _check_replicas(status: GetClusterStatusReply) -> Iterator[Finding]:
         what = f"{share(count)} only damaged replicas"
         why = "a block that is corrupt in every replica cannot be read; all other blocks are kept and readable"
         todo = "the chunks are rebuilt automatically; if this persists, restore what `dfs fsck --snapshots` lists"
-        todo += ". Files in snapshots and in the trash count too"
+        todo += ". Files in snapshots and in the trash count too. `dfs snapshot pull --verify` repairs a mirror"
         summary = f"{count_text(count, 'chunk')} with only damaged replicas"
         yield problem(Code.CHUNKS_DAMAGED, "cluster", what, why, todo, summary=summary)
     if count := status.space.under_replicated_live:

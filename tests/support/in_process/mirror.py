@@ -159,7 +159,7 @@ class Sites:
         client = DfsClient.__new__(DfsClient)
         client._attach(Core(like.access, timeout_s=timeout_s, interceptors=[self.requests]))
         if not self._awaits_repair:
-            _fail_fast(core_of(client).reader)
+            fail_fast(client)
         return client
 
     def mirror(self, **options):
@@ -180,8 +180,9 @@ def refused_files():
     return mock.patch.object(mirror_editor, "require_extents", side_effect=errors.LimitExceeded("too many"))
 
 
-def _fail_fast(reader):
+def fail_fast(client):
     """Let a read of lost data time out at once. A short timeout would also end other requests on a busy machine."""
+    reader = core_of(client).reader
     read_round = reader._read_round
 
     def expire(reading):

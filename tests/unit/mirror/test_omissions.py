@@ -318,6 +318,13 @@ def test_removing_the_damaged_snapshots_does_not_hide_the_damage(sites, damaged,
     assert sites.checked(sites.pull()).differences == ("f",)
 
 
+def test_a_promotion_keeps_what_an_unfinished_repair_has_copied(sites, damaged):
+    kill_repair(sites, m.FinishPull)
+    done = promote(sites.target, sites.root)
+    assert (done.is_suspect, bool(done.rolled_back_to)) == (True, True)
+    assert content(sites, f".snapshot/{done.saved}/f") == sites.source.read_file(damaged)[1]
+
+
 def test_a_repair_starts_only_from_the_snapshot_that_was_verified(sites, damaged):
     def rename_and_pull():
         events.verifying = lambda: None
