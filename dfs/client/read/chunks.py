@@ -39,6 +39,7 @@ from dfs.net.sockets import OWN_ADDRESS_AGE_S, is_own_address
 READ_STALL_S = 5.0  # fail over after this long without data; doubles after each round in which all replicas fail
 READ_STALL_GROWTH_MAX = 8
 FIRST_AGE_S: Final = 1.0  # how long the preferred replica of an extent is cached
+SLOW_LINK_S = 60.0  # later reads expect a slow link for this long, instead of finding it by timeouts again
 READ_TIME_S = 600.0  # the deadline sent to the server for a whole read; the client uses the stall timeout
 AHEAD_TIME_S = 30.0  # the same for readahead; a reader that resumes later sends a new request
 VERIFY_TIMEOUT_S = 5.0  # for a server to verify a suspect replica; it continues after the client stops waiting
@@ -97,6 +98,7 @@ class ReplicaReader:
         self._hedging = Hedging() if is_hedged else None
         self._distances: dict[str, int] = {}  # cache by address
         self._distances_until_s = 0.0
+        self._slow_link_until_s = 0.0
         self._lock = threading.Lock()
         self._owner = ForkGuard()
         self.counts = ReadCounts()
@@ -109,9 +111,12 @@ class ReplicaReader:
         progress for the timeout.
         """
         self._owner.check()
+        reading.expects_slow_link = time.monotonic() < self._slow_link_until_s
         try:
             self._read(reading, relocate, path)
         finally:
+            if reading.was_link_slow:
+                self._slow_link_until_s = time.monotonic() + SLOW_LINK_S
             if reading.asked is not None:
                 reading.asked.channel.close()
 
@@ -128,7 +133,7 @@ class ReplicaReader:
         rounds = 0
         while True:
             reading.check_covered()
-            reading.stall_s, reading.is_link_slow = self.stall_s(rounds), rounds > 0
+            reading.stall_s = self.stall_s(rounds)
             before = reading.left
             is_retryable = self._read_round(reading)
             if not reading.left:

@@ -33,6 +33,7 @@ from dfs.net.parts import CRC_HIDDEN, LocatedExtent, ServerInfo
 
 PIECE_SIZE = 1024 * 1024  # bytes received and verified at a time; the measured optimum, and a bound on memory
 LOCAL_PIECE_SIZE = 256 * 1024  # the same for local reads; verified while still in the CPU cache
+FAILURES_BEFORE_SLOW_LINK = 2  # replicas; the timeout of a read must leave time for one more
 
 
 def inline_content(extent: LocatedExtent) -> memoryview:
@@ -150,7 +151,8 @@ class _ChunkRead:
     """The progress and failures of one chunk read. `server` is the server tried last."""
 
     stall_s = 0.0  # fail over after this long without data
-    is_link_slow = False  # suspected once all replicas have failed
+    expects_slow_link = False  # because of an earlier read
+    was_link_slow = False  # data has arrived steadily, but for longer than `stall_s`
     deadline = NOW  # for the next progress from any server
 
     def __init__(self, plan: ReadPlan, cancellation: Cancellation, asked: Asked | None = None) -> None:
@@ -170,13 +172,15 @@ class _ChunkRead:
         return not any(self.extent.handle)
 
     def _fill(self, channel: Channel, view: memoryview) -> None:
-        """Receive data. A replica has one stall timeout for all of it or, on a slow link, for each block."""
-        if not self.is_link_slow:
-            channel.receive_into(view, Deadline.after(self.stall_s))
+        """Receive data within one stall timeout or, if the link may be slow, within one for each block."""
+        deadline = Deadline.after(self.stall_s)
+        if not self.expects_slow_link and len(self.reasons) < min(FAILURES_BEFORE_SLOW_LINK, len(self.replicas)):
+            channel.receive_into(view, deadline)
             return
         for start in range(0, len(view), BLOCK_SIZE):
             self.cancellation.check()
             channel.receive_into(view[start : start + BLOCK_SIZE], Deadline.after(self.stall_s))
+        self.was_link_slow |= deadline.has_passed
 
     def check_covered(self) -> None:
         """Raise unless the token covers the planned bytes. An access key receives zeros outside its extent."""

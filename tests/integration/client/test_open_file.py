@@ -17,7 +17,7 @@ from dfs.checksum import BLOCK_SIZE
 from dfs.client import DfsClient, ReadRules, plan
 from dfs.client.plan import Located
 from dfs.client.read import local_replicas as local_reads
-from dfs.client.read import readahead
+from dfs.client.read import readahead, requests
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.local_replicas import LocalReplica
 from dfs.client.read.requests import Asked
@@ -408,19 +408,24 @@ def test_readahead_shrinks_with_more_concurrent_streams(
 def test_a_link_that_carries_one_block_per_timeout_is_waited_for(
     shared: MemoryCluster, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    receive_into = Channel.receive_into
+    late, receive_into = [], Channel.receive_into
 
     def receive_slowly(channel: Channel, buffer: memoryview, deadline: Deadline) -> None:
         if len(buffer) > BLOCK_SIZE:
+            late.append(channel.address)
             raise DeadlineExceeded("too much for this network")
         receive_into(channel, buffer, deadline)
 
     monkeypatch.setattr(Channel, "receive_into", receive_slowly)
+    monkeypatch.setattr(requests._ChunkRead, "was_link_slow", True)  # the blocks of this link take no real time
     with shared.client(reads=TRANSPORTS["network"]) as client:
-        assert client.read_file("/data")[1] == content
         with client.open("/data") as file:
             ranges = [(5, 2 * BLOCK_SIZE), (3 * BLOCK_SIZE + 7, 100)]
             assert file.read_ranges(ranges) == [content[offset : offset + size] for offset, size in ranges]
+        assert late
+        late.clear()
+        assert b"".join(client.read("/data")) == content
+        assert not late, "later reads expect the slow link"
 
 
 def test_readahead_shrinks_on_a_slow_network(
