@@ -19,6 +19,7 @@ from dfs.mirror.reader import SourceReader
 from dfs.mirror.reuse import Matcher
 from dfs.mirror.site import Site
 from dfs.mirror.transfer import SLICES_PER_BATCH, Transfer
+from dfs.mirror.verification import has_known_damage
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 
@@ -41,6 +42,7 @@ class Attempt:
     omissions: Omissions
     on_saved: Callable[[str], None]
     change_count: int = 0
+    has_damage: bool = False  # which the target's masters know of, so the new snapshot is suspect
     has_marked: bool = False  # the damaged files, so that any pull replaces them
 
     def run(self, origin: m.Origin) -> str:
@@ -63,14 +65,20 @@ class Attempt:
             raise Conflict(f"the copy of {paths.shown(root.path)} has other totals than its original; report this bug")
         self.omissions.inherit(self.wanted.notes)
         if (omitted or self.history.is_suspect) and (same := self._equal_copy(origin.source)):
+            self.target.store_settings(same.origin, origin.retention, origin.max_age_s)
             self.target.client.snapshots.remove(self.target.directory, m.PULL_PROGRESS)
-            return same
-        directory, name = self.target.directory, self.target.history().free_name(self.wanted.status.name)
-        is_repair = self.damaged is not None
-        notes = (self.omissions.count, self.omissions.recorded(), is_repair) if self.target.takes_notes else ()
-        self.target.core.change(
-            lambda call: m.FinishPull(call, directory, transfer.serial, name, *notes), m.SnapshotReply
+            return same.status.name
+        return self._finish(transfer.serial)
+
+    def _finish(self, serial: int) -> str:
+        target, is_repair = self.target, self.damaged is not None
+        if target.takes_notes and not (is_repair or self.history.is_suspect):
+            self.has_damage = has_known_damage(target, m.PULL_PROGRESS, self.omissions)
+        name = target.history().free_name(self.wanted.status.name)
+        notes = (
+            (self.omissions.count, self.omissions.recorded(), is_repair, self.has_damage) if target.takes_notes else ()
         )
+        target.core.change(lambda call: m.FinishPull(call, target.directory, serial, name, *notes), m.SnapshotReply)
         return name
 
     def _clear_staging(self, drafts: Drafts) -> Iterator[plan.Step]:
@@ -83,14 +91,16 @@ class Attempt:
         elif (staging := self.target.status(m.PULL_PROGRESS, drafts.directory)) is not None:
             yield from plan.remove(differ, drafts.directory, staging)
 
-    def _equal_copy(self, source: str) -> str:
-        """Return the name of the last pulled snapshot if this attempt has added nothing to it."""
+    def _equal_copy(self, source: str) -> m.IdentifiedSnapshot | None:
+        """Return the last pulled snapshot if this attempt has added nothing to it."""
         for last in self.history.pulled()[-1:] if self.damaged is None else ():
             origin, is_repeated = last.origin, original_id(last) == self.wanted.snapshot_id
             is_alike = origin is not None and origin.source == source and not origin.is_promoted
             if is_repeated and is_alike and last.notes.missing_count == self.omissions.count:
-                return "" if self.target.differs(last.status.name, m.PULL_PROGRESS) else last.status.name
-        return ""
+                names = last.status.name, m.PULL_PROGRESS
+                has_repairs = self.history.is_suspect and self.target.has_rewritten(*names)
+                return None if has_repairs or self.target.differs(*names) else last
+        return None
 
     def has_snapshots(self) -> bool:
         """Return whether the snapshots that this attempt reads still exist."""

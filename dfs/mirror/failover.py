@@ -52,7 +52,8 @@ def promote(target: DfsClient, directory: AnyPath) -> Promotion:
             "have snapshots; remove those and promote again, or use a copy: "
             f"dfs cp -r {shell_quote(site.path(previous))} NEW_DIRECTORY"
         ) from None
-    if not (history.is_suspect or site.differs(m.PULL_PROGRESS, saved)):  # it may have the only intact copies
+    has_repairs = history.is_suspect and site.has_rewritten(previous, saved)  # they may be the only intact copies
+    if not (has_repairs or site.differs(m.PULL_PROGRESS, saved)):
         snapshots.remove(site.directory, saved)
         saved = ""
     snapshots.remove(site.directory, m.PULL_PROGRESS)

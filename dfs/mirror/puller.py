@@ -23,7 +23,7 @@ from dfs.mirror.omissions import Omissions, summary
 from dfs.mirror.plan import prefixes
 from dfs.mirror.reader import SourceReader
 from dfs.mirror.site import Site
-from dfs.mirror.verification import Verification, has_known_damage
+from dfs.mirror.verification import Verification
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewAttributes, SnapshotStatus
 from dfs.paths import AnyPath, shown
@@ -158,8 +158,7 @@ class _Puller:
         self._reader = SourceReader(source.core, rate, self._events.received)
         self._name = f"{source.client.access.cluster}:{source.directory}"
         self._settings = settings
-        self._is_suspect = False  # when the last attempt began
-        self._adopts_files = False  # they may be damaged copies whose suspect snapshots were removed
+        self._is_suspect = False  # the mirror, after the last attempt that was no repair
         self._overridden = 0  # the serial of the state that `force` was given for
         self._result, self._omissions = PullResult(), Omissions(are_allowed=False)  # of the last attempt
 
@@ -167,22 +166,22 @@ class _Puller:
         """Refuse what cannot work before anything changes, then create the target."""
         source, target = self._source, self._target
         guards.check_sites(source, target)
-        theirs, ours = self._source_history(), History()
+        newest = self._source_history().complete()[-1]
+        known = None
         with suppress(errors.NotFound):
-            ours = target.history()
-        if (known := ours.origin) is None:
+            known = target.history().origin
+        if known is None:
             guards.check_not_nested(target)
             target.client.make_directory(target.directory, parents=True, attributes=NewAttributes(drops_xattrs=True))
             if not force:
-                guards.check_related(source, theirs.complete()[-1].status.name, target)
-            self._adopts_files = ours.base(theirs) is None and any(target.client.list(target.directory, limit=1))
+                guards.check_related(source, newest.status.name, target)
         self._overridden = known.serial if known is not None and force else 0
 
     def run(self, *, verify: bool) -> PullResult:
         result = self._result
         source, unverified = self._pull(), dict[str, errors.DfsError]()
         try:
-            if verify or self._doubts_copy():
+            if verify or self._is_suspect:
                 source, unverified = self._verify_and_repair(source)
         except errors.Fenced:
             raise
@@ -200,12 +199,6 @@ class _Puller:
         if unverified:
             raise summary(unverified, "verify", f"all other entries were compared{repaired}")
         return result
-
-    def _doubts_copy(self) -> bool:
-        """Return whether the pulled snapshot must be verified although the caller has not asked for that."""
-        if self._is_suspect or self._adopts_files:
-            return True
-        return self._result.is_new and has_known_damage(self._target, self._result.snapshot, self._omissions)
 
     def _verify_and_repair(self, source: History) -> tuple[History, dict[str, errors.DfsError]]:
         """Return the source's latest snapshots, and the files that it cannot read."""
@@ -327,6 +320,7 @@ class _Puller:
         self._events.started(wanted.status, result.base, attempt.history.latest is None and attempt.base is None)
         try:
             result.snapshot, result.is_new = attempt.run(origin), True
+            self._is_suspect |= attempt.has_damage
         finally:
             result.change_count += attempt.change_count
             result.received_size += self._reader.received_size - received_size
@@ -337,12 +331,11 @@ class _Puller:
 
     def _apply_settings(self, source: History) -> None:
         target, history = self._target, self._target_history()
-        settings = self._settings.over(history.origin)
-        if history.origin is not None and (history.origin.retention, history.origin.max_age_s) != settings:
-            target.core.change(lambda call: m.SetMirror(call, target.directory, *settings), m.ListMirrorsReply)
+        retention, max_age_s = self._settings.over(history.origin)
+        target.store_settings(history.origin, retention, max_age_s)
         self._result.newer = history.newer_than(self._result.snapshot)
         self._result.notices_losses = source.position is not None and target.takes_notes
-        for name in history.expired(settings[0], source):
+        for name in history.expired(retention, source):
             if name != self._result.snapshot:
                 with suppress(errors.NotFound):
                     target.client.snapshots.remove(target.directory, name)

@@ -55,6 +55,11 @@ class Site:
             if not reply.has_more:
                 return History(tuple(found), reply.time_ms, reply.position)
 
+    def store_settings(self, stored: m.Origin | None, retention: m.Retention, max_age_s: int) -> None:
+        """Give all snapshots of a mirror these settings, unless `stored` has them."""
+        if stored is not None and (stored.retention, stored.max_age_s) != (retention, max_age_s):
+            self.core.change(lambda call: m.SetMirror(call, self.directory, retention, max_age_s), m.ListMirrorsReply)
+
     def has_lost(self, position: m.Position) -> bool:
         """Return whether the cluster was restored, rolled back or replaced since it was at `position`."""
         return self.core.ask(m.ListOrigins(self.directory, earlier=position), m.ListOriginsReply).has_lost_earlier
@@ -68,6 +73,13 @@ class Site:
         """Return whether two snapshots differ in anything that a pull reverts."""
         differ = self.differ(old, new)
         return _differs(*map(m.DiffEntry, differ.roots())) or any(_differs(*pair) for _, *pair in by_path(differ))
+
+    def has_rewritten(self, old: str, new: str) -> bool:
+        """Return whether a file was stored again between two snapshots. `differs` misses a repaired one."""
+        pairs = (pair for _, *pair in by_path(self.differ(old, new)))
+        return any(
+            after and after.status.version != (before.status.version if before else 0) for before, after in pairs
+        )
 
 
 def _differs(old: m.DiffEntry | None, new: m.DiffEntry | None) -> bool:

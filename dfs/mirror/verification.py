@@ -13,7 +13,7 @@ from dfs.client.diff.trees import Differ, entries_below
 from dfs.client.parallel import Cancellation
 from dfs.client.read.open_file import extent_at
 from dfs.errors import DfsError
-from dfs.health.fsck import Problem, classify_chunk
+from dfs.health.fsck import ChunkVerdict, Problem, classify_chunk
 from dfs.ids import id_text
 from dfs.mirror.drafts import STAGING_PREFIX
 from dfs.mirror.omissions import LOST_DATA, Omissions
@@ -138,8 +138,9 @@ class Verification:
 
 
 def has_known_damage(target: Site, snapshot: str, omitted: Omissions) -> bool:
-    """Return whether the target's masters know that a pulled file of a snapshot is damaged. No data is read."""
-    if not target.client.cluster_status().healing.salvage_count:
+    """Return whether the target's masters know that a pulled file of a snapshot is damaged or lost. No data is read."""
+    status = target.client.cluster_status()
+    if not (status.healing.salvage_count or status.space.missing):
         return False
     damaged = _in_damaged_chunks(target, target.path(snapshot), ())
     return any(not (path in omitted or path.startswith(STAGING_PREFIX)) for path in damaged)
@@ -149,8 +150,13 @@ def _in_damaged_chunks(site: Site, root: str, lost_chunks: Container[str]) -> It
     """Yield the files that `fsck` would reject, although their own part of a damaged chunk may be intact."""
     for page in site.client.inspection.survey(root):
         found = (classify_chunk(chunk, page.servers, {}, frozenset()) for chunk in page.chunks)
-        is_lost = [id_text(it.chunk.handle) in lost_chunks or Problem.DAMAGED in it.problems for it in found]
+        is_lost = [id_text(it.chunk.handle) in lost_chunks or _is_lost(it) for it in found]
         yield from (file.path for file in page.files if any(is_lost[extent.chunk] for extent in file.extents))
+
+
+def _is_lost(verdict: ChunkVerdict) -> bool:
+    """A chunk on servers that are down may return."""
+    return Problem.DAMAGED in verdict.problems or (Problem.MISSING in verdict.problems and not verdict.replicas)
 
 
 def _extents(site: Site, path: str) -> Iterator[tuple[range, int | None, bool]]:

@@ -298,6 +298,7 @@ class FinishPull(Mutation, frozen=True, array_like=True):
     missing_count: int = 0
     missing: tuple[MissingEntry, ...] = ()
     is_repair: bool = False  # every file has been verified or marked for replacement, so the snapshot is not suspect
+    is_suspect: bool = False  # the snapshot has a chunk that is known to be damaged
 
 
 @message(0x0C0C)

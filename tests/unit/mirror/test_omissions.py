@@ -305,23 +305,55 @@ def test_a_repair_that_keeps_failing_is_repeated_without_adding_snapshots(sites,
     assert sites.checked(sites.pull()).differences == ("f",)
 
 
+def test_a_file_that_an_interrupted_repair_has_copied_is_not_sent_again(sites, damaged):
+    kill_repair(sites, m.FinishPull)
+    assert sites.checked(sites.pull()).received_size == 0
+
+
 def test_damage_is_recorded_before_the_repair_begins(sites, damaged):
     kill_repair(sites, m.BeginPull)
     assert sites.checked(sites.pull()).differences == ("f",)
 
 
-@pytest.mark.parametrize("kept", [{m.PULL_PROGRESS}, set()], ids=["finished", "all"])
-def test_removing_the_damaged_snapshots_does_not_hide_the_damage(sites, damaged, kept):
+def test_the_suspicion_outlives_the_damaged_snapshots(sites, damaged):
     kill_repair(sites, m.ApplyPull)
-    for name in {*sites.names()} - kept:
-        sites.target.snapshots.remove(sites.root, name)
+    sites.target.snapshots.remove(sites.root, sites.status().snapshot)
     assert sites.checked(sites.pull()).differences == ("f",)
+
+
+@pytest.mark.parametrize("keeps_snapshots", [True, False])
+def test_a_pull_that_shares_a_lost_chunk_is_repaired_despite_an_interruption(sites, clusters, keeps_snapshots):
+    path = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f").path
+    name = sites.mirror().snapshot
+    (extent,) = core_of(sites.target).ask(m.Locate(path), m.LocateReply).extents
+    clusters[1].masters[0].state.parts.chunks.drop_replica(extent.handle, clusters[1].chunk_servers[0].store.server_id)
+    if not keeps_snapshots:
+        sites.target.snapshots.remove(sites.root, name)
+    sites.snapshot()
+    events = Events()
+    events.verifying = mock.Mock(side_effect=Killed)
+    with pytest.raises(Killed):
+        sites.pull(events=events)
+    assert sites.checked(sites.pull()).differences == ("f",)
+    sites.mirror(events=events)
+
+
+def test_a_retry_that_achieves_nothing_keeps_the_retention_of_an_interrupted_pull(sites):
+    sites.source.put(b"bad", f"{sites.root}/bad")
+    sites.snapshot()
+    with sites.damaged("bad"):
+        pull_partly(sites, errors.ChunkCorrupt, retention={"last": 1})
+        sites.requests.kill_at(0, m.ApplyPull)
+        with pytest.raises(Killed):
+            sites.pull(retention={"last": 50})
+        pull_partly(sites, errors.ChunkCorrupt)
+    assert Site(sites.target, sites.root, "target").history().origin.retention.last == 50
 
 
 def test_a_promotion_keeps_what_an_unfinished_repair_has_copied(sites, damaged):
     kill_repair(sites, m.FinishPull)
     done = promote(sites.target, sites.root)
-    assert (done.is_suspect, bool(done.rolled_back_to)) == (True, True)
+    assert (done.is_suspect, bool(done.rolled_back_to), bool(done.saved)) == (True, True, True)
     assert content(sites, f".snapshot/{done.saved}/f") == sites.source.read_file(damaged)[1]
 
 

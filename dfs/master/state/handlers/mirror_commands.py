@@ -116,7 +116,9 @@ def _apply_changes(parts: StateParts, command: m.ApplyPull, stored: Iterator[Pac
 
 @mutation(
     m.FinishPull,
-    since=Since(LEVEL_MIRRORS, refuses=dict.fromkeys(("missing_count", "missing", "is_repair"), LEVEL_PULL_NOTES)),
+    since=Since(
+        LEVEL_MIRRORS, refuses=dict.fromkeys(("missing_count", "missing", "is_repair", "is_suspect"), LEVEL_PULL_NOTES)
+    ),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -134,7 +136,7 @@ def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:
     if command.missing_count:  # no pull may take it for a copy of its original
         origin = replace(origin, snapshot_id=f"{origin.snapshot_id}/{origin.serial}")
     notes = parts.snapshots.notes(command.path, m.PULL_PROGRESS)
-    is_suspect = notes.is_suspect and not command.is_repair
+    is_suspect = command.is_suspect or (notes.is_suspect and not command.is_repair)
     notes = replace(notes, missing_count=command.missing_count, missing=command.missing, is_suspect=is_suspect)
     _record(parts, command.path, command.name, origin, notes)
     return m.SnapshotReply(parts.snapshots.status(command.path, command.name))
