@@ -24,7 +24,7 @@ class Promotion:
     missing_count: int = 0  # the entries that `snapshot` lacks
     missing: tuple[str, ...] = ()  # the first of their paths
     newer: str = ""  # a snapshot that was pulled earlier than `snapshot`, but taken later
-    is_suspect: bool = False  # a verification has found damage, and its repair has not finished
+    is_suspect: bool = False  # damage was found, and its repair has not finished
 
 
 def promote(target: DfsClient, directory: AnyPath) -> Promotion:

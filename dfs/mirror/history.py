@@ -65,7 +65,7 @@ class History:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether a verification has found damage, and no repair has finished since."""
+        """Whether damage was found, and no repair has finished since."""
         latest = self.latest
         return latest is not None and latest.notes.is_suspect
 
@@ -124,7 +124,7 @@ class History:
         origin = self.origin
         if origin is None or origin.is_promoted or origin.source != source or self.unfinished_id is not None:
             return None
-        trusted = (it for it in reversed(self.pulled()) if not it.notes.is_suspect)
+        trusted = (it for it in reversed(self.pulled()) if not (it.notes.is_suspect or self.is_suspect))
         return next((it for it in trusted if it.snapshot_id == wanted.snapshot_id), None)
 
     def base(self, source: History) -> Base | None:

@@ -158,7 +158,7 @@ class _Puller:
         self._reader = SourceReader(source.core, rate, self._events.received)
         self._name = f"{source.client.access.cluster}:{source.directory}"
         self._settings = settings
-        self._is_suspect = False  # the mirror, after the last attempt that was no repair
+        self._was_suspect = self._is_suspect = False  # the mirror, before and after the last attempt
         self._overridden = 0  # the serial of the state that `force` was given for
         self._result, self._omissions = PullResult(), Omissions(are_allowed=False)  # of the last attempt
 
@@ -212,7 +212,7 @@ class _Puller:
             result.differences = tuple(sorted(differing.union(result.differences)))
             if not (differing or self._is_suspect):
                 return source, check.unreadable
-            skipped = frozenset([*check.unreadable, *self._omissions.errors] if self._is_suspect else ())
+            skipped = frozenset([*check.unreadable, *self._omissions.errors] if self._was_suspect else ())
             try:
                 return self._pull(_Damage(result.snapshot, differing, skipped)), check.unreadable
             except _OutdatedError:
@@ -253,7 +253,7 @@ class _Puller:
             theirs, ours = self._source_history(), self._target_history()
             if verified and (ours.latest is None or ours.latest.status.name != verified):
                 raise _OutdatedError
-            self._is_suspect = ours.is_suspect
+            self._was_suspect = self._is_suspect = ours.is_suspect
             self._keep_lost(theirs, ours)
             stages = [] if damaged or len(staged) >= STAGES_MAX else ours.stages(theirs)
             newest = theirs.complete()[-1]

@@ -252,9 +252,7 @@ def promote_command(cli: Cli, directory: str, as_json: bool) -> None:
         cli.warn_once(f"{count} missing or out of date: {', '.join(names)}{more}")
     if done.is_suspect:
         command = f"dfs fsck --verify {shell_quote(path)}"
-        cli.warn_once(
-            f"a verification has found damaged files, and their repair has not finished; list them: {command}"
-        )
+        cli.warn_once(f"damaged files were found, and their repair has not finished; list them: {command}")
     if done.saved:
         what = "any repairs and local changes" if done.is_suspect else "local changes"
         cli.warn_once(f"the rollback reverted {what}; they are saved in snapshot {done.saved}")

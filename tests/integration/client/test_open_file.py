@@ -405,6 +405,14 @@ def test_readahead_shrinks_with_more_concurrent_streams(
     assert not client._reader.ahead
 
 
+class Overdue(Deadline, frozen=True):
+    """Has always passed, although a socket still waits for it."""
+
+    @property
+    def has_passed(self) -> bool:
+        return True
+
+
 def test_a_link_that_carries_one_block_per_timeout_is_waited_for(
     shared: MemoryCluster, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -417,7 +425,7 @@ def test_a_link_that_carries_one_block_per_timeout_is_waited_for(
         receive_into(channel, buffer, deadline)
 
     monkeypatch.setattr(Channel, "receive_into", receive_slowly)
-    monkeypatch.setattr(requests._ChunkRead, "was_link_slow", True)  # the blocks of this link take no real time
+    monkeypatch.setattr(requests, "Deadline", Overdue)
     with shared.client(reads=TRANSPORTS["network"]) as client:
         with client.open("/data") as file:
             ranges = [(5, 2 * BLOCK_SIZE), (3 * BLOCK_SIZE + 7, 100)]

@@ -321,21 +321,49 @@ def test_the_suspicion_outlives_the_damaged_snapshots(sites, damaged):
     assert sites.checked(sites.pull()).differences == ("f",)
 
 
-@pytest.mark.parametrize("keeps_snapshots", [True, False])
-def test_a_pull_that_shares_a_lost_chunk_is_repaired_despite_an_interruption(sites, clusters, keeps_snapshots):
-    path = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f").path
+def mirror_and_lose(sites):
+    """Pull a new file, and make the target's masters lose its chunk. Return the name of the snapshot."""
+    path, cluster = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f").path, sites.clusters[1]
     name = sites.mirror().snapshot
     (extent,) = core_of(sites.target).ask(m.Locate(path), m.LocateReply).extents
-    clusters[1].masters[0].state.parts.chunks.drop_replica(extent.handle, clusters[1].chunk_servers[0].store.server_id)
-    if not keeps_snapshots:
-        sites.target.snapshots.remove(sites.root, name)
-    sites.snapshot()
-    events = Events()
+    cluster.masters[0].state.parts.chunks.drop_replica(extent.handle, cluster.chunk_servers[0].store.server_id)
+    return name
+
+
+def kill_verification(sites):
+    """Pull a new snapshot without `verify`, and return its name."""
+    name, events = sites.snapshot(), Events()
     events.verifying = mock.Mock(side_effect=Killed)
     with pytest.raises(Killed):
         sites.pull(events=events)
+    return name
+
+
+@pytest.mark.parametrize("keeps_snapshots", [True, False])
+def test_a_pull_that_shares_a_lost_chunk_is_repaired_despite_an_interruption(sites, keeps_snapshots):
+    name = mirror_and_lose(sites)
+    if not keeps_snapshots:
+        sites.target.snapshots.remove(sites.root, name)
+    kill_verification(sites)
     assert sites.checked(sites.pull()).differences == ("f",)
-    sites.mirror(events=events)
+
+
+def test_a_suspect_mirror_follows_its_source_back_to_a_trusted_snapshot(sites):
+    sites.mirror()
+    for name in mirror_and_lose(sites), kill_verification(sites):
+        sites.source.snapshots.remove(sites.root, name)
+    assert [sites.checked(sites.pull()).is_new for _ in range(2)] == [True, False]
+
+
+def test_a_lost_chunk_casts_no_doubt_on_a_file_that_only_the_source_has_lost(sites):
+    sites.source.put(b"intact", f"{sites.root}/g")
+    sites.mirror()
+    mirror_and_lose(sites)
+    sites.snapshot()
+    with sites.damaged("g"):
+        with pytest.raises(errors.ChunkCorrupt, match="cannot verify 'g'"):
+            sites.pull()
+        sites.mirror()
 
 
 def test_a_retry_that_achieves_nothing_keeps_the_retention_of_an_interrupted_pull(sites):
