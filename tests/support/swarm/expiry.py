@@ -63,7 +63,8 @@ def _put(actor: Actor, path: str) -> None:
     rng, size = actor.rng, actor.size()
     while (path, size) in actor.model.earliest_expiry:  # the size identifies a version in the trash
         size += 1
-    file, is_tagged = File(next(actor.numbers), data(size, next(actor.numbers))), f"/{TAGGED}" in path
+    number, old = next(actor.numbers), actor.model.expiring.get(path)  # an overwrite keeps the inode
+    file, is_tagged = File(old.file.id if old else number, data(size, next(actor.numbers))), f"/{TAGGED}" in path
     if is_tagged:
         via, style = actor.writing_s3(), rng.choice(("expires=yes", "expires=yes", "expires=no", "other=yes"))
     else:
