@@ -64,7 +64,8 @@ class Attempt:
         if not omitted and _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
             raise Conflict(f"the copy of {paths.shown(root.path)} has other totals than its original; report this bug")
         self.omissions.inherit(self.wanted.notes)
-        if (omitted or self.history.is_suspect) and (same := self._equal_copy(origin.source)):
+        may_be_equal = self.damaged is None and (bool(omitted) or self.history.is_suspect)
+        if may_be_equal and (same := self._equal_copy(origin.source)):
             self.target.store_settings(same.origin, origin.retention, origin.max_age_s)
             self.target.client.snapshots.remove(self.target.directory, m.PULL_PROGRESS)
             return same.status.name
@@ -93,7 +94,7 @@ class Attempt:
 
     def _equal_copy(self, source: str) -> m.IdentifiedSnapshot | None:
         """Return the last pulled snapshot if this attempt has added nothing to it."""
-        for last in self.history.pulled()[-1:] if self.damaged is None else ():
+        for last in self.history.pulled()[-1:]:
             origin, is_repeated = last.origin, original_id(last) == self.wanted.snapshot_id
             is_alike = origin is not None and origin.source == source and not origin.is_promoted
             if is_repeated and is_alike and last.notes.missing_count == self.omissions.count:

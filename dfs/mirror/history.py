@@ -124,7 +124,9 @@ class History:
         origin = self.origin
         if origin is None or origin.is_promoted or origin.source != source or self.unfinished_id is not None:
             return None
-        trusted = (it for it in reversed(self.pulled()) if not (it.notes.is_suspect or self.is_suspect))
+        if self.is_suspect:
+            return None
+        trusted = (it for it in reversed(self.pulled()) if not it.notes.is_suspect)
         return next((it for it in trusted if it.snapshot_id == wanted.snapshot_id), None)
 
     def base(self, source: History) -> Base | None:

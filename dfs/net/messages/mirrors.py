@@ -145,7 +145,7 @@ class PullNotes(p.Part, frozen=True, array_like=True):
     position: Position | None = None  # of the source when the pull began; None once it is known to be lost
     missing_count: int = 0
     missing: tuple[MissingEntry, ...] = ()  # the first of them
-    is_suspect: bool = False  # it may share damage that a verification has found
+    is_suspect: bool = False  # it may share damage that a verification or the masters have found
 
 
 class IdentifiedSnapshot(p.Part, frozen=True, array_like=True):
