@@ -52,10 +52,15 @@ def test_unsolicited_descriptors_are_closed_before_the_handshake(
     with unwanted.open() as file:
         rights = array.array("i", [file.fileno()] * per_message)
         for _ in range(20):
-            with socket.socket(socket.AF_UNIX) as sock, suppress(OSError):
+            with socket.socket(socket.AF_UNIX) as sock:
+                sock.settimeout(WAIT_S)
                 sock.connect(f"\0dfs/{server.store.server_id.hex()}")
-                for _ in range(20):
-                    sock.sendmsg([b"D"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)])
+                with suppress(ConnectionError):
+                    for _ in range(20):
+                        sock.sendmsg([b"D"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)])
+                with suppress(ConnectionResetError):  # until the server has closed, it may still receive descriptors
+                    while sock.recv(4096):
+                        pass
     wait_until(lambda: held_count(unwanted) == 0, WAIT_S, "the descriptor is closed")
     with LocalChannel.enter(server.store.server_id, KEY, soon()) as channel:
         assert not channel.is_broken
