@@ -19,9 +19,14 @@ from tests.support.sim.cluster.network import call
 from tests.support.sim.cluster.scenarios import restore_newest, simulated, step_wall_clock, wait_for_leader
 
 
+def list_servers(cluster):
+    """Put the chunk servers into the masters' cluster.ini."""
+    object.__setattr__(cluster.config, "chunk_servers", tuple(cluster.servers))  # the masters only count them
+
+
 async def refuses_from_the_start(cluster, reason):
     """The first attempts come before any chunk server has found the leader."""
-    object.__setattr__(cluster.config, "chunk_servers", tuple(cluster.servers))  # the masters only count them
+    list_servers(cluster)
     for server in cluster.servers:
         server.cut_s = cluster.now + 2
     await wait_for_leader(cluster)
@@ -47,13 +52,46 @@ async def test_masters_without_their_disks(cluster):
     assert not (await cluster.ask(m.GetClusterStatus())).is_state_missing
 
 
-@simulated("abc")
-async def test_masters_that_wrote_before_any_server_had_started(cluster):
+async def start_empty_without_servers(cluster):
     await cluster.put("/old", [MIB, MIB])
+    await cluster.step(3)
+    list_servers(cluster)
     for server in cluster.servers:
         server.stop()
     await cluster.recovery.start_empty()
-    await cluster.step(5)
+
+
+@simulated("abc")
+async def test_empty_masters_accept_nothing_however_long_the_servers_are_down(cluster):
+    await start_empty_without_servers(cluster)
+    for _ in range(3):
+        await cluster.step(600)
+        with pytest.raises(Overloaded, match=r"no chunk server has reported.*dfs admin accept-rollback"):
+            await cluster.change(m.MakeDirectory, "/new")
+        cluster.elect()
+    cluster.servers[0].start()
+    with pytest.raises(ReadOnly, match="started empty"):
+        await cluster.change(m.MakeDirectory, "/new")
+
+
+@simulated("abc")
+async def test_a_new_cluster_accepts_changes_with_one_of_its_servers(cluster):
+    list_servers(cluster)
+    for server in cluster.servers:
+        server.stop()
+    cluster.elect()
+    await cluster.step(60)
+    with pytest.raises(Overloaded):
+        await cluster.change(m.MakeDirectory, "/new")
+    cluster.servers[0].start()
+    await cluster.change(m.MakeDirectory, "/new")
+
+
+@simulated("abc")
+async def test_masters_that_were_allowed_to_write_before_any_server_had_started(cluster):
+    await start_empty_without_servers(cluster)
+    await cluster.step(30)
+    assert (await cluster.ask(m.AcceptRollback())).was_unconfirmed
     await cluster.change(m.MakeDirectory, "/early")
     for server in cluster.servers:
         server.start()

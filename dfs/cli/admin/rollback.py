@@ -20,7 +20,7 @@ def admin_accept_rollback(cli: Cli, as_json: bool) -> None:
     snapshot, or if a restore or import passed over a newer backup, data directory or export. `dfs status` then reports
     it, and the chunks that it may reference are not deleted. To return to it, run `dfs admin recover` instead of this
     command. Masters that went back in time, or started empty beside existing data, are read-only until then.
-    After a restart of all masters, this command also ends their wait for chunk servers that are lost.
+    After a start of all masters, this command also ends their wait for the chunk servers.
 
     This command resumes garbage collection, so the newer state may afterwards refer to deleted chunks. It deletes no
     backup, and the chunks that only the newer state references are kept as strays.

@@ -79,7 +79,7 @@ class RollbackGuard:
         return len(self._heard)
 
     @property
-    def is_first_report_due(self) -> bool:
+    def _is_first_report_due(self) -> bool:
         """Whether no chunk server has reported to this leader, and a running one could still be on its way."""
         wait_s = min(self._leadership.config.dead_after_s, FIRST_SERVER_WAIT_S)
         return not self._heard and self._clock.monotonic() - self._view.began_s < wait_s
@@ -99,12 +99,20 @@ class RollbackGuard:
             return False
         servers = [*parts.servers.all()]
         if not servers or last.time_ms <= parts.incarnation_start_ms:  # the operator has chosen a restored state
-            return self.is_first_report_due
+            return self._is_first_report_due
         names = {server.name for server in servers if server.server_id in self._heard}  # a new disk keeps the name
         awaited = {it.server_id for it in servers if it.server_id in self._heard or it.name not in names}
         awaited -= replaced_servers(servers, self._view)
         self._is_confirmed = awaited <= self._heard or 2 * len(self._witnesses) > len(awaited)
         return not self._is_confirmed
+
+    @property
+    def is_empty_unconfirmed(self) -> bool:
+        """Whether the state is empty, and no chunk server in cluster.ini has yet shown whether the cluster is new."""
+        parts = self._state.parts
+        if not parts.is_untouched or parts.is_start_decided or self._is_confirmed:
+            return False
+        return not self._heard and bool(self._leadership.config.chunk_servers)
 
     def confirm(self) -> None:
         """Trust the state without the chunk servers, at an administrator's request."""
