@@ -10,6 +10,8 @@ The masters remove S3 metadata at each change of the content, but programs need 
 
 from __future__ import annotations
 
+import errno
+import os
 import stat
 from contextlib import suppress
 from typing import Final
@@ -40,7 +42,7 @@ class ObjectMetadata:
     def set(self, node: Node, content: Content | None, encoded: bytes | None, flags: int) -> bool:
         """Set the attribute as setxattr(2) does, or remove it if `encoded` is None.
 
-        A removal keeps the object's metadata, because `rsync -X` removes the attribute if its source lacks it.
+        The removal of an object's metadata fails with EPERM, because tools remove attributes that they do not know.
         Return False, and change nothing, if the request concerns an ordinary attribute of that name.
         """
         if content is not None:
@@ -52,6 +54,8 @@ class ObjectMetadata:
         )
         if not (is_described or portable.is_converted(shown, encoded)):
             return False
+        if encoded is None and portable.is_computed(shown):
+            raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
         value = None if encoded is None else portable.decode(encoded)
         if not self._client.core.has_feature_level(LEVEL_OBJECTS):  # the metadata would outlive the content
             raise Unsupported(f"S3 metadata requires feature level {LEVEL_OBJECTS}")

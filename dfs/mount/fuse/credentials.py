@@ -31,6 +31,11 @@ def is_kernel_thread(caller: Header) -> bool:
     return bool(_status_field(caller.pid, "Pid")) and not _status_field(caller.pid, "VmSize")
 
 
+def program_name(caller: Header) -> str:
+    """Return the caller's command name, or "" if it is not visible. A process can choose it, so it grants nothing."""
+    return " ".join(_status_field(caller.pid, "Name"))
+
+
 def may_keep_setgid(caller: Header, gid: int) -> bool:
     """Return whether the caller is a member of a group or has CAP_FSETID."""
     return caller.gid == gid or has_capability(caller, CAP_FSETID) or str(gid) in _status_field(caller.pid, "Groups")
@@ -52,4 +57,4 @@ def _status_field(pid: int, name: str) -> list[str]:
         text = Path(f"/proc/{pid}/status").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return []
-    return text.partition(f"\n{name}:")[2].partition("\n")[0].split()
+    return f"\n{text}".partition(f"\n{name}:")[2].partition("\n")[0].split()

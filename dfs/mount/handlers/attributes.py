@@ -16,7 +16,7 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.content import Content
 from dfs.mount.device import STORED, UNSTORED
 from dfs.mount.fuse import protocol as k
-from dfs.mount.fuse.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, without_privileges
+from dfs.mount.fuse.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, program_name, without_privileges
 from dfs.mount.handlers.file_io import FileIo
 from dfs.mount.handlers.names import PERMISSIONS, Handler, Names, os_error
 from dfs.mount.handlers.open_files import OpenFiles
@@ -26,6 +26,9 @@ from dfs.net.parts import PORTABLE_XATTR, SYSTEM_XATTRS, NewAttributes
 UNSTORED_MAX: Final = 5  # paths in a message
 _OWNED: Final = k.SET_MODE | k.SET_UID | k.SET_GID
 _ACLS: Final = (acl.ACCESS, acl.DEFAULT)
+# They remove the attributes that a backup lacks, and fail the restore if that is refused. No backup of release 0.4 has
+# the S3 metadata, so they must succeed and leave it, as they did then.
+_RESTORE_TOOLS: Final = ("rsync", "restic")
 _TRUSTED: Final = "trusted."  # namespace that is visible only with CAP_SYS_ADMIN
 _TIMES: Final = k.SET_MTIME | k.SET_MTIME_NOW
 
@@ -149,13 +152,20 @@ class AttributeRequests:
         node, name = self._nodes[header.node], body[0]
         try:
             if name == PORTABLE_XATTR:
-                self._files.set_object_metadata(node, None)
+                self._remove_object_metadata(header, node)
             else:
                 self._files.set_attributes(node, NewAttributes(xattrs=((name, None),)))
         except NoAttribute:
             if name not in _ACLS:  # removing an absent ACL succeeds
                 raise os_error(errno.ENODATA) from None
         return ()
+
+    def _remove_object_metadata(self, caller: k.Header, node: Node) -> None:
+        try:
+            self._files.set_object_metadata(node, None)
+        except PermissionError as error:
+            if error.errno != errno.EPERM or program_name(caller) not in _RESTORE_TOOLS:
+                raise
 
 
 def _is_hidden(name: str) -> bool:

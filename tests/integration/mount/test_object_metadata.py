@@ -104,7 +104,8 @@ def test_flags_and_bad_values_are_as_for_other_attributes_but_a_removal_loses_no
         here.ask(SET._replace(value=b"{"), node)
     assert other.listxattr("/flags") == ["system.dfs.content.s3"]
     assert here.ask(GET, node) == VALUE
-    here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
+    with pytest.raises(PermissionError):
+        here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
     assert here.ask(GET, node) == VALUE
     here.ask(k.RemoveXattr("system.dfs.content.s3"), node)
     with pytest.raises(OSError, match="No data"):
@@ -279,7 +280,8 @@ def test_a_value_that_was_stored_unconverted_is_shown_until_it_is_replaced(here,
 def test_a_removal_never_erases_the_stored_metadata(here, other, data):
     node = here.put(name := f"kept-{len(data)}", data)
     here.ask(SET, node)
-    handle = here.open(node)
-    here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
+    handle, before = here.open(node), other.stat(f"/{name}", with_xattrs=True).xattrs
+    with pytest.raises(PermissionError):
+        here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
     here.close(handle)
-    assert other.listxattr(f"/{name}") == ["system.dfs.content.s3"]
+    assert other.stat(f"/{name}", with_xattrs=True).xattrs == before != ()

@@ -105,6 +105,21 @@ def test_a_tool_restores_the_metadata_and_no_stale_digest(site, tmp_path, method
     check(s3, bucket)
 
 
+def test_a_removal_fails_but_rsync_restores_a_backup_without_the_attribute(site, tmp_path):
+    pair, s3 = site
+    if not shutil.which("rsync"):
+        pytest.skip("rsync is not installed")
+    pair.run("rsync", "-a", f"{pair.first}/source/", f"{tmp_path}/old")
+    assert not pair.run("rsync", "-aAX", f"{tmp_path}/old/", f"{pair.first}/source")
+    with pytest.raises(PermissionError):
+        os.removexattr(pair.first / "source/cv.html", "user.dfs.s3")
+    for key in KEYS:
+        assert os.getxattr(pair.first / "source" / key, "user.dfs.s3") == os.getxattr(
+            pair.first / "source/.snapshot/backup" / key, "user.dfs.s3"
+        )
+    assert describe(s3, "source", "cv.html")["content-disposition"] == "attachment"
+
+
 def test_sync_restores_the_metadata_and_no_stale_digest(site, tmp_path):
     pair, s3 = site
     pair.dfs("sync", "-aHAX", "dfs:/source/.snapshot/backup", f"{tmp_path}/copy")
