@@ -321,6 +321,24 @@ def test_the_suspicion_outlives_the_damaged_snapshots(sites, damaged):
     assert sites.checked(sites.pull()).differences == ("f",)
 
 
+def test_the_files_of_a_former_mirror_are_verified_once(sites, damaged):
+    kill_repair(sites, m.BeginPull)
+    for name in sites.names():
+        sites.target.snapshots.remove(sites.root, name)
+    assert sites.checked(sites.pull()).differences == ("f",)
+    sites.mirror(events=(events := mock.Mock()))
+    events.verifying.assert_not_called()
+
+
+def test_a_first_pull_that_keeps_no_file_verifies_nothing(sites):
+    sites.source.put(data := os.urandom(100 * KIB), f"{sites.root}/f")
+    sites.target.make_directory(sites.root, parents=True)
+    sites.target.put(data, f"{sites.root}/f")
+    events = mock.Mock()
+    assert sites.mirror(events=events).saved
+    events.verifying.assert_not_called()
+
+
 def mirror_and_lose(sites):
     """Pull a new file, and make the target's masters lose its chunk. Return the name of the snapshot."""
     path, cluster = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f").path, sites.clusters[1]
