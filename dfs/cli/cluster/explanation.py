@@ -15,6 +15,7 @@ from dfs.cli import output
 from dfs.cli.output import count_text, display, duration_text, size_text
 from dfs.cli.versions import list_command, snapshot_text
 from dfs.erasure import UNREADABLE
+from dfs.formatting import shell_quote
 from dfs.health.fsck import ChunkVerdict, GroupVerdict, Member, Problem, Totals
 from dfs.ids import ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
@@ -50,8 +51,8 @@ class Earlier(NamedTuple):
     """What the trash and the snapshots have of a path."""
 
     trashed: Sequence[Restorable] = ()  # newest first
-    saved: Restorable | None = None  # the newest version in a snapshot
-    saved_count: int = 0
+    readable: Restorable | None = None  # the first of `saved` that has all its data
+    saved: Sequence[Version] = ()  # in snapshots, newest first
     below_text: str = ""  # the clause about a missing directory whose files were deleted one at a time
 
 
@@ -470,12 +471,23 @@ def explain_earlier(path: str, earlier: Earlier, facts: Facts) -> list[str]:
     """Describe the versions of a path in the trash and in snapshots."""
     lines = [f"Next: {earlier.below_text}."] if earlier.below_text else []
     lines += [text for found in earlier.trashed for text in _trash_lines(found, facts)]
-    if earlier.saved is not None and (snapshot := earlier.saved.version.snapshot) is not None:
-        count = earlier.saved_count
-        where = f"{count} snapshots have an earlier version; the newest is" if count > 1 else "An earlier version is in"
-        lines += [f"{where} {snapshot_text(snapshot)}.", f"Next: {earlier.saved.restore_text}."]
-        lines += [f"`{list_command(path)}` lists all versions."] if count > 1 else []
+    if earlier.saved:
+        lines += _snapshot_lines(earlier.saved, earlier.readable)
+        lines += [f"`{list_command(path)}` lists all versions."] if len(earlier.saved) > 1 else []
     return lines
+
+
+def _snapshot_lines(saved: Sequence[Version], readable: Restorable | None) -> list[str]:
+    version = saved[0] if readable is None else readable.version
+    assert version.snapshot is not None, "the version is not in a snapshot"
+    assert version.status is not None, "the snapshot lacks the path"
+    which = "newest" if version is saved[0] else "newest readable one"
+    several = f"{len(saved)} snapshots have an earlier version; the {which} is"
+    where = f"{several if len(saved) > 1 else 'An earlier version is in'} {snapshot_text(version.snapshot)}."
+    if readable is not None:
+        return [where, f"Next: {readable.restore_text}."]
+    command = f"dfs explain {shell_quote(version.status.path)}"
+    return [where, f"No version in a snapshot is known to be fully readable at present; `{command}` says why."]
 
 
 def _trash_lines(found: Restorable, facts: Facts) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import itertools
 import json
+import os
 import re
 import shlex
 
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import ClusterAccess, DfsClient
+from dfs.client.namespace import core_of
 from dfs.errors import AccessDenied
 from dfs.net import messages as m
 from dfs.testing.memory_client import MemoryClient
@@ -220,6 +222,24 @@ def test_command_restores_a_file_that_only_a_snapshot_has(client, home, command)
     assert "cannot be restored" not in result.output
     follow_advice(client, result.output)
     assert content(client, path) == b"draft"
+
+
+def test_explain_offers_no_version_that_shares_a_lost_chunk(tmp_path):
+    with MemoryCluster(tmp_path, chunk_servers=1, replication=1) as cluster, cluster.client() as client:
+        client.make_directory("/d")
+        client.put(old := os.urandom(100_000), "/d/f")
+        client.snapshots.create("/d", "1-intact")
+        client.put(os.urandom(100_000), "/d/f", overwrite=True)
+        client.snapshots.create("/d", "2-lost")
+        (extent,) = core_of(client).ask(m.Locate("/d/f"), m.LocateReply).extents
+        cluster.masters[0].state.parts.chunks.drop_replica(extent.handle, cluster.chunk_servers[0].store.server_id)
+        client.truncate("/d/f", 90_000)
+        follow_advice(client, said := run(client, "explain", "/d/f").output)
+        assert "the newest readable one is" in said
+        assert content(client, "/d/f.1-intact") == old
+        client.snapshots.remove("/d", "1-intact")
+        said = run(client, "explain", "/d/f").output
+        assert ("restores it" in said, "`dfs explain /d/.snapshot/2-lost/f`" in said) == (False, True)
 
 
 def test_advice_never_replaces_anything(client, home):
