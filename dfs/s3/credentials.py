@@ -11,11 +11,13 @@ import stat
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.calls.startup import once_accepted
 from dfs.config import decode_text
 from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, NotFound
 from dfs.log import get_logger
@@ -194,7 +196,7 @@ def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
             node.keys.get(key_id)
             break
         with suppress(AlreadyExists, InvalidArgument):  # the name is taken or invalid, or another gateway was faster
-            node.keys.create(name, root, "read,list,write", key_id=key_id)
+            once_accepted(partial(node.keys.create, name, root, "read,list,write", key_id=key_id))
     key = node.keys.get(key_id)
     if not paths.is_below(root, key.root):
         raise ConfigError(

@@ -10,9 +10,10 @@ from typing import Final, NoReturn
 
 from dfs import paths
 from dfs.client import ClusterAccess, DfsClient
+from dfs.client.calls.startup import once_accepted
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig
-from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, Overloaded, ReadOnly
+from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, ReadOnly
 from dfs.health.observation import is_running
 from dfs.local.cluster import STOP_GRACE_S, dfs_command, node_command
 from dfs.local.health import check_started, wait_until_healthy
@@ -115,11 +116,8 @@ def _are_running(config: ClusterConfig, servers: Iterable[str]) -> bool:
 def _create_bucket(client: DfsClient, name: str) -> None:
     path = paths.join(paths.ROOT, name)
     with contextlib.suppress(AlreadyExists, ReadOnly):  # the reason for that was logged
-        while not client.exists(path):
-            try:
-                client.make_directory(path)
-                log.info("bucket_created", bucket=name)
-            except Overloaded as error:  # the chunk servers of other machines may start later
-                log.warning("waiting_for_cluster", why=error.message)
+        if not client.exists(path):
+            once_accepted(lambda: client.make_directory(path))
+            log.info("bucket_created", bucket=name)
     if client.stat(path).kind is not Kind.DIRECTORY:
         raise ConfigError(f"cannot create the bucket {name}: {path} exists and is not a directory")

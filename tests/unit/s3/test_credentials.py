@@ -4,10 +4,11 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
-from dfs.errors import ConfigError
+from dfs.errors import ConfigError, Overloaded
 from dfs.http.messages import WouldBlock
 from dfs.s3 import accounts
 from dfs.s3.accounts import Accounts
@@ -165,6 +166,13 @@ def test_the_account_of_a_setting_ends_with_its_key(node):
         node.keys.revoke("alice")
         with pytest.raises(S3Error, match="revoked"):
             known.of_key(key.key_id)
+
+
+def test_a_gateway_waits_for_masters_that_wait_for_a_chunk_server(node):
+    outcomes = [Overloaded("starting"), Overloaded("starting"), mock.DEFAULT]
+    with mock.patch.object(type(node.keys), "create", wraps=node.keys.create, side_effect=outcomes):
+        [credential] = from_environment(node)
+    assert [key.key_id for key in node.keys.list()] == [credential.key_id]
 
 
 def test_the_event_loop_uses_only_cached_accounts(node, monkeypatch):
