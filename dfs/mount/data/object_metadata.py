@@ -14,7 +14,6 @@ import errno
 import os
 import stat
 from contextlib import suppress
-from typing import Final
 
 from dfs.errors import AlreadyExists, Conflict, DfsError, NoAttribute, Unsupported
 from dfs.feature_level import LEVEL_OBJECTS
@@ -25,12 +24,10 @@ from dfs.mount.data.content import Content
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE, GrowingStatus, version_of, with_mtime
-from dfs.net.attributes import XATTR_CREATE, XATTR_REPLACE, removal
+from dfs.net.attributes import XATTR_CREATE, XATTR_REPLACE
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
 from dfs.s3 import portable
 from dfs.s3.protocol.metadata import Metadata
-
-_REMOVAL: Final = NewAttributes(xattrs=removal((portable.PENDING, PORTABLE_XATTR)))
 
 
 class ObjectMetadata:
@@ -54,9 +51,9 @@ class ObjectMetadata:
         )
         if not (is_described or portable.is_converted(shown, encoded)):
             return False
-        if encoded is None and portable.is_computed(shown):
+        if encoded is None:
             raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
-        value = None if encoded is None else portable.decode(encoded)
+        value = portable.decode(encoded)
         if not self._client.core.has_feature_level(LEVEL_OBJECTS):  # the metadata would outlive the content
             raise Unsupported(f"S3 metadata requires feature level {LEVEL_OBJECTS}")
         if flags and not self._calls.pending:  # otherwise the previous daemon has checked, and may have made the change
@@ -66,9 +63,7 @@ class ObjectMetadata:
             if flags & XATTR_REPLACE and not (exists or is_described):
                 raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
         status = self._sealed(node, content)
-        if value is None:
-            status = self._send(node, content, _REMOVAL)
-        elif stat.S_ISREG(status.mode) and not status.size:
+        if stat.S_ISREG(status.mode) and not status.size:
             status = self._send(node, content, portable.pending(value), status.version)
         else:
             new = portable.replacement(value, self._verified(node, status, value))

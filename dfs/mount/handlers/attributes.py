@@ -164,7 +164,7 @@ class AttributeRequests:
         try:
             self._files.set_object_metadata(node, None)
         except PermissionError as error:
-            if error.errno != errno.EPERM or program_name(caller) not in _RESTORE_TOOLS:
+            if error.errno != errno.EPERM or not program_name(caller).startswith(_RESTORE_TOOLS):
                 raise
 
 

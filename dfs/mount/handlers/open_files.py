@@ -620,7 +620,8 @@ class OpenFiles:
 
     def set_object_metadata(self, node: Node, value: bytes | None, flags: int = 0) -> None:
         """Set the portable S3 metadata of a node, or remove it if `value` is None."""
-        if node.is_in_snapshot or self._is_append_only:  # the masters would refuse only after the file has been read
+        # The masters would refuse a value only after the file has been read.
+        if node.is_in_snapshot or (self._is_append_only and value is not None):
             raise os_error(errno.EROFS if node.is_in_snapshot else errno.EACCES)
         content = self._contents.get(node)
         if not self._metadata.set(node, content, value, flags):

@@ -242,15 +242,15 @@ def test_a_value_that_is_set_on_an_open_file_survives_the_daemon(cluster, other)
 
 
 @pytest.mark.parametrize("is_pending", [False, True])
-def test_the_listed_attribute_of_a_written_file_can_be_removed(here, other, is_pending):
+def test_a_removal_during_a_rewrite_loses_no_metadata(here, other, is_pending):
     node = here.put(f"cleared-{is_pending}", b"" if is_pending else DATA)
     here.ask(SET, node)
     handle = here.open(node)
-    here.write(handle, b"x")
-    assert here.ask(k.ListXattr(4096), node)
-    here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
+    write(here, handle, DATA)
+    with pytest.raises(PermissionError):
+        here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
     here.close(handle)
-    assert other.listxattr(f"/cleared-{is_pending}") == []
+    assert metadata_of(other.stat(f"/cleared-{is_pending}")) == STORED
 
 
 def test_an_ordinary_attribute_of_the_same_name_stays_usable(here, other):

@@ -110,7 +110,8 @@ def test_a_removal_fails_but_rsync_restores_a_backup_without_the_attribute(site,
     if not shutil.which("rsync"):
         pytest.skip("rsync is not installed")
     pair.run("rsync", "-a", f"{pair.first}/source/", f"{tmp_path}/old")
-    assert not pair.run("rsync", "-aAX", f"{tmp_path}/old/", f"{pair.first}/source")
+    for options in ["-aAX"], ["-aAX", "--inplace", "--ignore-times"]:
+        assert not pair.run("rsync", *options, f"{tmp_path}/old/cv.html", f"{pair.first}/source")
     with pytest.raises(PermissionError):
         os.removexattr(pair.first / "source/cv.html", "user.dfs.s3")
     for key in KEYS:
