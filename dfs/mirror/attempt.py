@@ -42,9 +42,8 @@ class Attempt:
     omissions: Omissions
     on_saved: Callable[[str], None]
     change_count: int = 0
-    has_damage: bool = False  # which the target's masters know of, so the new snapshot is suspect
-    has_adopted: bool = False  # files of a former mirror, whose record of any damage was removed with its snapshots
-    has_marked: bool = False  # the damaged files, so that any pull replaces them
+    has_damage: bool = False  # the target's masters know of damage, so the new snapshot is suspect
+    has_marked: bool = False  # the damaged files have new content IDs, so any pull replaces them
 
     def run(self, origin: m.Origin) -> str:
         """Return the name of the new snapshot, or of the last one if that is partial or suspect in the same way."""
@@ -57,7 +56,7 @@ class Attempt:
                 raise summary(omitted, "repair", "the next pull verifies the mirror again")
             self.has_marked = True
         if self.base is None or not self._apply_changes(transfer, self.base):
-            self._apply_all(transfer)
+            transfer.apply(self._counted(self._planner(transfer, "", "").steps()))
         if (removals := [*self._clear_staging(transfer.divider.drafts)]) or omitted:
             transfer.apply([*removals, plan.put_directory("", root)])
         if not self.has_snapshots():
@@ -162,14 +161,6 @@ class Attempt:
             serial=serial,
             checks_quotas=any(it.notes.missing_count for it in self.history.pulled()[-1:]),
         )
-
-    def _apply_all(self, transfer: Transfer) -> None:
-        """Compare the whole snapshot with the target, and apply the differences."""
-        planner = self._planner(transfer, "", "")
-        try:
-            transfer.apply(self._counted(planner.steps()))
-        finally:
-            self.has_adopted = planner.has_equal_data and self.base is None and not self.history.pulled()
 
     def _apply_changes(self, transfer: Transfer, base: Base) -> bool:
         """Apply the changes since a base. Return False if a full comparison must follow."""

@@ -141,7 +141,6 @@ class Planner:
     damaged: Container[str] = ()  # paths whose present content must not be used
     lacking: Collection[str] = ()  # paths at which the target's base is no copy of the source's
     may_lack_links: bool = False  # set by `steps` if only a plan without a base can find all names of a file
-    has_equal_data: bool = False  # set by `steps` if a file that it compared already has the wanted content ID
     _linked: defaultdict[int, list[_Name]] = field(default_factory=lambda: defaultdict(list))  # by source inode
 
     def steps(self) -> Iterator[Step]:
@@ -206,7 +205,6 @@ class Planner:
                 yield put_directory(path, wanted.status)
             below.append(_Directory(path, None if earlier is None else earlier.path, present is not None))
             return
-        self.has_equal_data |= bool(present and present.status.extent_count and _has_same_content(present, wanted))
         has_same_inode = old is not None and old.status.inode == wanted.status.inode
         name = _Name(path, wanted, present, earlier, has_same_inode, has_same_inode and local is None)
         if wanted.status.link_count > 1 and remote is not None:

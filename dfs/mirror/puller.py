@@ -159,7 +159,6 @@ class _Puller:
         self._name = f"{source.client.access.cluster}:{source.directory}"
         self._settings = settings
         self._was_suspect = self._is_suspect = False  # the mirror, before and after the last attempt
-        self._has_adopted = False  # in any attempt
         self._overridden = 0  # the serial of the state that `force` was given for
         self._result, self._omissions = PullResult(), Omissions(are_allowed=False)  # of the last attempt
 
@@ -182,7 +181,7 @@ class _Puller:
         result = self._result
         source, unverified = self._pull(), dict[str, errors.DfsError]()
         try:
-            if verify or self._is_suspect or (self._has_adopted and self._target.takes_notes):
+            if verify or self._is_suspect:
                 source, unverified = self._verify_and_repair(source)
         except errors.Fenced:
             raise
@@ -323,7 +322,6 @@ class _Puller:
             result.snapshot, result.is_new = attempt.run(origin), True
             self._is_suspect |= attempt.has_damage
         finally:
-            self._has_adopted |= attempt.has_adopted
             result.change_count += attempt.change_count
             result.received_size += self._reader.received_size - received_size
 

@@ -155,7 +155,7 @@ def _in_damaged_chunks(site: Site, root: str, lost_chunks: Container[str]) -> It
 
 
 def _is_lost(verdict: ChunkVerdict) -> bool:
-    """A chunk on servers that are down may return."""
+    """Return whether a chunk is lost permanently, unlike one whose servers are only down."""
     return Problem.DAMAGED in verdict.problems or (Problem.MISSING in verdict.problems and not verdict.replicas)
 
 

@@ -51,7 +51,7 @@ class Earlier(NamedTuple):
     """What the trash and the snapshots have of a path."""
 
     trashed: Sequence[Restorable] = ()  # newest first
-    readable: Restorable | None = None  # the first of `saved` that has all its data
+    readable: Restorable | None = None  # the first of `saved` that is not known to have lost data
     saved: Sequence[Version] = ()  # in snapshots, newest first
     below_text: str = ""  # the clause about a missing directory whose files were deleted one at a time
 

@@ -321,22 +321,25 @@ def test_the_suspicion_outlives_the_damaged_snapshots(sites, damaged):
     assert sites.checked(sites.pull()).differences == ("f",)
 
 
-def test_the_files_of_a_former_mirror_are_verified_once(sites, damaged):
+@pytest.mark.parametrize("step", [m.BeginPull, m.ApplyPull])
+def test_the_last_record_of_damage_stays_until_the_repair(sites, damaged, step):
+    kill_repair(sites, step)
+    with pytest.raises(errors.Conflict, match="has damaged files"):
+        remove_all(sites)
+    assert sites.checked(sites.pull()).differences == ("f",)
+    remove_all(sites)
+
+
+def test_a_promotion_releases_the_last_record_of_damage(sites, damaged):
     kill_repair(sites, m.BeginPull)
+    assert promote(sites.target, sites.root).is_suspect
+    remove_all(sites)
+
+
+def remove_all(sites):
     for name in sites.names():
         sites.target.snapshots.remove(sites.root, name)
-    assert sites.checked(sites.pull()).differences == ("f",)
-    sites.mirror(events=(events := mock.Mock()))
-    events.verifying.assert_not_called()
-
-
-def test_a_first_pull_that_keeps_no_file_verifies_nothing(sites):
-    sites.source.put(data := os.urandom(100 * KIB), f"{sites.root}/f")
-    sites.target.make_directory(sites.root, parents=True)
-    sites.target.put(data, f"{sites.root}/f")
-    events = mock.Mock()
-    assert sites.mirror(events=events).saved
-    events.verifying.assert_not_called()
+    assert not sites.names()
 
 
 def mirror_and_lose(sites):

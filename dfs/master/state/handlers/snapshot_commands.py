@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from dfs.errors import (
     AlreadyExists,
+    Conflict,
     HasSnapshots,
     InvalidArgument,
     InvalidName,
@@ -79,9 +80,20 @@ def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotR
 def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotReply:
     directory = live_directory(parts, command.path)
     parts.snapshots.get(command.path, command.name)
+    _require_no_pending_repair(parts, command.path, command.name)
     reply = m.SnapshotReply(parts.snapshots.status(command.path, command.name))
     drop_snapshot(parts, command.path, command.name, directory)
     return reply
+
+
+def _require_no_pending_repair(parts: StateParts, path: str, name: str) -> None:
+    """Keep the last record that a mirror is damaged. Without it, the next pull would keep the damaged files."""
+    origins = parts.snapshots.origins(path)
+    if origins.keys() == {name} and parts.snapshots.notes(path, name).is_suspect and not origins[name].is_promoted:
+        raise Conflict(
+            f"the mirror {shown(path)} has damaged files, and its last pulled snapshot {name!r} records that; "
+            "first repair them with `dfs snapshot pull`, or end the mirror with `dfs snapshot promote`"
+        )
 
 
 def _restore_source(command: m.RestoreSnapshot) -> str:
