@@ -35,12 +35,39 @@ def _is_same_file(one: FileStatus | None, other: FileStatus | None) -> bool:
     return (one.inode, one.version) == (other.inode, other.version)
 
 
+def first_readable(client: DfsClient, found: Iterable[Version]) -> Version | None:
+    """Return the first version that is not known to have lost data, which it may share with the live file.
+
+    Only files in snapshots can be checked.
+    """
+    lost = set()
+    for version in found:
+        if version.snapshot is None or (status := version.status) is None or output.type_name(status) != "file":
+            return version
+        if (status.inode, status.version) not in lost and not _has_lost_data(client, status.path):
+            return version
+        lost.add((status.inode, status.version))
+    return None
+
+
+def _has_lost_data(client: DfsClient, path: str) -> bool:
+    from dfs.health.fsck import Problem, classify_chunk  # keeps the startup of the command line short
+
+    with suppress(NotFound, InvalidName, AccessDenied):  # the snapshot is gone, the path is too long, or a key asks
+        for page in client.inspection.survey(path):
+            verdicts = (classify_chunk(chunk, page.servers, {}, frozenset()) for chunk in page.chunks)
+            if any(it in (Problem.MISSING, Problem.DAMAGED) for verdict in verdicts for it in verdict.problems):
+                return True
+    return False
+
+
 def recovery_hint(client: DfsClient, path: str) -> str:
     """Return the clauses to add to an error about a missing path: how to restore it, or that nothing has it."""
     try:
         found = without_current(client, path, client.versions(path))
-        newest = {version.snapshot is None: version for version in reversed(found)}  # of the snapshots, and the trash
-        hints = [_hint(client, version) for version in found if version in newest.values()]
+        saved, trashed = [it for it in found if it.snapshot], [it for it in found if not it.snapshot]
+        newest = [first_readable(client, saved), *trashed[:1]]
+        hints = [_hint(client, version) for version in found if version in newest]
         below = deleted_below_text(client, path)
     except DfsError:  # such as a key without the list right; the first error is the one to report
         return ""

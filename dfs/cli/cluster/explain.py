@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any, Final
 
 import click
@@ -14,15 +13,14 @@ from dfs.cli.cluster.fsck import full_path, group_json
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE
-from dfs.cli.versions import deleted_below_text, restore_text, without_current
+from dfs.cli.versions import deleted_below_text, first_readable, restore_text, without_current
 from dfs.client.calls.versions import Version
-from dfs.errors import InvalidName, NotADirectory, NotFound
-from dfs.health.fsck import ChunkVerdict, Problem, Totals, classify_chunk, is_file_healthy, promised_racks
+from dfs.errors import NotADirectory, NotFound
+from dfs.health.fsck import ChunkVerdict, Totals, classify_chunk, is_file_healthy, promised_racks
 from dfs.net.parts import FileStatus, Kind
 
 TRASHED_KEPT_MAX: Final = 5  # most recent deletions shown for a path
 ENDANGERED_MAX: Final = 8  # unhealthy files listed for a directory
-_UNREADABLE: Final = frozenset({Problem.MISSING, Problem.DAMAGED})
 
 
 @command("explain")
@@ -100,27 +98,6 @@ def _earlier(cli: Cli, path: str, found: list[Version], status: FileStatus | Non
     def restorable(version: Version) -> explanation.Restorable:
         return explanation.Restorable(version, restore_text(cli.client, version))
 
-    first = _first_readable(cli, saved)
+    first = first_readable(cli.client, saved)
     readable = None if first is None else restorable(first)
     return explanation.Earlier([*map(restorable, trashed[:TRASHED_KEPT_MAX])], readable, saved, below)
-
-
-def _first_readable(cli: Cli, saved: list[Version]) -> Version | None:
-    """Return the first version that is not known to have lost data. It may share a lost chunk with the live file."""
-    lost = set()
-    for version in saved:
-        if (status := version.status) is None or status.kind is not Kind.FILE or not status.extent_count:
-            return version
-        if (status.inode, status.version) not in lost and not _has_lost_data(cli, status.path):
-            return version
-        lost.add((status.inode, status.version))
-    return None
-
-
-def _has_lost_data(cli: Cli, path: str) -> bool:
-    with suppress(NotFound, InvalidName):  # the snapshot has just been removed, or its name makes the path too long
-        for page in cli.client.inspection.survey(path):
-            verdicts = (classify_chunk(chunk, page.servers, {}, frozenset()) for chunk in page.chunks)
-            if any(_UNREADABLE.intersection(verdict.problems) for verdict in verdicts):
-                return True
-    return False

@@ -119,8 +119,10 @@ def _print_versions(cli: Cli, path: str, human: bool, as_json: bool) -> None:
         report(cli.command, f"{output.display(path)} does not exist; {below}")
     if found:
         output.lines(versions.version_table(found, human=human))
-        if not below and (earlier := versions.without_current(cli.client, path, found)):
-            report(cli.command, f"the newest earlier version: {versions.restore_text(cli.client, earlier[0])}")
+        earlier = [] if below else versions.without_current(cli.client, path, found)
+        if (first := versions.first_readable(cli.client, earlier)) is not None:
+            which = "earlier" if first is earlier[0] else "readable"
+            report(cli.command, f"the newest {which} version: {versions.restore_text(cli.client, first)}")
     elif not below:
         output.line(f"{output.display(path)} is not in the trash; {versions.no_snapshot_text(cli.client)}")
 

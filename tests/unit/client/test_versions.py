@@ -224,7 +224,7 @@ def test_command_restores_a_file_that_only_a_snapshot_has(client, home, command)
     assert content(client, path) == b"draft"
 
 
-def test_explain_offers_no_version_that_shares_a_lost_chunk(tmp_path):
+def test_advice_offers_no_version_that_shares_a_lost_chunk(tmp_path):
     with MemoryCluster(tmp_path, chunk_servers=1, replication=1) as cluster, cluster.client() as client:
         client.make_directory("/d")
         client.put(old := os.urandom(100_000), "/d/f")
@@ -237,6 +237,9 @@ def test_explain_offers_no_version_that_shares_a_lost_chunk(tmp_path):
         follow_advice(client, said := run(client, "explain", "/d/f").output)
         assert "the newest readable one is" in said
         assert content(client, "/d/f.1-intact") == old
+        client.rename("/d/f", "/d/g")
+        for command in ["undelete"], ["snapshot", "ls", "--versions"]:
+            assert "`dfs cp /d/.snapshot/1-intact/f " in run(client, *command, "/d/f").output
         client.snapshots.remove("/d", "1-intact")
         said = run(client, "explain", "/d/f").output
         assert ("restores it" in said, "`dfs explain /d/.snapshot/2-lost/f`" in said) == (False, True)
