@@ -27,8 +27,8 @@ STARTING: Final = (
     "Start those, or if they are lost, run `dfs admin accept-rollback`"
 )
 NO_SERVER: Final = (
-    "the masters are empty, and no chunk server has reported whether this cluster is new or their disks are missing. "
-    "Start one, or to go on without chunk servers, run `dfs admin accept-rollback`"
+    "the masters are empty, and no chunk server has reported whether this cluster is new. Start one, or check that the "
+    "masters' disks are mounted. To go on without chunk servers, run `dfs admin accept-rollback`"
 )
 _DECISION: Final = "Run `dfs admin recover`, or keep this state with `dfs admin accept-rollback`"
 ROLLED_BACK: Final = f"the cluster is read-only, because the masters went back in time. {_DECISION}"

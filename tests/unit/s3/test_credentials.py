@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from dfs.errors import ConfigError, Overloaded
+from dfs.errors import ConfigError, OutcomeUnknown, Overloaded
 from dfs.http.messages import WouldBlock
 from dfs.s3 import accounts
 from dfs.s3.accounts import Accounts
@@ -169,7 +169,7 @@ def test_the_account_of_a_setting_ends_with_its_key(node):
 
 
 def test_a_gateway_waits_for_masters_that_wait_for_a_chunk_server(node):
-    outcomes = [Overloaded("starting"), Overloaded("starting"), mock.DEFAULT]
+    outcomes = [Overloaded("starting"), OutcomeUnknown("the leader has restarted"), mock.DEFAULT]
     with mock.patch.object(type(node.keys), "create", wraps=node.keys.create, side_effect=outcomes):
         [credential] = from_environment(node)
     assert [key.key_id for key in node.keys.list()] == [credential.key_id]
