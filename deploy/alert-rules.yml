@@ -258,6 +258,14 @@ groups:
           summary: 'The mirror {{ $labels.directory | printf "%q" }} lacks {{ $value }} entries'
           action: "Run dfs snapshot mirrors, which lists them with the causes"
 
+      - alert: DfsMirrorDamaged
+        expr: max by (job, directory) (dfs_mirror_damaged) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The mirror {{ $labels.directory | printf "%q" }} has damaged files'
+          action: "Run dfs snapshot pull, which repairs them"
+
       - alert: DfsMirrorSourceLost
         expr: max by (job, directory) (dfs_mirror_kept_snapshots) > 0
         for: 1m

@@ -120,11 +120,13 @@ def mirror_age_s(mirror: MirrorStatus, now_ms: int) -> float:
 
 
 def mirror_state(mirror: MirrorStatus, now_ms: int) -> str:
-    """Return the first that applies of promoted, stale, partial, incomplete and ok."""
+    """Return the first that applies of promoted, stale, damaged, partial, incomplete and ok."""
     if mirror.is_promoted:
         return "promoted"
     if mirror_age_s(mirror, now_ms) > mirror.max_age_s:
         return "stale"
+    if mirror.is_suspect:
+        return "damaged"
     if mirror.missing_count:
         return "partial"
     return "incomplete" if mirror.is_incomplete else "ok"
@@ -140,7 +142,7 @@ def mirror_json(mirror: MirrorStatus, now_ms: int) -> Json:
         "taken": utc_time(mirror.taken_ms),
         "pulled": utc_time(mirror.pulled_ms) if mirror.pulled_ms else None,
         "pulled_ms": mirror.pulled_ms or None,
-        **fields(mirror, "taken_ms is_incomplete is_promoted saved_count kept_count missing_count"),
+        **fields(mirror, "taken_ms is_incomplete is_promoted is_suspect saved_count kept_count missing_count"),
         "missing": [fields(entry, "path reason") for entry in mirror.missing],
     }
 

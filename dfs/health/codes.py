@@ -47,6 +47,7 @@ class Code(enum.Enum):
     SCHEDULE_LATE = "schedule_late", "schedule", _WARN, _DEGRADED
     MIRROR_STALE = "mirror_stale", "mirror", _FAIL, _DEGRADED
     MIRROR_PARTIAL = "mirror_partial", "mirror", _FAIL, _DEGRADED
+    MIRROR_DAMAGED = "mirror_damaged", "mirror", _FAIL, _DEGRADED
     MIRROR_SOURCE_LOST = "mirror_source_lost", "mirror", _WARN, _NOTE
     MIRROR_LOCAL_CHANGES = "mirror_local_changes", "mirror", _WARN, _NONE
     CHANGES_REJECTED = "changes_rejected", "mount", _WARN, _NOTE

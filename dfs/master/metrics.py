@@ -235,6 +235,8 @@ def mirror_families(mirrors: Sequence[MirrorStatus], now_ms: int) -> Iterator[Fa
     yield gauge("dfs_mirror_kept_snapshots", "Snapshots that keep a state which the source has lost.", *kept)
     missing = _by("directory", {it.directory: it.missing_count for it in active})
     yield gauge("dfs_mirror_missing_entries", "Entries that the last pulled snapshot lacks.", *missing)
+    damaged = _by("directory", {it.directory: it.is_suspect for it in active})
+    yield gauge("dfs_mirror_damaged", "1 if damaged files were found, and their repair has not finished.", *damaged)
 
 
 def compaction_families(status: CompactionStatus) -> Iterator[Family]:

@@ -21,6 +21,8 @@ def check_mirrors(seen: Observation) -> Iterator[Finding]:
             yield _age_finding(mirror, now_ms)
             if mirror.missing_count:
                 yield _partial_finding(mirror)
+            if mirror.is_suspect:
+                yield _damaged_finding(mirror)
         if mirror.kept_count:
             yield _source_lost_finding(mirror)
         if mirror.saved_count:
@@ -53,6 +55,14 @@ def _partial_finding(mirror: MirrorStatus) -> Finding:
     todo = f"`dfs snapshot mirrors {shell_quote(mirror.directory)}` lists the causes; remove them, and pull again"
     summary = f"mirror {shown(mirror.directory)} {lacks}"
     return problem(Code.MIRROR_PARTIAL, mirror.directory, what, why, todo, summary=summary)
+
+
+def _damaged_finding(mirror: MirrorStatus) -> Finding:
+    what = "damaged files were found, and their repair has not finished"
+    why = "after a failover, those files would be unreadable or wrong"
+    todo = "run `dfs snapshot pull`, which verifies and repairs the mirror"
+    summary = f"mirror {shown(mirror.directory)}: {what}"
+    return problem(Code.MIRROR_DAMAGED, mirror.directory, what, why, todo, summary=summary)
 
 
 def _source_lost_finding(mirror: MirrorStatus) -> Finding:

@@ -190,6 +190,7 @@ class MirrorStatus(p.Part, frozen=True, array_like=True):
     kept_count: int = 0  # snapshots with a state that the source has lost
     missing_count: int = 0  # entries that `snapshot` lacks
     missing: tuple[MissingEntry, ...] = ()  # the first of them
+    is_suspect: bool = False  # damage was found, and its repair has not finished
 
 
 @message(0x0C06)

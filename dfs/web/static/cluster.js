@@ -179,7 +179,7 @@ function background({ status: { healing, compaction, backup } }) {
 
 function mirrors({ status }) {
   if (!status.mirrors?.length) return null;
-  const isBad = (mirror) => ["stale", "partial"].includes(mirror.state);
+  const isBad = (mirror) => ["stale", "damaged", "partial"].includes(mirror.state);
   const rows = status.mirrors.toSorted((a, b) => isBad(b) - isBad(a)).map((mirror) => [
     [h("a", { href: link("snapshots", { path: mirror.directory }) }, wrapped(mirror.directory)), h("p.note", "From ", wrapped(mirror.source)),
       mirror.missing_count > 0 && h("p.note", `The last snapshot lacks ${count(mirror.missing_count, "entry", "entries")}`),

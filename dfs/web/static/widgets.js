@@ -6,7 +6,7 @@ import * as format from "./format.js";
 const TONES = {
   good: "healthy alive ok leader idle even",
   warn: "degraded slow late full candidate joining learner draining maintenance overdue WARN",
-  bad: "unreachable dead failed stale partial stopped FAIL",
+  bad: "unreachable dead failed stale damaged partial stopped FAIL",
 };
 const ICONS = {
   directory: "M3 7a2 2 0 0 1 2-2h4l2 2.5h8a2 2 0 0 1 2 2V17a2 2 0 0 1-2 2H5a2 2 0 0 1-2-2z",

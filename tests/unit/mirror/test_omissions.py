@@ -11,7 +11,11 @@ import pytest
 from dfs import errors
 from dfs.client import NewAttributes
 from dfs.client.namespace import core_of
+from dfs.documents import mirror_state
+from dfs.health.checks.mirrors import check_mirrors
+from dfs.health.codes import Code
 from dfs.health.fsck import classify_chunk
+from dfs.health.observation import Observation
 from dfs.mirror import PullEvents, Retention, promote, pull
 from dfs.mirror.omissions import LOST_DATA
 from dfs.mirror.site import Site
@@ -328,6 +332,19 @@ def test_the_last_record_of_damage_stays_until_the_repair(sites, damaged, step):
         remove_all(sites)
     assert sites.checked(sites.pull()).differences == ("f",)
     remove_all(sites)
+
+
+@pytest.mark.parametrize("step", [m.BeginPull, m.FinishPull])
+def test_a_mirror_is_reported_as_damaged_until_the_repair(sites, damaged, step):
+    def reported():
+        status = sites.status()
+        findings = check_mirrors(Observation(mirrors=(status,)))
+        return mirror_state(status, status.pulled_ms), [it.code for it in findings if it.code]
+
+    kill_repair(sites, step)
+    assert reported() == ("damaged", [Code.MIRROR_DAMAGED])
+    sites.pull()
+    assert reported() == ("ok", [])
 
 
 def test_a_promotion_releases_the_last_record_of_damage(sites, damaged):

@@ -54,7 +54,7 @@ def list_mirrors(parts: StateParts, query: m.ListMirrors) -> m.ListMirrorsReply:
 
 def mirror_status(path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:
     origins = snapshots.origins
-    latest = max(origins.values(), key=lambda origin: origin.serial)
+    latest_name, latest = max(origins.items(), key=lambda item: item[1].serial)
     name = max(origins.keys() - {m.PULL_PROGRESS}, key=lambda name: origins[name].serial, default="")
     pulled_ms, notes = snapshots.created_ms.get(name, 0), snapshots.notes.get(name, NO_NOTES)
     return m.MirrorStatus(
@@ -70,4 +70,5 @@ def mirror_status(path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:
         kept_count=sum(name.startswith(m.LOST_AT_SOURCE) for name in snapshots.created_ms),
         missing_count=notes.missing_count,
         missing=notes.missing,
+        is_suspect=snapshots.notes.get(latest_name, NO_NOTES).is_suspect,
     )
