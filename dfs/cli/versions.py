@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING
 
 from dfs import paths
@@ -35,25 +36,21 @@ def _is_same_file(one: FileStatus | None, other: FileStatus | None) -> bool:
     return (one.inode, one.version) == (other.inode, other.version)
 
 
-def first_readable(client: DfsClient, found: Iterable[Version]) -> Version | None:
+def first_readable(client: DfsClient, found: Sequence[Version]) -> Version | None:
     """Return the first version that is not known to have lost data, which it may share with the live file.
 
-    Only files in snapshots can be checked.
+    A file in the trash can be checked only if a snapshot has it too.
     """
-    lost = set()
-    for version in found:
-        if version.snapshot is None or (status := version.status) is None or output.type_name(status) != "file":
-            return version
-        if (status.inode, status.version) not in lost and not _has_lost_data(client, status.path):
-            return version
-        lost.add((status.inode, status.version))
-    return None
+    files = {it: (it.status.inode, it.status.version) for it in found if it.status and it.status.extent_count}
+    saved = {key: it.status.path for it, key in files.items() if it.snapshot and it.status}
+    is_lost = cache(lambda key: key in saved and _has_lost_data(client, saved[key]))
+    return next((it for it in found if not is_lost(files.get(it))), None)
 
 
 def _has_lost_data(client: DfsClient, path: str) -> bool:
     from dfs.health.fsck import Problem, classify_chunk  # keeps the startup of the command line short
 
-    with suppress(NotFound, InvalidName, AccessDenied):  # the snapshot is gone, the path is too long, or a key asks
+    with suppress(DfsError):  # advice is no reason to fail a command
         for page in client.inspection.survey(path):
             verdicts = (classify_chunk(chunk, page.servers, {}, frozenset()) for chunk in page.chunks)
             if any(it in (Problem.MISSING, Problem.DAMAGED) for verdict in verdicts for it in verdict.problems):
@@ -66,12 +63,14 @@ def recovery_hint(client: DfsClient, path: str) -> str:
     try:
         found = without_current(client, path, client.versions(path))
         saved, trashed = [it for it in found if it.snapshot], [it for it in found if not it.snapshot]
-        newest = [first_readable(client, saved), *trashed[:1]]
-        hints = [_hint(client, version) for version in found if version in newest]
+        readable = first_readable(client, saved)
+        hints = [_hint(client, version) for version in found if version in (readable, *trashed[:1])]
         below = deleted_below_text(client, path)
     except DfsError:  # such as a key without the list right; the first error is the one to report
         return ""
     if len(found) > len(hints):
+        if saved and readable is not saved[0]:
+            hints.append("the newest version in a snapshot is unreadable at present")
         hints.append(f"`{list_command(path)}` lists all versions")
     if below:
         hints.insert(0, below)

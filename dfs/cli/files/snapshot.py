@@ -123,6 +123,8 @@ def _print_versions(cli: Cli, path: str, human: bool, as_json: bool) -> None:
         if (first := versions.first_readable(cli.client, earlier)) is not None:
             which = "earlier" if first is earlier[0] else "readable"
             report(cli.command, f"the newest {which} version: {versions.restore_text(cli.client, first)}")
+        elif earlier:
+            report(cli.command, "no earlier version is fully readable at present")
     elif not below:
         output.line(f"{output.display(path)} is not in the trash; {versions.no_snapshot_text(cli.client)}")
 

@@ -8,6 +8,7 @@ import json
 import os
 import re
 import shlex
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -17,7 +18,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.namespace import core_of
-from dfs.errors import AccessDenied
+from dfs.errors import AccessDenied, Overloaded
 from dfs.net import messages as m
 from dfs.testing.memory_client import MemoryClient
 from tests.support.in_process.cluster import MemoryCluster
@@ -237,9 +238,15 @@ def test_advice_offers_no_version_that_shares_a_lost_chunk(tmp_path):
         follow_advice(client, said := run(client, "explain", "/d/f").output)
         assert "the newest readable one is" in said
         assert content(client, "/d/f.1-intact") == old
-        client.rename("/d/f", "/d/g")
-        for command in ["undelete"], ["snapshot", "ls", "--versions"]:
-            assert "`dfs cp /d/.snapshot/1-intact/f " in run(client, *command, "/d/f").output
+        client.snapshots.create("/d", "3-lost")
+        client.delete("/d/f")
+        assert "readable version: `dfs cp /d/.snapshot/1-" in run(client, "snapshot", "ls", "--versions", "/d/f").output
+        client.snapshots.remove("/d", "3-lost")
+        run(client, "expunge")
+        said = run(client, "undelete", "/d/f").output
+        assert re.search("`dfs cp /d/.snapshot/1-intact/f .*newest version in a snapshot is unreadable", said)
+        with mock.patch.object(type(client.inspection), "survey", side_effect=Overloaded("busy")):
+            assert "`dfs cp /d/.snapshot/2-lost/f " in run(client, "undelete", "/d/f").output
         client.snapshots.remove("/d", "1-intact")
         said = run(client, "explain", "/d/f").output
         assert ("restores it" in said, "`dfs explain /d/.snapshot/2-lost/f`" in said) == (False, True)
