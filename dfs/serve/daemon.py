@@ -55,7 +55,7 @@ def run(
                     log.warning("cluster_degraded", problem=problem)
                 client.objects(paths.ROOT)  # fails, before anything is stored, if the feature level is too low
                 for name in buckets:
-                    _create_bucket(client, name)
+                    _create_bucket(client, name, supervisor)
                 supervisor.start(GATEWAY, dfs_command(config, "s3", *servers[GATEWAY]))
                 supervisor.wait_ready(servers)
                 supervisor.restarts = True
@@ -113,11 +113,16 @@ def _are_running(config: ClusterConfig, servers: Iterable[str]) -> bool:
         return False
 
 
-def _create_bucket(client: DfsClient, name: str) -> None:
+def _create_bucket(client: DfsClient, name: str, supervisor: Supervisor) -> None:
     path = paths.join(paths.ROOT, name)
+
+    def create() -> None:
+        supervisor.poll()  # raises if a node has exited
+        client.make_directory(path)
+
     with contextlib.suppress(AlreadyExists, ReadOnly):  # the reason for that was logged
         if not client.exists(path):
-            once_accepted(lambda: client.make_directory(path))
+            once_accepted(create)
             log.info("bucket_created", bucket=name)
     if client.stat(path).kind is not Kind.DIRECTORY:
         raise ConfigError(f"cannot create the bucket {name}: {path} exists and is not a directory")
