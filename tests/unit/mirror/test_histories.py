@@ -17,7 +17,7 @@ from dfs.client.diff import trees
 from dfs.client.snapshots import ChangeKind
 from dfs.master.state.queries import differences
 from dfs.master.state.tree import nodes
-from dfs.mirror import PullEvents, attempt, items
+from dfs.mirror import PullEvents, attempt, items, promote
 from dfs.net import messages as m
 from tests.support.in_process.mirror import Killed, Sites, change_randomly, picture, refused_files, start_cluster
 
@@ -118,6 +118,9 @@ def test_no_pull_succeeds_with_damage_that_a_verification_has_found(sites, seed,
         if rng.random() < 0.5:
             source.link(path, f"{path}-link")
         sites.mirror(retention=m.Retention(last=2))
+        if rng.random() < 0.3:  # as in a drill
+            promote(sites.target, root)
+            sites.mirror(force=True)
         sites.zero_block(sites.target, path)
         sites.requests.kill_at(0, rng.choice([m.BeginPull, m.ApplyPull, m.FinishPull]))
         with pytest.raises(Killed):

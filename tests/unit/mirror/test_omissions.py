@@ -326,7 +326,12 @@ def test_the_suspicion_outlives_the_damaged_snapshots(sites, damaged):
 
 
 @pytest.mark.parametrize("step", [m.BeginPull, m.ApplyPull])
-def test_the_last_record_of_damage_stays_until_the_repair(sites, damaged, step):
+@pytest.mark.parametrize("was_promoted", [False, True])
+def test_the_last_record_of_damage_stays_until_the_repair(sites, damaged, step, was_promoted):
+    if was_promoted:
+        promote(sites.target, sites.root)
+        sites.snapshot()
+        sites.pull(force=True, retention={"last": 9})
     kill_repair(sites, step)
     with pytest.raises(errors.Conflict, match="has damaged files"):
         remove_all(sites)
@@ -353,10 +358,22 @@ def test_a_promotion_releases_the_last_record_of_damage(sites, damaged):
     remove_all(sites)
 
 
+def test_the_record_of_damage_that_the_masters_knew_stays(sites):
+    mirror_and_lose(sites)
+    with pytest.raises(errors.Conflict, match="has damaged files"):
+        sites.target.snapshots.remove(sites.root, kill_verification(sites))
+
+
+def test_a_finished_repair_stays_finished_without_its_snapshot(sites, damaged):
+    sites.target.snapshots.remove(sites.root, sites.pull(verify=True, retention={"last": 9}).snapshot)
+    assert not sites.status().is_suspect
+    remove_all(sites)
+
+
 def remove_all(sites):
-    for name in sites.names():
+    """Remove the newest snapshot first."""
+    while name := m.PULL_PROGRESS if m.PULL_PROGRESS in sites.names() else max(sites.names(), default=""):
         sites.target.snapshots.remove(sites.root, name)
-    assert not sites.names()
 
 
 def mirror_and_lose(sites):

@@ -10,7 +10,7 @@ Snapshots are the protection against a stolen access key, so only the cluster se
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -89,9 +89,14 @@ def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotR
 def _require_no_pending_repair(parts: StateParts, path: str, name: str) -> None:
     """Keep the last record that a mirror is damaged. Without it, the next pull would keep the damaged files."""
     origins = parts.snapshots.origins(path)
-    if origins.keys() == {name} and parts.snapshots.notes(path, name).is_suspect and not origins[name].is_promoted:
+
+    def awaits_repair(names: Iterable[str]) -> bool:
+        latest = max(names, key=lambda it: origins[it].serial, default="")
+        return bool(latest) and parts.snapshots.notes(path, latest).awaits_repair and not origins[latest].is_promoted
+
+    if awaits_repair(origins) and not awaits_repair(origins.keys() - {name}):
         raise Conflict(
-            f"the mirror {shown(path)} has damaged files, and its last pulled snapshot {name!r} records that; "
+            f"the mirror {shown(path)} has damaged files, and the snapshot {name!r} is the record of that; "
             "first repair them with `dfs snapshot pull`, or end the mirror with `dfs snapshot promote`"
         )
 
