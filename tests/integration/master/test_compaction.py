@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -81,6 +82,7 @@ def command(client: DfsClient, monkeypatch: pytest.MonkeyPatch, *arguments: str)
     return result.output
 
 
+@mock.patch("dfs.master.compaction.compactor.QUICK_SURVEY_S", 60)  # after a slower survey, `df` would start none
 def test_background_pass_is_invisible_to_an_open_reader_and_shown_by_df(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,8 +114,8 @@ def test_background_pass_is_invisible_to_an_open_reader_and_shown_by_df(
     assert after.extent_count <= 2
     assert (after.version, after.mtime_ns, after.ctime_us) == (before.version, before.mtime_ns, before.ctime_us)
     assert client.read_file("/d/.snapshot/s/f")[1] == data
-    facts = json.loads(command(client, monkeypatch, "df", "--json"))
-    assert (facts["dead_stored_size"], facts["chunk_stored_size"]) == (0, 3 * CHUNK + 30_000)
+    wait_until(lambda: sizes()[3] == 0, 60, "a survey has found no dead bytes")
+    assert json.loads(command(client, monkeypatch, "df", "--json"))["chunk_stored_size"] == 3 * CHUNK + 30_000
 
 
 def test_no_process_is_started_without_work(
