@@ -146,11 +146,6 @@ class PullNotes(p.Part, frozen=True, array_like=True):
     missing_count: int = 0
     missing: tuple[MissingEntry, ...] = ()  # the first of them
     is_suspect: bool = False  # it may share damage that a verification or the masters have found
-    is_repaired: bool = False  # the directory was repaired since, although this snapshot stays suspect
-
-    @property
-    def awaits_repair(self) -> bool:
-        return self.is_suspect and not self.is_repaired
 
 
 class IdentifiedSnapshot(p.Part, frozen=True, array_like=True):

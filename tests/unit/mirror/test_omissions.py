@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from contextlib import nullcontext
 from unittest import mock
@@ -333,10 +334,11 @@ def test_the_last_record_of_damage_stays_until_the_repair(sites, damaged, step, 
         sites.snapshot()
         sites.pull(force=True, retention={"last": 9})
     kill_repair(sites, step)
-    with pytest.raises(errors.Conflict, match="has damaged files"):
+    with pytest.raises(errors.Conflict, match="may have damaged files"):
         remove_all(sites)
     assert sites.checked(sites.pull()).differences == ("f",)
-    remove_all(sites)
+    for name in sorted(sites.names()):
+        sites.target.snapshots.remove(sites.root, name)
 
 
 @pytest.mark.parametrize("step", [m.BeginPull, m.FinishPull])
@@ -360,14 +362,25 @@ def test_a_promotion_releases_the_last_record_of_damage(sites, damaged):
 
 def test_the_record_of_damage_that_the_masters_knew_stays(sites):
     mirror_and_lose(sites)
-    with pytest.raises(errors.Conflict, match="has damaged files"):
+    with pytest.raises(errors.Conflict, match="may have damaged files"):
         sites.target.snapshots.remove(sites.root, kill_verification(sites))
 
 
-def test_a_finished_repair_stays_finished_without_its_snapshot(sites, damaged):
+def test_a_mirror_without_its_repaired_snapshot_is_damaged_until_the_next_pull(sites, damaged):
     sites.target.snapshots.remove(sites.root, sites.pull(verify=True, retention={"last": 9}).snapshot)
+    assert sites.status().is_suspect
+    sites.checked(sites.pull())
     assert not sites.status().is_suspect
-    remove_all(sites)
+
+
+def test_an_interrupted_pull_that_holds_the_record_follows_its_source_back(sites):
+    sites.mirror()
+    names = mirror_and_lose(sites), kill_verification(sites)
+    kill_repair(sites, m.ApplyPull)
+    for name, site in itertools.product(names, (sites.source, sites.target)):
+        site.snapshots.remove(sites.root, name)
+    sites.checked(sites.pull())
+    assert not sites.status().is_suspect
 
 
 def remove_all(sites):

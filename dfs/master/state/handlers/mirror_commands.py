@@ -50,8 +50,7 @@ def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
     else:
         origin = replace(origin, began_ms=interrupted.began_ms, previous=interrupted.previous)
     latest = max(origins, key=lambda name: origins[name].serial, default="")
-    inherited = parts.snapshots.notes(path, latest) if latest else m.PullNotes()
-    notes = m.PullNotes(command.position, is_suspect=inherited.is_suspect, is_repaired=inherited.is_repaired)
+    notes = m.PullNotes(command.position, is_suspect=bool(latest) and parts.snapshots.notes(path, latest).is_suspect)
     return m.PullReply(_record(parts, path, m.PULL_PROGRESS, origin, notes))
 
 
@@ -140,9 +139,6 @@ def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:
     is_suspect = command.is_suspect or (notes.is_suspect and not command.is_repair)
     notes = replace(notes, missing_count=command.missing_count, missing=command.missing, is_suspect=is_suspect)
     _record(parts, command.path, command.name, origin, notes)
-    for name in parts.snapshots.origins(command.path) if command.is_repair else ():
-        notes = parts.snapshots.notes(command.path, name)
-        parts.snapshots.set_notes(command.path, name, replace(notes, is_repaired=notes.is_suspect))
     return m.SnapshotReply(parts.snapshots.status(command.path, command.name))
 
 
@@ -197,7 +193,7 @@ def set_mirror(parts: StateParts, command: m.SetMirror) -> m.ListMirrorsReply:
         )
     for name in snapshots.created_ms if command.is_suspect else ():  # after a failback, its own are bases too
         notes = parts.snapshots.notes(command.path, name)
-        parts.snapshots.set_notes(command.path, name, replace(notes, is_suspect=True, is_repaired=False))
+        parts.snapshots.set_notes(command.path, name, replace(notes, is_suspect=True))
     return m.ListMirrorsReply((mirror_status(command.path, snapshots),), False)
 
 

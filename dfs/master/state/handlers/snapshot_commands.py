@@ -92,11 +92,11 @@ def _require_no_pending_repair(parts: StateParts, path: str, name: str) -> None:
 
     def awaits_repair(names: Iterable[str]) -> bool:
         latest = max(names, key=lambda it: origins[it].serial, default="")
-        return bool(latest) and parts.snapshots.notes(path, latest).awaits_repair and not origins[latest].is_promoted
+        return bool(latest) and parts.snapshots.notes(path, latest).is_suspect and not origins[latest].is_promoted
 
     if awaits_repair(origins) and not awaits_repair(origins.keys() - {name}):
         raise Conflict(
-            f"the mirror {shown(path)} has damaged files, and the snapshot {name!r} is the record of that; "
+            f"the mirror {shown(path)} may have damaged files, and the snapshot {name!r} is the record of that; "
             "first repair them with `dfs snapshot pull`, or end the mirror with `dfs snapshot promote`"
         )
 

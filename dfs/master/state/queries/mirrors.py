@@ -70,5 +70,5 @@ def mirror_status(path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:
         kept_count=sum(name.startswith(m.LOST_AT_SOURCE) for name in snapshots.created_ms),
         missing_count=notes.missing_count,
         missing=notes.missing,
-        is_suspect=snapshots.notes.get(latest_name, NO_NOTES).awaits_repair,
+        is_suspect=snapshots.notes.get(latest_name, NO_NOTES).is_suspect,
     )
