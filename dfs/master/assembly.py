@@ -104,11 +104,16 @@ def build_master(
     rng: random.Random | None = None,
     audit_file: AuditFile | None = None,
     host: Host | None = None,
+    was_used: bool = False,
 ) -> Master:
-    """Return a master that is ready to be started: first its `log`, then `service.listen`, then its `runner`."""
+    """Return a master that is ready to be started: first its `log`, then `service.listen`, then its `runner`.
+
+    `was_used` says that its data directory has held files, so an empty state may mean that the disk is missing.
+    """
     state = MasterState() if state is None else state
     rng = rng or random.Random()  # noqa: S311 - used for load balancing, not for secrets
     master = Master(config, name, key, open_log, state, ClusterClock(clock), rng, audit_file, host or this_host(key))
+    master.history.was_used = was_used
     components = master.components()
     master.dispatcher.install(components)
     master.runner.install(components)

@@ -26,9 +26,9 @@ STARTING: Final = (
     "the masters have started, and accept changes once the chunk servers have confirmed their state. "
     "Start those, or if they are lost, run `dfs admin accept-rollback`"
 )
-NO_SERVER: Final = (
-    "the masters are empty, and no chunk server has reported whether this cluster is new. Start one, or check that the "
-    "masters' disks are mounted. To go on without chunk servers, run `dfs admin accept-rollback`"
+EMPTIED: Final = (
+    "the masters are empty, although they have held files; check that their disks are mounted. If the cluster is new, "
+    "start all chunk servers, or run `dfs admin accept-rollback`"
 )
 _DECISION: Final = "Run `dfs admin recover`, or keep this state with `dfs admin accept-rollback`"
 ROLLED_BACK: Final = f"the cluster is read-only, because the masters went back in time. {_DECISION}"
@@ -65,7 +65,7 @@ class WriteGuard:
         reply = await serve(message, context)
         if not isinstance(reply, m.AcceptRollbackReply):
             return reply
-        if self._history.is_unconfirmed or self._history.is_empty_unconfirmed:
+        if self._history.is_unconfirmed:
             self._history.confirm()
             log.warning("unconfirmed_state_accepted", asked_by=context.peer)
             reply = replace(reply, was_unconfirmed=True)
@@ -107,8 +107,8 @@ class WriteGuard:
         is_enforced = self._state.level >= LEVEL_EMPTY_STARTS or self._state.parts.is_untouched
         if (is_enforced or self._history.has_foreign_marks) and self._is_state_missing():
             raise ReadOnly(STATE_MISSING)
-        if self._history.is_empty_unconfirmed:
-            raise Overloaded(NO_SERVER)
+        if self._state.parts.is_untouched and self._history.is_unconfirmed:
+            raise Overloaded(EMPTIED)
         if self._awaits_servers():
             raise Overloaded(STARTING)
         self._open_until_s = 0.0 if self._state.parts.is_untouched else self._clock.monotonic() + RECHECK_S
@@ -129,4 +129,4 @@ class WriteGuard:
             return history.is_unconfirmed
         if parts.is_start_decided or history.heard_count >= len(self._config.chunk_servers):
             return False
-        return self._view.is_new_leader(self._clock.monotonic())
+        return history.is_first_report_due or self._view.is_new_leader(self._clock.monotonic())

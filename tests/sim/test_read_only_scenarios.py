@@ -64,10 +64,12 @@ async def start_empty_without_servers(cluster):
 @simulated("abc")
 async def test_empty_masters_accept_nothing_however_long_the_servers_are_down(cluster):
     await start_empty_without_servers(cluster)
-    for _ in range(3):
+    for _ in range(2):
         await cluster.step(600)
-        with pytest.raises(Overloaded, match=r"no chunk server has reported.*dfs admin accept-rollback"):
+        with pytest.raises(Overloaded, match=r"disks are mounted.*dfs admin accept-rollback"):
             await cluster.change(m.MakeDirectory, "/new")
+        assert await metadata_findings(cluster) == [Code.STATE_UNCONFIRMED]
+        cluster.add_server("a")  # an empty one confirms nothing
         cluster.elect()
     cluster.servers[0].start()
     with pytest.raises(ReadOnly, match="started empty"):
@@ -75,15 +77,12 @@ async def test_empty_masters_accept_nothing_however_long_the_servers_are_down(cl
 
 
 @simulated("abc")
-async def test_a_new_cluster_accepts_changes_with_one_of_its_servers(cluster):
+async def test_a_new_cluster_accepts_changes_without_its_servers(cluster):
     list_servers(cluster)
     for server in cluster.servers:
         server.stop()
     cluster.elect()
     await cluster.step(60)
-    with pytest.raises(Overloaded):
-        await cluster.change(m.MakeDirectory, "/new")
-    cluster.servers[0].start()
     await cluster.change(m.MakeDirectory, "/new")
 
 
@@ -238,6 +237,7 @@ async def test_an_early_write_does_not_hide_an_empty_start_beside_small_files(cl
         server.stop()
     await cluster.recovery.start_empty()
     await cluster.step(15)
+    await cluster.ask(m.AcceptRollback())
     await cluster.change(m.MakeDirectory, "/early")
     for server in cluster.servers:
         server.start()

@@ -45,7 +45,7 @@ def check_metadata(seen: Observation) -> Iterator[Finding]:
         yield _missing_state(seen, cluster)
     elif cluster.is_unconfirmed:
         what = "the masters have restarted, and accept no changes until the chunk servers have confirmed their state"
-        why = "only the chunk servers can reveal that the masters went back in time"
+        why = "only the chunk servers can reveal that the masters went back in time, or started without their disks"
         todo = "start the chunk servers; if they are lost, run `dfs admin accept-rollback`"
         yield problem(Code.STATE_UNCONFIRMED, "masters", what, why, todo, summary=what)
     elif cluster.stray_count or cluster.lost_tail_count:

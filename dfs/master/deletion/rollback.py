@@ -39,6 +39,7 @@ class RollbackGuard:
         self.interval_s = leadership.config.heartbeat_interval_s
         self._state, self._view, self._leadership, self._clock = state, view, leadership, leadership.clock
         self._started_s = self._clock.monotonic()
+        self.was_used = False  # this master's data directory held files before it started
         self.reset()
 
     def reset(self) -> None:
@@ -79,40 +80,35 @@ class RollbackGuard:
         return len(self._heard)
 
     @property
-    def _is_first_report_due(self) -> bool:
+    def is_first_report_due(self) -> bool:
         """Whether no chunk server has reported to this leader, and a running one could still be on its way."""
         wait_s = min(self._leadership.config.dead_after_s, FIRST_SERVER_WAIT_S)
         return not self._heard and self._clock.monotonic() - self._view.began_s < wait_s
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether the state was loaded from disk and may be a rollback, which only the chunk servers can reveal.
+        """Whether the state may be a rollback or an empty start, which only the chunk servers can reveal.
 
         An unconfirmed leader adds no mark, so its successor is unconfirmed too.
         """
         parts, now_s = self._state.parts, self._clock.monotonic()
         last = parts.history.last
-        if self._is_confirmed or last is None:
+        if self._is_confirmed:
             return False
+        if last is None:
+            is_emptied = self.was_used and parts.is_untouched and not parts.is_start_decided
+            return is_emptied and len(self._heard) < max(1, len(self._leadership.config.chunk_servers))
         age_ms = self._clock.wall_ms() + parts.clock_offset_ms - last.time_ms
         if -CLOCK_SKEW_MS <= age_ms <= 1000 * (now_s - self._started_s):
             return False
         servers = [*parts.servers.all()]
         if not servers or last.time_ms <= parts.incarnation_start_ms:  # the operator has chosen a restored state
-            return self._is_first_report_due
+            return self.is_first_report_due
         names = {server.name for server in servers if server.server_id in self._heard}  # a new disk keeps the name
         awaited = {it.server_id for it in servers if it.server_id in self._heard or it.name not in names}
         awaited -= replaced_servers(servers, self._view)
         self._is_confirmed = awaited <= self._heard or 2 * len(self._witnesses) > len(awaited)
         return not self._is_confirmed
-
-    @property
-    def is_empty_unconfirmed(self) -> bool:
-        """Whether the state is empty, and no chunk server in cluster.ini has yet shown whether the cluster is new."""
-        parts = self._state.parts
-        if not parts.is_untouched or parts.is_start_decided or self._is_confirmed:
-            return False
-        return not self._heard and bool(self._leadership.config.chunk_servers)
 
     def confirm(self) -> None:
         """Trust the state without the chunk servers, at an administrator's request."""

@@ -1,7 +1,8 @@
-"""A new cluster applies its configuration before it answers the first call."""
+"""A new cluster applies its configuration before it answers the first call, and is told from an emptied one."""
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -25,3 +26,21 @@ def test_first_file_gets_the_configured_replication(tmp_path: Path, masters: int
             assert client.touch("/first").replication == 5
     finally:
         cluster.close()
+
+
+def test_masters_that_have_held_files_accept_no_change_without_their_disks(tmp_path: Path) -> None:
+    with ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, settings={"dead_after": "2 s"}) as cluster:
+        with cluster.client() as client:
+            client.make_directory("/old")
+        wait_until((cluster.config.run_dir / "m1.used").exists, WAIT_S, "the master has recorded its use")
+        cluster.local.down()
+        cluster.config.masters[0].data_dir.rename(tmp_path / "unmounted")
+        cluster.start("m1")
+        with cluster.client() as client:
+            wait_until(lambda: any(answer.status for answer in client.admin.masters()), WAIT_S, "a master is listening")
+            assert client.cluster_status().is_unconfirmed
+        cluster.stop("m1")
+        shutil.rmtree(cluster.config.chunk_servers[0].data_dirs[0])
+        cluster.up()  # all data was deleted, so the cluster is new
+        with cluster.client() as client:
+            client.make_directory("/new")

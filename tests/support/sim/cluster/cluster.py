@@ -184,7 +184,7 @@ class SimCluster:
             try:
                 return await call(self, None, self.leader.address, request, timeout_s)
             except Overloaded as error:
-                if error.message not in (write_guard.STARTING, write_guard.NO_SERVER) or self.now > end_s:
+                if error.message not in (write_guard.STARTING, write_guard.EMPTIED) or self.now > end_s:
                     raise
             await asyncio.sleep(0.1)
         raise NoQuorum("there is no leader")
