@@ -28,7 +28,7 @@ STARTING: Final = (
 )
 EMPTIED: Final = (
     "the masters are empty, although they have held files; check that their disks are mounted. If the cluster is new, "
-    "start all chunk servers, or run `dfs admin accept-rollback`"
+    "start all chunk servers, or run `dfs admin accept-rollback` (see docs/admin/recovery.md)"
 )
 _DECISION: Final = "Run `dfs admin recover`, or keep this state with `dfs admin accept-rollback`"
 ROLLED_BACK: Final = f"the cluster is read-only, because the masters went back in time. {_DECISION}"

@@ -69,7 +69,8 @@ async def test_empty_masters_accept_nothing_however_long_the_servers_are_down(cl
         with pytest.raises(Overloaded, match=r"disks are mounted.*dfs admin accept-rollback"):
             await cluster.change(m.MakeDirectory, "/new")
         assert await metadata_findings(cluster) == [Code.STATE_UNCONFIRMED]
-        cluster.add_server("a")  # an empty one confirms nothing
+        for _ in range(3):
+            cluster.add_server("a")  # empty ones that are not listed confirm nothing
         cluster.elect()
     cluster.servers[0].start()
     with pytest.raises(ReadOnly, match="started empty"):

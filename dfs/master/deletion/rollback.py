@@ -97,18 +97,22 @@ class RollbackGuard:
             return False
         if last is None:
             is_emptied = self.was_used and parts.is_untouched and not parts.is_start_decided
-            return is_emptied and len(self._heard) < max(1, len(self._leadership.config.chunk_servers))
+            listed = {server.name for server in self._leadership.config.chunk_servers}
+            return is_emptied and not (self._heard and listed <= self._heard_names())
         age_ms = self._clock.wall_ms() + parts.clock_offset_ms - last.time_ms
         if -CLOCK_SKEW_MS <= age_ms <= 1000 * (now_s - self._started_s):
             return False
         servers = [*parts.servers.all()]
         if not servers or last.time_ms <= parts.incarnation_start_ms:  # the operator has chosen a restored state
             return self.is_first_report_due
-        names = {server.name for server in servers if server.server_id in self._heard}  # a new disk keeps the name
+        names = self._heard_names()  # a new disk keeps the name
         awaited = {it.server_id for it in servers if it.server_id in self._heard or it.name not in names}
         awaited -= replaced_servers(servers, self._view)
         self._is_confirmed = awaited <= self._heard or 2 * len(self._witnesses) > len(awaited)
         return not self._is_confirmed
+
+    def _heard_names(self) -> set[str]:
+        return {server.name for server in self._state.parts.servers.all() if server.server_id in self._heard}
 
     def confirm(self) -> None:
         """Trust the state without the chunk servers, at an administrator's request."""
