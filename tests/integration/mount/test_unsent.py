@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import sys
 
@@ -124,7 +125,13 @@ print(number)
 
 def test_removing_the_saved_changes_gives_them_up(pair, client, point):
     supervisor = unmount_with_a_failed_commit(pair, client, point)
-    pair.shell(f"rm -r {point}.state/dfs/unsent/*")
+    (directory,) = point.with_suffix(".state").glob("dfs/unsent/*")
+
+    def remove():  # an attempt in progress can create a file before the directory itself is removed
+        shutil.rmtree(directory, ignore_errors=True)
+        return not directory.exists()
+
+    wait_until(remove, TIMEOUT_S, "the directory is removed")
     assert supervisor.wait_exited(TIMEOUT_S)
     assert "mount_bytes_lost" in point.with_suffix(".log").read_text()
 
