@@ -19,6 +19,7 @@ from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries.mirrors import mirror_status
+from dfs.master.state.tree.snapshots import last_pulled
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, FileFailure, NewExtent
 from dfs.paths import shown
@@ -49,7 +50,7 @@ def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
         origin = replace(origin, began_ms=parts.calendar_ms, previous=command.expected)
     else:
         origin = replace(origin, began_ms=interrupted.began_ms, previous=interrupted.previous)
-    latest = max(origins, key=lambda name: origins[name].serial, default="")
+    latest = last_pulled(origins)
     notes = m.PullNotes(command.position, is_suspect=bool(latest) and parts.snapshots.notes(path, latest).is_suspect)
     return m.PullReply(_record(parts, path, m.PULL_PROGRESS, origin, notes))
 

@@ -10,7 +10,7 @@ Snapshots are the protection against a stolen access key, so only the cluster se
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -38,7 +38,7 @@ from dfs.master.state.tree.path_bounds import check_names
 from dfs.master.state.tree.quotas import QUOTAS_MAX, Growth, Quota, status
 from dfs.master.state.tree.restore import Restore, RestoreStep
 from dfs.master.state.tree.sharing import exchange, share
-from dfs.master.state.tree.snapshots import SNAPSHOTS_MAX
+from dfs.master.state.tree.snapshots import SNAPSHOTS_MAX, last_pulled
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import SNAPSHOTS, check_name, join, shown, split
@@ -90,11 +90,10 @@ def _require_no_pending_repair(parts: StateParts, path: str, name: str) -> None:
     """Keep the last record that a mirror is damaged. Without it, the next pull would keep the damaged files."""
     origins = parts.snapshots.origins(path)
 
-    def awaits_repair(names: Iterable[str]) -> bool:
-        latest = max(names, key=lambda it: origins[it].serial, default="")
+    def awaits_repair(latest: str) -> bool:
         return bool(latest) and parts.snapshots.notes(path, latest).is_suspect and not origins[latest].is_promoted
 
-    if awaits_repair(origins) and not awaits_repair(origins.keys() - {name}):
+    if awaits_repair(last_pulled(origins)) and not awaits_repair(last_pulled(origins, without=name)):
         raise Conflict(
             f"the mirror {shown(path)} may have damaged files, and the snapshot {name!r} is the record of that; "
             "first repair them with `dfs snapshot pull`, or end the mirror with `dfs snapshot promote`"

@@ -9,7 +9,7 @@ from itertools import islice
 from dfs.errors import NotADirectory
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import File
-from dfs.master.state.tree.snapshots import NO_NOTES, SnapshotDirectory
+from dfs.master.state.tree.snapshots import NO_NOTES, SnapshotDirectory, last_pulled
 from dfs.net import messages as m
 from dfs.paths import is_below, shown
 
@@ -54,8 +54,8 @@ def list_mirrors(parts: StateParts, query: m.ListMirrors) -> m.ListMirrorsReply:
 
 def mirror_status(path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:
     origins = snapshots.origins
-    latest_name, latest = max(origins.items(), key=lambda item: item[1].serial)
-    name = max(origins.keys() - {m.PULL_PROGRESS}, key=lambda name: origins[name].serial, default="")
+    latest_name, name = last_pulled(origins), last_pulled(origins, without=m.PULL_PROGRESS)
+    latest = origins[latest_name]
     pulled_ms, notes = snapshots.created_ms.get(name, 0), snapshots.notes.get(name, NO_NOTES)
     return m.MirrorStatus(
         directory=path,

@@ -34,6 +34,11 @@ class SnapshotDirectory:
     notes: dict[str, PullNotes] = field(default_factory=dict)  # of some of the snapshots
 
 
+def last_pulled(origins: Mapping[str, Origin], *, without: str = "") -> str:
+    """Return the name of the snapshot that a pull has recorded last, or ""."""
+    return max(origins.keys() - {without}, key=lambda name: origins[name].serial, default="")
+
+
 class SnapshotTable:
     """Snapshot directories, by the path of their parent. Each has at least one snapshot."""
 
