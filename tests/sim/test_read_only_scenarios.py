@@ -13,7 +13,7 @@ from dfs.health.observation import Observation
 from dfs.ids import new_session_id
 from dfs.master.servers import chunk_report
 from dfs.net import messages as m
-from dfs.net.parts import CallId
+from dfs.net.parts import CallId, Kind
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.network import call
 from tests.support.sim.cluster.scenarios import restore_newest, simulated, step_wall_clock, wait_for_leader
@@ -85,6 +85,7 @@ async def test_a_new_cluster_accepts_changes_without_its_servers(cluster):
     cluster.elect()
     await cluster.step(60)
     await cluster.change(m.MakeDirectory, "/new")
+    assert (await cluster.ask(m.Stat("/new"))).status.kind is Kind.DIRECTORY
 
 
 @simulated("abc")
@@ -264,6 +265,7 @@ async def test_a_restore_is_writable_without_chunk_servers(cluster):
         server.stop()
     await cluster.step(30)
     await cluster.change(m.MakeDirectory, "/new")
+    assert (await cluster.ask(m.Stat("/new"))).status.kind is Kind.DIRECTORY
 
 
 @simulated("abc")

@@ -28,7 +28,7 @@ def test_first_file_gets_the_configured_replication(tmp_path: Path, masters: int
         cluster.close()
 
 
-def test_masters_that_have_held_files_accept_no_change_without_their_disks(tmp_path: Path) -> None:
+def test_a_master_that_has_held_files_is_unconfirmed_without_its_disk(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, settings={"dead_after": "2 s"}) as cluster:
         with cluster.client() as client:
             client.make_directory("/old")
