@@ -97,7 +97,9 @@ class Attempt:
         for last in self.history.pulled()[-1:]:
             origin, is_repeated = last.origin, original_id(last) == self.wanted.snapshot_id
             is_alike = origin is not None and origin.source == source and not origin.is_promoted
-            is_alike &= last.notes.is_suspect == self.history.is_suspect  # the record of damage must stay
+            is_alike &= (
+                last.notes.is_suspect == self.history.is_suspect
+            )  # a damaged directory is no copy of an intact one
             if is_repeated and is_alike and last.notes.missing_count == self.omissions.count:
                 names = last.status.name, m.PULL_PROGRESS
                 has_repairs = self.history.is_suspect and self.target.has_rewritten(*names)

@@ -38,6 +38,7 @@ class History:
     snapshots: tuple[m.IdentifiedSnapshot, ...] = ()
     time_ms: int = 0
     position: m.Position | None = None
+    is_suspect: bool = False  # damage was found, and no repair has finished since
 
     def complete(self) -> list[m.IdentifiedSnapshot]:
         """Return the snapshots that can be pulled or serve as a base, oldest first.
@@ -62,12 +63,6 @@ class History:
     def origin(self) -> m.Origin | None:
         latest = self.latest
         return None if latest is None else latest.origin
-
-    @property
-    def is_suspect(self) -> bool:
-        """Whether damage was found, and no repair has finished since."""
-        latest = self.latest
-        return latest is not None and latest.notes.is_suspect
 
     @property
     def unfinished_id(self) -> str | None:

@@ -53,7 +53,7 @@ class Site:
             reply = self.core.ask(request, m.ListOriginsReply)
             found += reply.entries
             if not reply.has_more:
-                return History(tuple(found), reply.time_ms, reply.position)
+                return History(tuple(found), reply.time_ms, reply.position, reply.is_suspect)
 
     def store_settings(self, stored: m.Origin | None, retention: m.Retention, max_age_s: int) -> None:
         """Give all snapshots of a mirror these settings, unless `stored` has them."""

@@ -58,7 +58,13 @@ from dfs.master.state.tree.quotas import QUOTAS, REMOVED_QUOTAS, QuotaTable, gro
 from dfs.master.state.tree.removed_snapshots import REMOVED_SNAPSHOTS, RemovedSnapshots
 from dfs.master.state.tree.restore import Restore, RestoreStep
 from dfs.master.state.tree.sharing import Sharing
-from dfs.master.state.tree.snapshots import SNAPSHOT_NOTES, SNAPSHOT_ORIGINS, SNAPSHOT_ROOTS, SnapshotTable
+from dfs.master.state.tree.snapshots import (
+    SNAPSHOT_NOTES,
+    SNAPSHOT_ORIGINS,
+    SNAPSHOT_ROOTS,
+    SUSPECT_DIRECTORIES,
+    SnapshotTable,
+)
 from dfs.master.state.tree.tails import APPENDERS, TAIL_SERIALS, TAILS
 from dfs.master.state.tree.trash import TRASH, TRASH_CHARGES, TRASH_EXCESSES, ReleaseQueue, Trash
 from dfs.master.state.tree.unlinked import RETAINED_FILES, UNLINKED, UnlinkedList
@@ -119,6 +125,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("rejections", REJECTIONS),
     owned_by("snapshots", SNAPSHOT_NOTES),
     owned_by("removed_snapshots", REMOVED_SNAPSHOTS),
+    owned_by("snapshots", SUSPECT_DIRECTORIES),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint

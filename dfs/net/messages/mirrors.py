@@ -173,6 +173,7 @@ class ListOriginsReply(Message, frozen=True, array_like=True):
     time_ms: int  # the cluster time; a snapshot is later only if that was reset
     position: Position | None = None
     has_lost_earlier: bool = False  # the cluster's history does not pass through `ListOrigins.earlier`
+    is_suspect: bool = False  # as in MirrorStatus, even if no snapshot is left
 
 
 class MirrorStatus(p.Part, frozen=True, array_like=True):
@@ -310,7 +311,7 @@ class SetMirror(Mutation, frozen=True, array_like=True):
     retention: Retention | None = None
     max_age_s: int = 0
     promote: bool = False
-    is_suspect: bool = False  # makes all snapshots suspect, and those that follow until a repair
+    is_suspect: bool = False  # makes the directory and all snapshots suspect, and those that follow until a repair
 
 
 @message(0x0C0D)

@@ -136,11 +136,13 @@ def obstacle(sites, rng, path):
     if rng.random() < 0.5:
         sites.source.set_attributes(path, NewAttributes(uid=rng.randrange(1000)))
         sites.snapshot()
-    if rng.random() < 0.3:
-        names = sorted(sites.names())
-        for name in rng.sample(names, len(names)):
-            with contextlib.suppress(errors.Conflict):  # it is the last record of the damage
-                sites.target.snapshots.remove(sites.root, name)
+    names = sorted(sites.names())
+    if names and rng.random() < 0.2:
+        sites.target.snapshots.restore(sites.root, rng.choice(names))
+        sites.snapshot()
+    if rng.random() < 0.4:
+        for name in rng.sample(names, rng.choice([len(names), len(names) // 2])):
+            sites.target.snapshots.remove(sites.root, name)
     if rng.random() < 0.5:
         sites.requests.kill_at(rng.randrange(8), m.BeginPull | m.ApplyPull | m.FinishPull)
     return rng.choice([sites.damaged(path[len(sites.root) + 1 :]), refused_files(), contextlib.nullcontext()])

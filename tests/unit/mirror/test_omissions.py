@@ -17,6 +17,7 @@ from dfs.health.checks.mirrors import check_mirrors
 from dfs.health.codes import Code
 from dfs.health.fsck import classify_chunk
 from dfs.health.observation import Observation
+from dfs.master.admin.export import export_lines, read_export
 from dfs.mirror import PullEvents, Retention, promote, pull
 from dfs.mirror.omissions import LOST_DATA
 from dfs.mirror.site import Site
@@ -328,17 +329,33 @@ def test_the_suspicion_outlives_the_damaged_snapshots(sites, damaged):
 
 @pytest.mark.parametrize("step", [m.BeginPull, m.ApplyPull])
 @pytest.mark.parametrize("was_promoted", [False, True])
-def test_the_last_record_of_damage_stays_until_the_repair(sites, damaged, step, was_promoted):
-    if was_promoted:
-        promote(sites.target, sites.root)
-        sites.snapshot()
-        sites.pull(force=True, retention={"last": 9})
+def test_the_record_of_damage_outlives_all_snapshots(sites, damaged, step, was_promoted):
     kill_repair(sites, step)
-    with pytest.raises(errors.Conflict, match="may have damaged files"):
-        remove_all(sites)
+    if was_promoted:
+        assert promote(sites.target, sites.root).is_suspect
+    remove_all(sites)
+    sites.target.rename(sites.root, f"{sites.root}-moved")
+    state = sites.clusters[1].masters[0].state
+    exported = read_export(export_lines([*state.dump()], cluster="test", log_index=1), "test")
+    assert sites.target.stat(f"{sites.root}-moved").inode in exported.parts.snapshots.suspect_directories
+    sites.target.rename(f"{sites.root}-moved", sites.root)
     assert sites.checked(sites.pull()).differences == ("f",)
-    for name in sorted(sites.names()):
-        sites.target.snapshots.remove(sites.root, name)
+    remove_all(sites)
+    events = Events()
+    events.verifying = mock.Mock(side_effect=AssertionError("the repair has finished"))
+    sites.checked(sites.pull(events=events))
+
+
+@pytest.mark.parametrize("way", ["restore", "restore one", "copy"])
+def test_damage_that_returns_from_a_snapshot_is_repaired(sites, damaged, way):
+    name = sites.status().snapshot
+    sites.pull(verify=True, retention={"last": 9})
+    if way == "copy":
+        sites.target.copy(f"{sites.root}/.snapshot/{name}/f", damaged, overwrite=True)
+    else:
+        sites.target.snapshots.restore(sites.root, name, **({"inner": "f"} if way == "restore one" else {}))
+    sites.snapshot()
+    sites.checked(sites.pull())
 
 
 @pytest.mark.parametrize("step", [m.BeginPull, m.FinishPull])
@@ -354,16 +371,13 @@ def test_a_mirror_is_reported_as_damaged_until_the_repair(sites, damaged, step):
     assert reported() == ("ok", [])
 
 
-def test_a_promotion_releases_the_last_record_of_damage(sites, damaged):
-    kill_repair(sites, m.BeginPull)
-    assert promote(sites.target, sites.root).is_suspect
-    remove_all(sites)
-
-
 def test_the_record_of_damage_that_the_masters_knew_stays(sites):
     mirror_and_lose(sites)
-    with pytest.raises(errors.Conflict, match="may have damaged files"):
-        sites.target.snapshots.remove(sites.root, kill_verification(sites))
+    name = kill_verification(sites)
+    for site in sites.source, sites.target:
+        site.snapshots.remove(sites.root, name)
+    assert sites.status().is_suspect
+    assert sites.checked(sites.pull()).differences == ("f",)
 
 
 def test_a_mirror_without_its_repaired_snapshot_is_damaged_until_the_next_pull(sites, damaged):

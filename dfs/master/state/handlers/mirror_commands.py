@@ -18,8 +18,7 @@ from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
-from dfs.master.state.queries.mirrors import mirror_status
-from dfs.master.state.tree.snapshots import last_pulled
+from dfs.master.state.queries.mirrors import is_suspect, mirror_status
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, FileFailure, NewExtent
 from dfs.paths import shown
@@ -50,8 +49,7 @@ def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
         origin = replace(origin, began_ms=parts.calendar_ms, previous=command.expected)
     else:
         origin = replace(origin, began_ms=interrupted.began_ms, previous=interrupted.previous)
-    latest = last_pulled(origins)
-    notes = m.PullNotes(command.position, is_suspect=bool(latest) and parts.snapshots.notes(path, latest).is_suspect)
+    notes = m.PullNotes(command.position, is_suspect=is_suspect(parts, path))
     return m.PullReply(_record(parts, path, m.PULL_PROGRESS, origin, notes))
 
 
@@ -129,16 +127,20 @@ def _apply_changes(parts: StateParts, command: m.ApplyPull, stored: Iterator[Pac
     is_user_change=True,
 )
 def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:
-    origin = _running_pull(parts, command)
-    check_new_snapshot(parts, command.path, command.name, live_directory(parts, command.path), replaced=1)
+    origin, directory = _running_pull(parts, command), live_directory(parts, command.path)
+    check_new_snapshot(parts, command.path, command.name, directory, replaced=1)
     size = sum(entry.size for entry in command.missing)
     if command.missing_count < len(command.missing) or size > m.MISSING_SIZE_MAX:
         raise InvalidArgument("the list of missing entries is too long")
     if command.missing_count:  # no pull may take it for a copy of its original
         origin = replace(origin, snapshot_id=f"{origin.snapshot_id}/{origin.serial}")
     notes = parts.snapshots.notes(command.path, m.PULL_PROGRESS)
-    is_suspect = command.is_suspect or (notes.is_suspect and not command.is_repair)
-    notes = replace(notes, missing_count=command.missing_count, missing=command.missing, is_suspect=is_suspect)
+    if command.is_repair:
+        parts.snapshots.suspect_directories.discard(directory.inode)
+    if command.is_suspect:
+        parts.snapshots.suspect_directories.add(directory.inode)
+    has_damage = command.is_suspect or (notes.is_suspect and not command.is_repair)
+    notes = replace(notes, missing_count=command.missing_count, missing=command.missing, is_suspect=has_damage)
     _record(parts, command.path, command.name, origin, notes)
     return m.SnapshotReply(parts.snapshots.status(command.path, command.name))
 
@@ -164,6 +166,7 @@ def keep_pulled(parts: StateParts, command: m.KeepPulled) -> m.SnapshotReply:
     root, notes = snapshots.get(path, command.name), snapshots.notes(path, command.name)
     check_new_snapshot(parts, path, command.new_name, root)
     add_snapshot(parts, path, command.new_name, root)
+    snapshots.set_notes(path, command.new_name, m.PullNotes(is_suspect=notes.is_suspect))
     snapshots.set_notes(path, command.name, replace(notes, position=None))
     return m.SnapshotReply(snapshots.status(path, command.new_name))
 
@@ -180,7 +183,7 @@ def keep_pulled(parts: StateParts, command: m.KeepPulled) -> m.SnapshotReply:
     is_user_change=True,
 )
 def set_mirror(parts: StateParts, command: m.SetMirror) -> m.ListMirrorsReply:
-    live_directory(parts, command.path)
+    directory = live_directory(parts, command.path)
     snapshots = parts.snapshots.snapshot_dir(command.path)
     if snapshots is None or not snapshots.origins:
         raise NotFound(f"{shown(command.path)} is not a mirror; see `dfs snapshot mirrors`")
@@ -192,10 +195,12 @@ def set_mirror(parts: StateParts, command: m.SetMirror) -> m.ListMirrorsReply:
             is_promoted=command.promote or origin.is_promoted,
             serial=parts.namespace.allocate_id(),
         )
-    for name in snapshots.created_ms if command.is_suspect else ():  # after a failback, its own are bases too
-        notes = parts.snapshots.notes(command.path, name)
-        parts.snapshots.set_notes(command.path, name, replace(notes, is_suspect=True))
-    return m.ListMirrorsReply((mirror_status(command.path, snapshots),), False)
+    if command.is_suspect:
+        parts.snapshots.suspect_directories.add(directory.inode)
+        for name in snapshots.created_ms:  # after a failback, its own are bases too
+            notes = parts.snapshots.notes(command.path, name)
+            parts.snapshots.set_notes(command.path, name, replace(notes, is_suspect=True))
+    return m.ListMirrorsReply((mirror_status(parts, command.path, snapshots),), False)
 
 
 def _running_pull(parts: StateParts, command: m.ApplyPull | m.FinishPull) -> m.Origin:

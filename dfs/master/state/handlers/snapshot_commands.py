@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from dfs.errors import (
     AlreadyExists,
-    Conflict,
     HasSnapshots,
     InvalidArgument,
     InvalidName,
@@ -38,7 +37,7 @@ from dfs.master.state.tree.path_bounds import check_names
 from dfs.master.state.tree.quotas import QUOTAS_MAX, Growth, Quota, status
 from dfs.master.state.tree.restore import Restore, RestoreStep
 from dfs.master.state.tree.sharing import exchange, share
-from dfs.master.state.tree.snapshots import SNAPSHOTS_MAX, last_pulled
+from dfs.master.state.tree.snapshots import SNAPSHOTS_MAX
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import SNAPSHOTS, check_name, join, shown, split
@@ -80,24 +79,9 @@ def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotR
 def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotReply:
     directory = live_directory(parts, command.path)
     parts.snapshots.get(command.path, command.name)
-    _require_no_pending_repair(parts, command.path, command.name)
     reply = m.SnapshotReply(parts.snapshots.status(command.path, command.name))
     drop_snapshot(parts, command.path, command.name, directory)
     return reply
-
-
-def _require_no_pending_repair(parts: StateParts, path: str, name: str) -> None:
-    """Keep the last record that a mirror is damaged. Without it, the next pull would keep the damaged files."""
-    origins = parts.snapshots.origins(path)
-
-    def awaits_repair(latest: str) -> bool:
-        return bool(latest) and parts.snapshots.notes(path, latest).is_suspect and not origins[latest].is_promoted
-
-    if awaits_repair(last_pulled(origins)) and not awaits_repair(last_pulled(origins, without=name)):
-        raise Conflict(
-            f"the mirror {shown(path)} may have damaged files, and the snapshot {name!r} is the record of that; "
-            "first repair them with `dfs snapshot pull`, or end the mirror with `dfs snapshot promote`"
-        )
 
 
 def _restore_source(command: m.RestoreSnapshot) -> str:
@@ -138,6 +122,8 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
         parts.namespace.locate(path, parents=True)  # may raise, so it must precede any change
     if command.safety_name:
         add_snapshot(parts, command.path, command.safety_name, directory)
+    if parts.snapshots.notes(command.path, command.name).is_suspect:  # restored files keep their content IDs
+        parts.snapshots.suspect_directories.add(directory.inode)
     if parts.level >= LEVEL_INODES:
         return _begin_restore(parts, Restore(path, _restore_source(command)), source)
     resolved = parts.namespace.locate(path, parents=True)
@@ -193,6 +179,8 @@ def add_snapshot(parts: StateParts, path: str, name: str, directory: Directory) 
     if parts.snapshots.snapshot_dir(path) is None:
         parts.snapshots.create_snapshot_dir(path, parts.namespace.allocate_id(), parts.calendar_ms)
     parts.snapshots.add(path, name, share(directory), parts.calendar_ms)
+    if directory.inode in parts.snapshots.suspect_directories:
+        parts.snapshots.set_notes(path, name, m.PullNotes(is_suspect=True))
     if parts.level >= LEVEL_PULL_NOTES:
         parts.removed_snapshots.record_creation(parts.calendar_ms)
     _report(parts, directory)

@@ -19,8 +19,9 @@ def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
         raise NotADirectory(f"{shown(query.path)} is a file; only directories have snapshots")
     snapshots = parts.snapshots.snapshot_dir(query.path)
     history = parts.lineage.position, query.earlier is not None and _has_lost(parts, query.earlier)
+    awaits_repair = is_suspect(parts, query.path)
     if snapshots is None:
-        return m.ListOriginsReply((), False, parts.calendar_ms, *history)
+        return m.ListOriginsReply((), False, parts.calendar_ms, *history, awaits_repair)
     roots, has_more = snapshots.content.entries.page(query.after, m.MIRRORS_PAGE_MAX)
     found = []
     for name, root in roots:
@@ -29,7 +30,15 @@ def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
         own_id = blake2b(facts.encode(), digest_size=16).hexdigest()
         snapshot_id = own_id if origin is None else origin.snapshot_id
         found.append(m.IdentifiedSnapshot(status, snapshot_id, origin, parts.snapshots.notes(query.path, name)))
-    return m.ListOriginsReply(tuple(found), has_more, parts.calendar_ms, *history)
+    return m.ListOriginsReply(tuple(found), has_more, parts.calendar_ms, *history, awaits_repair)
+
+
+def is_suspect(parts: StateParts, path: str) -> bool:
+    """Return whether a directory or its latest pulled snapshot may have damaged files, so that a pull must verify."""
+    snapshots = parts.snapshots
+    latest = last_pulled(snapshots.origins(path))
+    is_latest_suspect = bool(latest) and snapshots.notes(path, latest).is_suspect
+    return is_latest_suspect or parts.find(path).inode in snapshots.suspect_directories
 
 
 def _has_lost(parts: StateParts, position: m.Position) -> bool:
@@ -43,7 +52,7 @@ def _has_lost(parts: StateParts, position: m.Position) -> bool:
 
 def mirror_statuses(parts: StateParts) -> Iterator[m.MirrorStatus]:
     """Yield the status of each directory that has pulled snapshots, sorted by path."""
-    return (mirror_status(path, found) for path, found in parts.snapshots.snapshot_dirs() if found.origins)
+    return (mirror_status(parts, path, found) for path, found in parts.snapshots.snapshot_dirs() if found.origins)
 
 
 def list_mirrors(parts: StateParts, query: m.ListMirrors) -> m.ListMirrorsReply:
@@ -52,10 +61,9 @@ def list_mirrors(parts: StateParts, query: m.ListMirrors) -> m.ListMirrorsReply:
     return m.ListMirrorsReply(tuple(islice(wanted, m.MIRRORS_PAGE_MAX)), next(wanted, None) is not None)
 
 
-def mirror_status(path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:
+def mirror_status(parts: StateParts, path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:
     origins = snapshots.origins
-    latest_name, name = last_pulled(origins), last_pulled(origins, without=m.PULL_PROGRESS)
-    latest = origins[latest_name]
+    latest, name = origins[last_pulled(origins)], last_pulled(origins, without=m.PULL_PROGRESS)
     pulled_ms, notes = snapshots.created_ms.get(name, 0), snapshots.notes.get(name, NO_NOTES)
     return m.MirrorStatus(
         directory=path,
@@ -70,5 +78,5 @@ def mirror_status(path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:
         kept_count=sum(name.startswith(m.LOST_AT_SOURCE) for name in snapshots.created_ms),
         missing_count=notes.missing_count,
         missing=notes.missing,
-        is_suspect=snapshots.notes.get(latest_name, NO_NOTES).is_suspect,
+        is_suspect=is_suspect(parts, path),
     )

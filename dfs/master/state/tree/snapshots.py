@@ -47,6 +47,8 @@ class SnapshotTable:
         self.count = 0
         self.size = 0  # bytes of the files in all snapshots
         self.stored_size = 0
+        # The inodes of mirrors whose live files await a repair. They outlast all snapshots, and deletion to the trash.
+        self.suspect_directories: set[int] = set()
         self.awaiting_trees: deque[SnapshotRow] = deque()  # while a checkpoint is being loaded
         self.awaiting_origins: dict[tuple[str, str], Origin] = {}  # the same, by directory and name
 
@@ -318,4 +320,28 @@ SNAPSHOT_NOTES: Final = Table[SnapshotTable, NotesRow](
     on_rollback=UNCHANGED,
     on_incarnation_end=UNCHANGED,
     on_directory_rename=UNCHANGED,  # as for an origin
+)
+
+
+class SuspectRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A directory that may have damaged copies of another cluster's files."""
+
+    inode: int
+
+
+class SuspectRows(msgspec.Struct, frozen=True, array_like=True, tag=212):
+    rows: list[SuspectRow]  # sorted by inode; absent before LEVEL_PULL_NOTES
+
+
+SUSPECT_DIRECTORIES: Final = Table[SnapshotTable, SuspectRow](
+    piece=SuspectRows,
+    export_name="suspect_directory",
+    export_fields={},
+    rows=lambda snapshots: ((16, SuspectRow(inode)) for inode in sorted(snapshots.suspect_directories)),
+    restore=lambda snapshots, row: snapshots.suspect_directories.add(row.inode),
+    check_invariants=lambda _: None,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,  # the record belongs to an inode
 )
