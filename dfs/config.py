@@ -152,6 +152,7 @@ class ClusterConfig:
     local_reads: bool = True  # whether a chunk server passes file descriptors to clients on its machine
     old_clients: bool = False  # whether masters accept feature level 1 clients after the upgrade
     encrypt: bool = False  # whether connections use TLS and daemons refuse plaintext
+    wait_for_chunk_servers: bool = False  # whether started masters wait without limit for their state to be confirmed
     heartbeat_interval_s: float = 1.0
     dead_after_s: float = 10.0
     repair_after_s: float = 60.0
@@ -377,6 +378,7 @@ _CLUSTER_VALUES: dict[str, tuple[str, Callable[[str], object]]] = {  # key in th
     "local_reads": ("local_reads", _boolean),
     "old_clients": ("old_clients", _boolean),
     "encrypt": ("encrypt", _boolean),
+    "wait_for_chunk_servers": ("wait_for_chunk_servers", _boolean),
     "heartbeat_interval": ("heartbeat_interval_s", _positive_duration),
     "dead_after": ("dead_after_s", _positive_duration),
     "repair_after": ("repair_after_s", _positive_duration),

@@ -79,6 +79,7 @@ def cluster_ini(
         f"secret_file = {SECRET_NAME}",
         f"run_dir = {STATE_DIRECTORY}/run",
         "encrypt = yes",
+        "wait_for_chunk_servers = yes",
         f"replication = {replication}",
     ]
     for number, host in enumerate(masters, start=1):

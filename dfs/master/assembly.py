@@ -104,16 +104,11 @@ def build_master(
     rng: random.Random | None = None,
     audit_file: AuditFile | None = None,
     host: Host | None = None,
-    was_used: bool = False,
 ) -> Master:
-    """Return a master that is ready to be started: first its `log`, then `service.listen`, then its `runner`.
-
-    `was_used` says that its data directory has held files, so an empty state may mean that the disk is missing.
-    """
+    """Return a master that is ready to be started: first its `log`, then `service.listen`, then its `runner`."""
     state = MasterState() if state is None else state
     rng = rng or random.Random()  # noqa: S311 - used for load balancing, not for secrets
     master = Master(config, name, key, open_log, state, ClusterClock(clock), rng, audit_file, host or this_host(key))
-    master.history.was_used = was_used
     components = master.components()
     master.dispatcher.install(components)
     master.runner.install(components)
@@ -168,7 +163,7 @@ class Master:
         )
         self.monitor = ReplicationMonitor(state, view, reports, self.healing, trust, leadership)
         self.backups = BackupCoordinator(state, view, reports, leadership, self.log, connections, trust, pins, newer)
-        self.write_guard = WriteGuard(state, view, history, reports, self.backups, leadership)
+        self.write_guard = WriteGuard(state, history, reports, self.backups, leadership)
         leadership.before_proposal = self.write_guard.check, FirstProposals(state, leadership, history, rng).precede
 
         # Files
@@ -236,6 +231,7 @@ class Master:
             grants=KeyGrants(key, clock, config.token_lifetime_s),
             limits=self.key_limits,
             audit=AuditLog(audit_file, clock),
+            check_state=self.write_guard.check_key_request,
             dispatch=self.dispatcher.dispatch,
         )
         self.service = MasterService(state, key, self.access_control, self.dispatcher)

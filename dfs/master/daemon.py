@@ -18,7 +18,6 @@ from dfs.feature_level import LEVEL_BOUND_HELLO, LEVEL_FIRST
 from dfs.log import configure, get_logger
 from dfs.master.access.audit import AuditFile
 from dfs.master.admin.data_directory import RAFT_DIRECTORY, foreign_names
-from dfs.master.admin.state_marker import StateMarker
 from dfs.master.assembly import Master, build_master
 from dfs.master.raft_state import MasterState
 from dfs.master.readiness import readiness_check
@@ -74,9 +73,8 @@ async def _serve(config: ClusterConfig, own: MasterConfig, key: ClusterKey) -> b
     late = LateAddresses([own.bind_address, own.raft_bind_address])
     if not await _addresses_ready(late, stop):
         return False
-    audit, marker = AuditFile(own.data_dir), StateMarker(config.run_dir, own)
-    open_log = partial(_open_log, config, own, key)
-    master = build_master(config, own.name, key, open_log, audit_file=audit, was_used=marker.exists())
+    audit = AuditFile(own.data_dir)
+    master = build_master(config, own.name, key, partial(_open_log, config, own, key), audit_file=audit)
     async with contextlib.AsyncExitStack() as stack:
         stack.callback(audit.close)
         port = _open_metrics_port(stack, own.metrics_address)
@@ -90,7 +88,6 @@ async def _serve(config: ClusterConfig, own: MasterConfig, key: ClusterKey) -> b
             _serve_metrics(stack, port, master, server)
         master.runner.start()
         stack.push_async_callback(master.runner.close)
-        stack.push_async_callback(_cancel, asyncio.create_task(marker.create_once_used(master.state), name="marker"))
         settle_memory()
         log.info("master_started", address=own.address, raft_address=own.raft_address, data_dir=own.data_dir)
         await _wait_for_stop_or_address_change(stop, late)

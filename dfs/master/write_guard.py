@@ -1,4 +1,7 @@
-"""Refuse users' changes while the remedy for the masters' state would lose them (docs/admin/recovery.md)."""
+"""Refuse users' changes while the remedy for the masters' state would lose them (docs/admin/recovery.md).
+
+Access keys also wait until the state is confirmed, because a lost state may have revoked them.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,6 @@ from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.healing.reports import Reports
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.servers.view import ClusterView
 from dfs.master.state.commands import AsKey, ClearRollback, decode_command
 from dfs.master.state.operations.declarations import COMMANDS
 from dfs.net import messages as m
@@ -23,18 +25,21 @@ from dfs.net.aio.server import RequestContext
 
 RECHECK_S: Final = 0.2  # the strays of all servers are counted at most this often
 STARTING: Final = (
-    "the masters have started, and accept changes once the chunk servers have confirmed their state. "
+    "the masters have restarted, and wait until the chunk servers have confirmed their state. "
     "Start those, or if they are lost, run `dfs admin accept-rollback`"
 )
 EMPTIED: Final = (
-    "the masters are empty, although they have held files; check that their disks are mounted. If the cluster is new, "
-    "start all chunk servers, or run `dfs admin accept-rollback` (see docs/admin/recovery.md)"
+    "the masters are empty, and wait for every chunk server in cluster.ini. If files are expected, mount the masters' "
+    "disks. If the cluster is new, start all chunk servers, or run `dfs admin accept-rollback`"
 )
 _DECISION: Final = "Run `dfs admin recover`, or keep this state with `dfs admin accept-rollback`"
 ROLLED_BACK: Final = f"the cluster is read-only, because the masters went back in time. {_DECISION}"
 STATE_MISSING: Final = (
     f"the cluster is read-only, because the masters started empty beside existing data; mount their disks. {_DECISION}"
 )
+_STATUS_QUERIES: Final = (m.Ping, m.GetMasterStatus, m.GetClusterStatus, m.ListSchedules, m.GetKey)
+_LEASE_REQUESTS: Final = (m.KeepOpen, m.KeepWrites, m.AbandonWrites, m.FollowRecalls, m.FollowTurns)
+_NOT_HELD_BACK: Final = (m.Mutation, *_STATUS_QUERIES, *_LEASE_REQUESTS)
 
 log = get_logger(__name__)
 
@@ -45,13 +50,12 @@ class WriteGuard:
     def __init__(
         self,
         state: MasterState,
-        view: ClusterView,
         history: RollbackGuard,
         reports: Reports,
         backups: BackupCoordinator,
         leadership: Leadership,
     ) -> None:
-        self._state, self._view, self._history, self._reports, self._backups = state, view, history, reports, backups
+        self._state, self._history, self._reports, self._backups = state, history, reports, backups
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
         self._open_until_s = 0.0
 
@@ -92,6 +96,14 @@ class WriteGuard:
         if (declared := COMMANDS.get(type(command))) is not None and declared.is_user_change:
             self._require_writable()
 
+    def check_key_request(self, request: m.Message) -> None:
+        """Raise if an access key must wait for the answer to a query. `check` decides on mutations."""
+        if not self._config.wait_for_chunk_servers or isinstance(request, _NOT_HELD_BACK):
+            return
+        if self._history.is_unconfirmed and not self._state.parts.is_untouched:
+            self._leadership.require()  # only the leader hears the chunk servers
+            raise Overloaded(STARTING)
+
     async def _check_request(self, message: m.Message, context: RequestContext, serve: Handler) -> m.Message:
         """Spare a client the transfer of data that it could not commit."""
         self._leadership.require()
@@ -129,4 +141,4 @@ class WriteGuard:
             return history.is_unconfirmed
         if parts.is_start_decided or history.heard_count >= len(self._config.chunk_servers):
             return False
-        return history.is_first_report_due or self._view.is_new_leader(self._clock.monotonic())
+        return history.are_reports_due

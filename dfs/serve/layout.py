@@ -27,6 +27,7 @@ name = dfs
 secret_file = {SECRET_NAME}
 run_dir = {RUN_DIRECTORY}
 replication = 1
+wait_for_chunk_servers = yes
 
 [master:m1]
 address = {master}

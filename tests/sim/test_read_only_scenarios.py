@@ -66,7 +66,7 @@ async def test_empty_masters_accept_nothing_however_long_the_servers_are_down(cl
     await start_empty_without_servers(cluster)
     for _ in range(2):
         await cluster.step(600)
-        with pytest.raises(Overloaded, match=r"disks are mounted.*dfs admin accept-rollback"):
+        with pytest.raises(Overloaded, match=r"mount the masters' disks.*dfs admin accept-rollback"):
             await cluster.change(m.MakeDirectory, "/new")
         assert await metadata_findings(cluster) == [Code.STATE_UNCONFIRMED]
         for _ in range(3):
@@ -77,8 +77,28 @@ async def test_empty_masters_accept_nothing_however_long_the_servers_are_down(cl
         await cluster.change(m.MakeDirectory, "/new")
 
 
-@simulated("abc")
-async def test_a_new_cluster_accepts_changes_without_its_servers(cluster):
+@simulated("abc", wait_for_chunk_servers=False)
+async def test_without_the_setting_restarted_masters_wait_only_for_running_servers(cluster):
+    await roll_back_without_servers(cluster)
+    await wait_for_leader(cluster)
+    assert await metadata_findings(cluster) == [Code.STATE_UNCONFIRMED]
+    await cluster.change(m.MakeDirectory, "/early")
+    cluster.servers[0].start()
+    await cluster.step(5)
+    with pytest.raises(ReadOnly, match="went back in time"):
+        await cluster.change(m.MakeDirectory, "/late")
+
+
+@simulated("abc", wait_for_chunk_servers=False)
+async def test_without_the_setting_a_running_server_reveals_a_rollback_before_any_change(cluster):
+    await roll_back_without_servers(cluster)
+    for server in cluster.servers:
+        server.start()
+    await refuses_from_the_start(cluster, "went back in time")
+
+
+@simulated("abc", wait_for_chunk_servers=False)
+async def test_without_the_setting_a_new_cluster_accepts_changes_without_its_servers(cluster):
     list_servers(cluster)
     for server in cluster.servers:
         server.stop()

@@ -44,7 +44,7 @@ def check_metadata(seen: Observation) -> Iterator[Finding]:
     elif cluster.is_state_missing:
         yield _missing_state(seen, cluster)
     elif cluster.is_unconfirmed:
-        what = "the masters have restarted, and accept no changes until the chunk servers have confirmed their state"
+        what = "the masters have started, and accept no changes until the chunk servers have confirmed their state"
         why = "only the chunk servers can reveal that the masters went back in time, or started without their disks"
         todo = "start the chunk servers; if they are lost, run `dfs admin accept-rollback`"
         if not (cluster.space.file_count or cluster.space.directory_count):

@@ -77,9 +77,11 @@ class AccessControl:
         grants: KeyGrants,
         limits: KeyLimits,
         audit: AuditLog,
+        check_state: Callable[[m.Message], None],
         dispatch: Dispatch,
     ) -> None:
-        """`dispatch` serves an admitted request."""
+        """`check_state` raises while the state's keys cannot be trusted, and `dispatch` serves an admitted request."""
+        self._check_state = check_state
         self._state, self._leadership, self._clock = state, leadership, clock
         self._grants, self._limits, self._audit, self._dispatch = grants, limits, audit, dispatch
         self._in_progress: Counter[bytes] = Counter()  # requests by key ID
@@ -216,6 +218,7 @@ class AccessControl:
             raise Overloaded(f"access key {key.name!r} has {own} requests in progress, its limit")
         if not isinstance(request, m.Mutation) or request.call.sequence > 1:  # a first call creates its session
             check_request(key, request)
+        self._check_state(request)
         request = self._grants.admit(caller, request)
         self._limits.admit(key, request)
         if getattr(request, "stale_ms", 0) > KEY_STALE_MAX_MS:

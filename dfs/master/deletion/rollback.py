@@ -39,7 +39,6 @@ class RollbackGuard:
         self.interval_s = leadership.config.heartbeat_interval_s
         self._state, self._view, self._leadership, self._clock = state, view, leadership, leadership.clock
         self._started_s = self._clock.monotonic()
-        self.was_used = False  # this master's data directory held files before it started
         self.reset()
 
     def reset(self) -> None:
@@ -86,19 +85,25 @@ class RollbackGuard:
         return not self._heard and self._clock.monotonic() - self._view.began_s < wait_s
 
     @property
+    def are_reports_due(self) -> bool:
+        """Whether any running chunk server could still be on its way to this leader."""
+        return self.is_first_report_due or self._view.is_new_leader(self._clock.monotonic())
+
+    @property
     def is_unconfirmed(self) -> bool:
         """Whether the state may be a rollback or an empty start, which only the chunk servers can reveal.
 
-        An unconfirmed leader adds no mark, so its successor is unconfirmed too.
+        An unconfirmed leader adds no mark, so its successor is unconfirmed too. Without `wait_for_chunk_servers`, the
+        leader trusts its state once the running servers have had time to report.
         """
-        parts, now_s = self._state.parts, self._clock.monotonic()
+        parts, config, now_s = self._state.parts, self._leadership.config, self._clock.monotonic()
         last = parts.history.last
-        if self._is_confirmed:
+        if self._is_confirmed or not (config.wait_for_chunk_servers or self.are_reports_due):
             return False
         if last is None:
-            is_emptied = self.was_used and parts.is_untouched and not parts.is_start_decided
-            listed = {server.name for server in self._leadership.config.chunk_servers}
-            return is_emptied and not (self._heard and listed <= self._heard_names())
+            if not (config.wait_for_chunk_servers and parts.is_untouched) or parts.is_start_decided:
+                return False
+            return not (self._heard and {server.name for server in config.chunk_servers} <= self._heard_names())
         age_ms = self._clock.wall_ms() + parts.clock_offset_ms - last.time_ms
         if -CLOCK_SKEW_MS <= age_ms <= 1000 * (now_s - self._started_s):
             return False

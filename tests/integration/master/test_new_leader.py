@@ -1,12 +1,13 @@
-"""A new cluster applies its configuration before it answers the first call, and is told from an emptied one."""
+"""What the first leader after a start of all masters waits for before it answers a call."""
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
 
+from dfs.client import ClusterAccess, DfsClient
+from dfs.errors import Overloaded
 from dfs.net.security.auth import make_secret
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 
@@ -28,19 +29,26 @@ def test_first_file_gets_the_configured_replication(tmp_path: Path, masters: int
         cluster.close()
 
 
-def test_a_master_that_has_held_files_is_unconfirmed_without_its_disk(tmp_path: Path) -> None:
-    with ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, settings={"dead_after": "2 s"}) as cluster:
+def test_access_keys_wait_until_a_chunk_server_has_confirmed_the_state(tmp_path: Path) -> None:
+    """After a rollback, the masters would still know a key that was revoked since."""
+    with ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, settings={"wait_for_chunk_servers": "yes"}) as cluster:
         with cluster.client() as client:
-            client.make_directory("/old")
-        wait_until((cluster.config.run_dir / "m1.used").exists, WAIT_S, "the master has recorded its use")
-        cluster.local.down()
-        cluster.config.masters[0].data_dir.rename(tmp_path / "unmounted")
-        cluster.start("m1")
-        with cluster.client() as client:
-            wait_until(lambda: any(answer.status for answer in client.admin.masters()), WAIT_S, "a master is listening")
-            assert client.cluster_status().is_unconfirmed
-        cluster.stop("m1")
-        shutil.rmtree(cluster.config.chunk_servers[0].data_dirs[0])
-        cluster.up()  # all data was deleted, so the cluster is new
-        with cluster.client() as client:
-            client.make_directory("/new")
+            client.make_directory("/private")
+            key = client.keys.key_file(client.keys.create("reader", "/", ["read", "list"])).key
+        access = ClusterAccess(cluster.config.name, (cluster.config.masters[0].address,), key=key)
+
+        def restart_master() -> bool:
+            cluster.local.down()
+            cluster.start("m1")
+            with cluster.client() as client:
+                wait_until(lambda: any(it.status for it in client.admin.masters()), WAIT_S, "a master is listening")
+                client.stat("/private")
+                return client.cluster_status().is_unconfirmed
+
+        wait_until(restart_master, WAIT_S, "the state has a history mark")
+        with DfsClient(access) as patient, DfsClient(access, timeout_s=3) as hasty:
+            assert patient.cluster_status().is_unconfirmed
+            with pytest.raises(Overloaded, match="until the chunk servers have confirmed"):
+                hasty.stat("/private")
+            cluster.start("c1")
+            assert patient.stat("/private").path == "/private"

@@ -61,6 +61,7 @@ SETTINGS = {
     "election_timeout_min": "1 s",
     "election_timeout_max": "2 s",
     "replicas_min": "2",
+    "wait_for_chunk_servers": "yes",
     "garbage_grace": "2 s",
     "backup_interval": "0 s",  # a backup keeps deleted chunks
     "compaction_interval": "500 ms",

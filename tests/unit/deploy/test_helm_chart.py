@@ -196,3 +196,15 @@ def test_invalid_values_are_refused(values, message):
     result = helm("template", "dfs", values=values)
     assert result.returncode != 0
     assert message in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("values", "waits"),
+    [
+        ({}, True),
+        ({"config": {"wait_for_chunk_servers": False}}, False),
+        ({"clusterSecret": {"existingSecret": "own"}}, False),  # an upgrade may look like an installation
+    ],
+)
+def test_only_a_new_installation_waits_for_its_chunk_servers_by_default(values, waits):
+    assert config_of(render(values)).wait_for_chunk_servers is waits

@@ -43,6 +43,7 @@ from tests.support.sim.cluster.servers import RESERVE, SimServer
 SETTINGS = {  # a history of two minutes passes each of these periods several times
     "chunk_size": MIB,
     "replicas_min": 1,
+    "wait_for_chunk_servers": True,
     "dead_after_s": 4.0,
     "repair_after_s": 10.0,
     "garbage_grace_s": 5.0,

@@ -41,7 +41,6 @@ class SimMaster(Node):
     def __init__(self, cluster: SimCluster, config: MasterConfig, replication: Replication) -> None:
         super().__init__(cluster, config.name, config.address)
         self.config, self.replication = config, replication
-        self.was_used = False  # as the marker in `run_dir`
         self.install(replication)
 
     def install(self, replication: Replication) -> None:
@@ -68,7 +67,6 @@ class SimMaster(Node):
             clock=cluster.clock,
             rng=Random(cluster.rng.random()),
             host=Host(SimConnections(self), self._fork_state, self._start_worker),
-            was_used=self.was_used,
         )
         self.log: SimLog = master.log
         self.replication.logs[self.name] = self.log

@@ -188,7 +188,6 @@ class Recovery:
             image, is_findable = cluster.oracle.image_of(backup), self._is_findable(backup, replication)
             replication.lineage.claims.append(Claim(LOST_BACKUP, image, cluster.now, is_findable, 0, backup))
         for node in cluster.masters:
-            node.was_used |= not old.parts.is_untouched
             node.start()
 
     # --- requests
