@@ -61,6 +61,7 @@ RESEND_WITHIN_S = 600.0  # a mutation is not resent after this time, which is fa
 UNRESPONSIVE_S = 2.0  # an unresponsive master is skipped for this long, unless all are unresponsive
 UNREACHABLE_GRACE_S = 5.0  # keep retrying for this long when all masters refuse connections, as during a restart
 REFRESH_S = 10.0  # how often a client in use asks the leader for the current masters
+SHORT_ATTEMPT_S = 1.0  # the timeout of a shorter retry says nothing about the master
 FALLBACK_AFTER_S = 3.0  # without a leader for this long, former addresses are tried too
 TASK_RETRY_S = 0.2  # pause before a task is requested again that the leader could not start
 BRIEF_MAX = 80  # characters per master in an error message
@@ -100,6 +101,8 @@ class _CallAttempts:
         self.last_results: dict[str, str] = {}  # by address: a summary of the latest reply or failure
         self.refusals: dict[str, DfsError] = {}  # by address: a permanent connection error
         self.overloads: dict[str, DfsError] = {}  # by address: the latest attempt was refused at a connection limit
+        self._attempt_s = self.started_s  # when the latest attempt began
+        self._earlier_error: DfsError | None = None  # `retryable_error` before that
 
     @property
     def results(self) -> str:
@@ -117,6 +120,20 @@ class _CallAttempts:
         """Whether at least one master replied, and the latest reply of each said that there is no leader."""
         results = [self.last_results.get(address) for address in self.answered]
         return bool(results) and all(result == NO_LEADER for result in results)
+
+    def begin_attempt(self, address: str) -> float:
+        """Forget the errors that a new attempt supersedes, and return the time."""
+        self._attempt_s, self._earlier_error, self.retryable_error = time.monotonic(), self.retryable_error, None
+        self.overloads.pop(address, None)
+        return self._attempt_s
+
+    def record_timeout(self, address: str, result: str, deadline: Deadline) -> None:
+        """Record a timeout. A master's earlier reply stays the cause if the call's deadline left it no time."""
+        self.timeouts[address] = self.timeouts.get(address, 0) + 1
+        if address in self.last_results and deadline.at_s - self._attempt_s < SHORT_ATTEMPT_S:
+            self.retryable_error = self._earlier_error
+        else:
+            self.last_results[address] = result
 
     def record_refusal(self, address: str, error: DfsError) -> None:
         """Record a permanent connection error, which supersedes that master's earlier replies and timeouts."""
@@ -331,11 +348,11 @@ class Masters:
                 continue
             error = answer.error()
             history.answered.add(address)
-            history.last_results[address] = _brief(error)
             if isinstance(error, DeadlineExceeded):  # the master hit the attempt's deadline, not the call's
                 history.is_uncertain = True
-                self._record_timeout(address, history)
+                self._record_timeout(address, _brief(error), deadline, history)
                 continue
+            history.last_results[address] = _brief(error)
             if error.retry is Retry.NEVER or (error.retry is Retry.SAME and not is_patient):
                 return answer
             if error.retry in (Retry.SAME, Retry.UNKNOWN):  # the call ID makes a resend idempotent
@@ -356,10 +373,8 @@ class Masters:
         self, address: str, message: m.Message, deadline: Deadline, history: _CallAttempts
     ) -> m.Message | None:
         """Return one master's reply, or None after recording in `history` why there was none."""
-        timeouts, started_s = history.timeouts.get(address, 0), time.monotonic()
+        timeouts, started_s = history.timeouts.get(address, 0), history.begin_attempt(address)
         timeout_s = attempt_timeout_s(self._attempt_timeout_s, timeouts)
-        history.retryable_error = None
-        history.overloads.pop(address, None)
         asked, history.asked = history.asked, None
         is_sent = asked is not None
         try:
@@ -389,8 +404,8 @@ class Masters:
         except DeadlineExceeded as error:
             reason = error.message
             waited_s = time.monotonic() - started_s
-            history.last_results[address] = error.details.get("why") or f"no answer within {waited_s:.2g} s"
-            self._record_timeout(address, history)
+            result = error.details.get("why") or f"no answer within {waited_s:.2g} s"
+            self._record_timeout(address, result, deadline, history)
         except DfsError as error:
             reason = error.message
             history.last_results[address] = _brief(error)
@@ -459,8 +474,8 @@ class Masters:
             if self._leader == address:
                 self._leader = None
 
-    def _record_timeout(self, address: str, history: _CallAttempts) -> None:
-        history.timeouts[address] = history.timeouts.get(address, 0) + 1
+    def _record_timeout(self, address: str, result: str, deadline: Deadline, history: _CallAttempts) -> None:
+        history.record_timeout(address, result, deadline)
         with self._lock:
             self._unresponsive_until_s[address] = time.monotonic() + UNRESPONSIVE_S
             if self._leader == address:

@@ -12,7 +12,17 @@ import pytest
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.masters import Calls, ClientSession, Masters, _CallAttempts, _InFlight
 from dfs.clock import Deadline
-from dfs.errors import ERRORS, AlreadyExists, DeadlineExceeded, DfsError, NotLeader, Retry, SessionExpired
+from dfs.errors import (
+    ERRORS,
+    AlreadyExists,
+    DeadlineExceeded,
+    DfsError,
+    NoQuorum,
+    NotLeader,
+    Overloaded,
+    Retry,
+    SessionExpired,
+)
 from dfs.ids import new_session_id
 from dfs.net.messages import OUTSTANDING_CALLS_MAX, Done, ErrorReply, MakeDirectory, Message, Mutation, Stat
 from dfs.net.parts import CallId
@@ -59,6 +69,31 @@ def test_connection_to_a_removed_master_is_not_pooled_for_another_one(monkeypatc
     monkeypatch.setattr(masters, "_exchange", lambda *_: next(replies))
     masters.call(Stat("/"), Done, deadline)
     assert [it.args for it in pool.lent.call_args_list] == [("removed:1", channel), ("a:1", pool.take.return_value)]
+
+
+@pytest.mark.parametrize("last", [DeadlineExceeded("no reply"), ErrorReply.of(DeadlineExceeded("too late"))])
+@pytest.mark.parametrize(
+    ("request_", "reply", "error"),
+    [
+        (MakeDirectory(CallId(new_session_id(), 1, 1), "/x"), NotLeader("none"), NoQuorum),
+        (Stat("/"), NotLeader("none"), NoQuorum),
+        (Stat("/"), Overloaded("waiting"), Overloaded),
+    ],
+)
+def test_an_attempt_that_the_deadline_cuts_short_keeps_the_known_cause(monkeypatch, request_, reply, error, last):
+    masters, replies = Masters("test", ("a:1",), MagicMock(ChannelPool)), [last, ErrorReply.of(reply)]
+    masters._pool.lent.return_value.__exit__.return_value = False
+
+    def exchange(*_):
+        if isinstance(result := replies.pop(), DfsError):
+            raise result
+        return result
+
+    monkeypatch.setattr(masters, "_exchange", exchange)
+    monkeypatch.setattr(Deadline, "has_passed", property(lambda _: not replies))
+    monkeypatch.setattr("dfs.client.rpc.masters.SHORT_ATTEMPT_S", 600)
+    with pytest.raises(error):
+        masters.call(request_, Done, Deadline.after(60))
 
 
 def test_sequences_grow_by_one_and_first_unacked_follows() -> None:
