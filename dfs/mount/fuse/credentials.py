@@ -6,6 +6,7 @@ matters. If the process is not visible there, root has all capabilities and a us
 
 from __future__ import annotations
 
+import os
 import stat
 from pathlib import Path
 from typing import Final
@@ -31,9 +32,12 @@ def is_kernel_thread(caller: Header) -> bool:
     return bool(_status_field(caller.pid, "Pid")) and not _status_field(caller.pid, "VmSize")
 
 
-def program_name(caller: Header) -> str:
-    """Return the caller's command name, or "" if it is not visible. A process can choose it, so it grants nothing."""
-    return " ".join(_status_field(caller.pid, "Name"))
+def process_group(caller: Header) -> int:
+    """Return the caller's process group, which the commands of one script or pipeline share; 0 if it is not visible."""
+    try:
+        return os.getpgid(caller.pid) if caller.pid else 0
+    except OSError:
+        return 0
 
 
 def may_keep_setgid(caller: Header, gid: int) -> bool:

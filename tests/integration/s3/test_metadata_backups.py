@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 from types import SimpleNamespace
 
 import pytest
@@ -105,15 +106,21 @@ def test_a_tool_restores_the_metadata_and_no_stale_digest(site, tmp_path, method
     check(s3, bucket)
 
 
-def test_a_removal_fails_but_rsync_restores_a_backup_without_the_attribute(site, tmp_path):
+def test_a_removal_by_name_fails_and_clearing_the_listed_attributes_keeps_the_metadata(site, tmp_path):
     pair, s3 = site
-    if not shutil.which("rsync"):
-        pytest.skip("rsync is not installed")
+    if not (shutil.which("rsync") and shutil.which("setfattr")):
+        pytest.skip("rsync or setfattr is not installed")
+
+    def run_job(script):
+        command = ["sh", "-ec", script, "-", pair.first / "source/cv.html"]
+        return subprocess.run(command, process_group=0, capture_output=True, text=True, check=False)
+
+    assert "not permitted" in run_job('setfattr -x user.dfs.s3 "$1"').stderr
+    cleared = run_job('for name in $(getfattr "$1" | grep ^user); do setfattr -x $name "$1"; echo $name; done')
+    assert (cleared.returncode, cleared.stdout) == (0, "user.dfs.s3\n")
     pair.run("rsync", "-a", f"{pair.first}/source/", f"{tmp_path}/old")
     for options in ["-aAX"], ["-aAX", "--inplace", "--ignore-times"]:
         assert not pair.run("rsync", *options, f"{tmp_path}/old/cv.html", f"{pair.first}/source")
-    with pytest.raises(PermissionError):
-        os.removexattr(pair.first / "source/cv.html", "user.dfs.s3")
     for key in KEYS:
         assert os.getxattr(pair.first / "source" / key, "user.dfs.s3") == os.getxattr(
             pair.first / "source/.snapshot/backup" / key, "user.dfs.s3"
