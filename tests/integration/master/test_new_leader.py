@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from dfs.chunk.storage.marks import MARK_FILE
 from dfs.client import ClusterAccess, DfsClient
 from dfs.errors import Overloaded
 from dfs.net.security.auth import make_secret
@@ -36,17 +37,13 @@ def test_access_keys_wait_until_a_chunk_server_has_confirmed_the_state(tmp_path:
             client.make_directory("/private")
             key = client.keys.key_file(client.keys.create("reader", "/", ["read", "list"])).key
         access = ClusterAccess(cluster.config.name, (cluster.config.masters[0].address,), key=key)
-
-        def restart_master() -> bool:
-            cluster.local.down()
-            cluster.start("m1")
-            with cluster.client() as client:
-                wait_until(lambda: any(it.status for it in client.admin.masters()), WAIT_S, "a master is listening")
-                client.stat("/private")
-                return client.cluster_status().is_unconfirmed
-
-        wait_until(restart_master, WAIT_S, "the state has a history mark")
-        with DfsClient(access) as patient, DfsClient(access, timeout_s=3) as hasty:
+        wait_until((cluster.config.chunk_servers[0].data_dirs[0] / MARK_FILE).exists, WAIT_S, "c1 has a history mark")
+        cluster.local.down()
+        cluster.start("m1")
+        with cluster.client(timeout_s=60) as client:
+            wait_until(lambda: any(answer.status for answer in client.admin.masters()), WAIT_S, "a master is listening")
+            assert client.stat("/private").path == "/private"
+        with DfsClient(access, timeout_s=60) as patient, DfsClient(access, timeout_s=5) as hasty:
             assert patient.cluster_status().is_unconfirmed
             with pytest.raises(Overloaded, match="until the chunk servers have confirmed"):
                 hasty.stat("/private")
