@@ -47,7 +47,7 @@ def check_metadata(seen: Observation) -> Iterator[Finding]:
         what = "the masters have started, and accept no changes until the chunk servers have confirmed their state"
         why = "only the chunk servers can reveal that the masters went back in time, or started without their disks"
         todo = "start the chunk servers; if they are lost, run `dfs admin accept-rollback`"
-        if not (cluster.space.file_count or cluster.space.directory_count):
+        if not (seen.uses_key or cluster.space.file_count or cluster.space.directory_count):
             what += "; they have no files"
             todo = f"if files are expected, mount the masters' disks, or run `dfs admin recover`. Otherwise {todo}"
         yield problem(Code.STATE_UNCONFIRMED, "masters", what, why, todo, summary=what)

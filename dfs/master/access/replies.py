@@ -215,7 +215,8 @@ def cluster_status(key: m.KeyRecord, root: Directory | None, status: m.GetCluste
             inode_count=root.file_count + root.directory_count + 1,
         )
     servers = tuple(map(_server, status.servers))
-    return m.GetClusterStatusReply(servers, space, status.replication, status.chunk_size, level=status.level)
+    reduced = m.GetClusterStatusReply(servers, space, status.replication, status.chunk_size, level=status.level)
+    return replace(reduced, is_unconfirmed=status.is_unconfirmed)  # the reason why its requests wait
 
 
 def _server(server: ServerStatus) -> ServerStatus:
