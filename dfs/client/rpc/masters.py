@@ -102,7 +102,7 @@ class _CallAttempts:
         self.refusals: dict[str, DfsError] = {}  # by address: a permanent connection error
         self.overloads: dict[str, DfsError] = {}  # by address: the latest attempt was refused at a connection limit
         self._attempt_s = self.started_s  # when the latest attempt began
-        self._earlier_error: DfsError | None = None  # `retryable_error` before that
+        self._superseded: tuple[DfsError | None, dict[str, DfsError]] = None, {}  # the errors before that
 
     @property
     def results(self) -> str:
@@ -123,15 +123,17 @@ class _CallAttempts:
 
     def begin_attempt(self, address: str) -> float:
         """Forget the errors that a new attempt supersedes, and return the time."""
-        self._attempt_s, self._earlier_error, self.retryable_error = time.monotonic(), self.retryable_error, None
+        self._attempt_s, self._superseded = time.monotonic(), (self.retryable_error, dict(self.overloads))
+        self.retryable_error = None
         self.overloads.pop(address, None)
         return self._attempt_s
 
     def record_timeout(self, address: str, result: str, deadline: Deadline) -> None:
-        """Record a timeout. A master's earlier reply stays the cause if the call's deadline left it no time."""
+        """Record a timeout. The earlier results stay the cause if the call's deadline left the attempt no time."""
         self.timeouts[address] = self.timeouts.get(address, 0) + 1
-        if address in self.last_results and deadline.at_s - self._attempt_s < SHORT_ATTEMPT_S:
-            self.retryable_error = self._earlier_error
+        if deadline.at_s - self._attempt_s < SHORT_ATTEMPT_S:
+            self.retryable_error, self.overloads = self._superseded
+            self.last_results.setdefault(address, result)
         else:
             self.last_results[address] = result
 

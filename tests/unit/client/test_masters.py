@@ -75,13 +75,14 @@ def test_connection_to_a_removed_master_is_not_pooled_for_another_one(monkeypatc
 @pytest.mark.parametrize(
     ("request_", "reply", "error"),
     [
-        (MakeDirectory(CallId(new_session_id(), 1, 1), "/x"), NotLeader("none"), NoQuorum),
-        (Stat("/"), NotLeader("none"), NoQuorum),
-        (Stat("/"), Overloaded("waiting"), Overloaded),
+        (MakeDirectory(CallId(new_session_id(), 1, 1), "/x"), ErrorReply.of(NotLeader("none")), NoQuorum),
+        (Stat("/"), ErrorReply.of(NotLeader("none")), NoQuorum),
+        (Stat("/"), ErrorReply.of(Overloaded("waiting")), Overloaded),
+        (Stat("/"), Overloaded("too many connections"), Overloaded),
     ],
 )
 def test_an_attempt_that_the_deadline_cuts_short_keeps_the_known_cause(monkeypatch, request_, reply, error, last):
-    masters, replies = Masters("test", ("a:1",), MagicMock(ChannelPool)), [last, ErrorReply.of(reply)]
+    masters, replies = Masters("test", ("a:1",), MagicMock(ChannelPool)), [last, reply]
     masters._pool.lent.return_value.__exit__.return_value = False
 
     def exchange(*_):
