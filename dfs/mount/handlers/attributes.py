@@ -6,7 +6,6 @@ import errno
 import os
 import stat
 import time
-from collections import deque
 from collections.abc import Mapping
 from typing import Final
 
@@ -17,7 +16,8 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.content import Content
 from dfs.mount.device import STORED, UNSTORED
 from dfs.mount.fuse import protocol as k
-from dfs.mount.fuse.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, process_group, without_privileges
+from dfs.mount.fuse.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, without_privileges
+from dfs.mount.handlers.cleared import ClearedMetadata
 from dfs.mount.handlers.file_io import FileIo
 from dfs.mount.handlers.names import PERMISSIONS, Handler, Names, os_error
 from dfs.mount.handlers.open_files import OpenFiles
@@ -27,7 +27,6 @@ from dfs.net.parts import PORTABLE_XATTR, SYSTEM_XATTRS, NewAttributes
 UNSTORED_MAX: Final = 5  # paths in a message
 _OWNED: Final = k.SET_MODE | k.SET_UID | k.SET_GID
 _ACLS: Final = (acl.ACCESS, acl.DEFAULT)
-_LISTERS_MAX: Final = 1024
 _TRUSTED: Final = "trusted."  # namespace that is visible only with CAP_SYS_ADMIN
 _TIMES: Final = k.SET_MTIME | k.SET_MTIME_NOW
 
@@ -43,7 +42,7 @@ class AttributeRequests:
         self._names = names
         self._files = files
         self._io = io
-        self._listers: deque[int] = deque(maxlen=_LISTERS_MAX)  # the process groups that were shown PORTABLE_XATTR
+        self._cleared = ClearedMetadata()
         self.handlers: dict[type[k.Body], Handler] = {
             k.SetAttributes: self._set,
             k.GetXattr: self._get_xattr,
@@ -102,7 +101,7 @@ class AttributeRequests:
             raise os_error(errno.EOPNOTSUPP)
         node = self._names.with_attributes(header) if name in _ACLS else self._nodes[header.node]
         value = (node.acls if name in _ACLS else self._names.xattrs(node)).get(name)
-        if value is None:
+        if value is None or (name == PORTABLE_XATTR and self._cleared.is_hidden(header)):
             raise os_error(errno.ENODATA)
         if name == acl.ACCESS:  # an uncommitted chmod has changed the mask
             value = acl.with_mode(value, self._names.current(node).mode)
@@ -113,8 +112,10 @@ class AttributeRequests:
         public = [name for name in names if not name.startswith(_TRUSTED)]
         if public != names and not has_capability(header, CAP_SYS_ADMIN):
             names = public
-        if PORTABLE_XATTR in names and (group := process_group(header)) not in self._listers:
-            self._listers.append(group)
+        if PORTABLE_XATTR in names:
+            self._cleared.record_listing(header)
+            if self._cleared.is_hidden(header):
+                names.remove(PORTABLE_XATTR)
         return _sized(b"".join(paths.encode_name(name) + b"\0" for name in names), body[0])
 
     def _set_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
@@ -130,6 +131,7 @@ class AttributeRequests:
         try:
             if name == PORTABLE_XATTR:
                 self._files.set_object_metadata(node, value, flags)
+                self._cleared.show(header)
             else:
                 self._files.set_attributes(node, new)
         except LimitExceeded:
@@ -163,15 +165,10 @@ class AttributeRequests:
         return ()
 
     def _remove_object_metadata(self, caller: k.Header, node: Node) -> None:
-        """Refuse, unless the caller has learned the name from a listing. The metadata stays in both cases.
-
-        Release 0.4 did not list the attribute. A program that removes all listed ones, or those that its backup lacks,
-        must still succeed, and must still leave the object's metadata.
-        """
         try:
             self._files.set_object_metadata(node, None)
         except PermissionError as error:
-            if error.errno != errno.EPERM or process_group(caller) not in self._listers:
+            if error.errno != errno.EPERM or not self._cleared.hide(caller):
                 raise
 
 

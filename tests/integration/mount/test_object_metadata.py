@@ -112,6 +112,18 @@ def test_flags_and_bad_values_are_as_for_other_attributes_but_a_removal_loses_no
         here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
 
 
+def test_clearing_the_listed_attributes_hides_the_metadata_until_it_is_set_again(here, other):
+    node = here.put("listed", DATA)
+    here.ask(SET, node)
+    assert here.ask(k.ListXattr(4096), node)
+    here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
+    assert (here.ask(k.ListXattr(4096), node), metadata_of(other.stat("/listed"))) == (b"", STORED)
+    with pytest.raises(OSError, match="No data"):
+        here.ask(GET, node)
+    here.ask(SET, node)
+    assert here.ask(GET, node) == VALUE
+
+
 def test_a_change_during_the_verification_gets_no_etag(here, other, monkeypatch):
     node, verify = here.put("raced", DATA), portable.verify
 

@@ -116,11 +116,13 @@ def test_a_removal_by_name_fails_and_clearing_the_listed_attributes_keeps_the_me
         return subprocess.run(command, process_group=0, capture_output=True, text=True, check=False)
 
     assert "not permitted" in run_job('setfattr -x user.dfs.s3 "$1"').stderr
-    cleared = run_job('for name in $(getfattr "$1" | grep ^user); do setfattr -x $name "$1"; echo $name; done')
-    assert (cleared.returncode, cleared.stdout) == (0, "user.dfs.s3\n")
+    cleared = run_job('for name in $(getfattr "$1" | grep ^user); do setfattr -x $name "$1"; done; getfattr "$1"')
+    assert (cleared.returncode, cleared.stdout) == (0, "")
+    assert "user.dfs.s3" in run_job('getfattr "$1"').stdout
     pair.run("rsync", "-a", f"{pair.first}/source/", f"{tmp_path}/old")
-    for options in ["-aAX"], ["-aAX", "--inplace", "--ignore-times"]:
-        assert not pair.run("rsync", *options, f"{tmp_path}/old/cv.html", f"{pair.first}/source")
+    for options in "-aAX", "-aAX --inplace --ignore-times":
+        restored = run_job(f'rsync {options} {tmp_path}/old/cv.html "$1"')
+        assert (restored.returncode, restored.stderr) == (0, "")
     for key in KEYS:
         assert os.getxattr(pair.first / "source" / key, "user.dfs.s3") == os.getxattr(
             pair.first / "source/.snapshot/backup" / key, "user.dfs.s3"
