@@ -27,6 +27,10 @@ SAVED_MAX = 100  # of each kind of snapshot that never expires, because a cluste
 CTIME_AHEAD_MS: Final = 2000  # how far the ctime of a file in a snapshot can be after the snapshot's time
 
 
+class OutdatedError(Exception):
+    """The mirror is no longer in the state that was verified."""
+
+
 @dataclass(kw_only=True)
 class Attempt:
     """`history` is that of the target."""
@@ -137,6 +141,9 @@ class Attempt:
                 f"stop writing to it, and remove some: dfs snapshot ls {shell_quote(directory)}"
             )
         saved = target.client.snapshots.create(directory, self.history.free_name(name_for_now(m.LOCAL_CHANGES))).name
+        if self.damaged is not None and target.takes_notes and target.has_rewritten(unchanged[0], saved):
+            target.client.snapshots.remove(directory, saved)
+            raise OutdatedError  # a restore may have brought back damage
         if all(not name or target.differs(name, saved) for name in unchanged):
             self.on_saved(saved)
             return begin(saved)

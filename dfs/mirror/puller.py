@@ -17,7 +17,7 @@ from dfs.client.snapshots import name_for_now
 from dfs.formatting import shell_quote
 from dfs.log import get_logger
 from dfs.mirror import guards
-from dfs.mirror.attempt import SAVED_MAX, Attempt
+from dfs.mirror.attempt import SAVED_MAX, Attempt, OutdatedError
 from dfs.mirror.history import History, taken_ms
 from dfs.mirror.omissions import Omissions, summary
 from dfs.mirror.plan import prefixes
@@ -136,10 +136,6 @@ class _Settings:
         return replace(retention, **self.retention), self.max_age_s or max_age_s
 
 
-class _OutdatedError(Exception):
-    """The mirror is no longer in the state that was verified."""
-
-
 @dataclass(frozen=True, slots=True)
 class _Damage:
     """The files that a repair replaces. Damage that was found earlier may be at or below any `unverified` path."""
@@ -215,7 +211,7 @@ class _Puller:
             skipped = frozenset([*check.unreadable, *self._omissions.errors] if self._was_suspect else ())
             try:
                 return self._pull(_Damage(result.snapshot, differing, skipped)), check.unreadable
-            except _OutdatedError:
+            except OutdatedError:
                 source = self._pull()
         raise errors.Conflict(f"{shown(target.directory)} keeps changing during its repair; stop the other pulls")
 
@@ -252,7 +248,7 @@ class _Puller:
         for number in count():
             theirs, ours = self._source_history(), self._target_history()
             if verified and (ours.latest is None or ours.latest.status.name != verified):
-                raise _OutdatedError
+                raise OutdatedError
             self._was_suspect = self._is_suspect = ours.is_suspect
             self._keep_lost(theirs, ours)
             stages = [] if damaged or len(staged) >= STAGES_MAX else ours.stages(theirs)

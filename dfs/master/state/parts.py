@@ -59,10 +59,10 @@ from dfs.master.state.tree.removed_snapshots import REMOVED_SNAPSHOTS, RemovedSn
 from dfs.master.state.tree.restore import Restore, RestoreStep
 from dfs.master.state.tree.sharing import Sharing
 from dfs.master.state.tree.snapshots import (
+    MIRROR_REPAIRS,
     SNAPSHOT_NOTES,
     SNAPSHOT_ORIGINS,
     SNAPSHOT_ROOTS,
-    SUSPECT_DIRECTORIES,
     SnapshotTable,
 )
 from dfs.master.state.tree.tails import APPENDERS, TAIL_SERIALS, TAILS
@@ -125,7 +125,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("rejections", REJECTIONS),
     owned_by("snapshots", SNAPSHOT_NOTES),
     owned_by("removed_snapshots", REMOVED_SNAPSHOTS),
-    owned_by("snapshots", SUSPECT_DIRECTORIES),
+    owned_by("snapshots", MIRROR_REPAIRS),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint

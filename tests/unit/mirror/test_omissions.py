@@ -337,7 +337,7 @@ def test_the_record_of_damage_outlives_all_snapshots(sites, damaged, step, was_p
     sites.target.rename(sites.root, f"{sites.root}-moved")
     state = sites.clusters[1].masters[0].state
     exported = read_export(export_lines([*state.dump()], cluster="test", log_index=1), "test")
-    assert sites.target.stat(f"{sites.root}-moved").inode in exported.parts.snapshots.suspect_directories
+    assert exported.parts.snapshots.awaits_repair(sites.target.stat(f"{sites.root}-moved").inode)
     sites.target.rename(f"{sites.root}-moved", sites.root)
     assert sites.checked(sites.pull()).differences == ("f",)
     remove_all(sites)
@@ -356,6 +356,32 @@ def test_damage_that_returns_from_a_snapshot_is_repaired(sites, damaged, way):
         sites.target.snapshots.restore(sites.root, name, **({"inner": "f"} if way == "restore one" else {}))
     sites.snapshot()
     sites.checked(sites.pull())
+
+
+@pytest.mark.parametrize(("directory", "inner"), [("", "mirror/d/f"), ("/mirror/d", "f")])
+def test_damage_that_returns_from_the_snapshot_of_another_directory_is_repaired(sites, directory, inner):
+    directory, sites.root = sites.root + directory, f"{sites.root}/mirror"
+    path = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/d/f", parents=True).path
+    sites.mirror()
+    sites.zero_block(sites.target, path)
+    sites.target.snapshots.create(directory, "damaged")
+    sites.pull(verify=True)
+    sites.target.snapshots.create(directory, "repaired")
+    sites.target.snapshots.restore(directory, "repaired", inner)
+    assert not sites.status().is_suspect
+    sites.target.snapshots.restore(directory, "damaged", inner)
+    assert sites.checked(sites.pull()).differences == ("d/f",)
+
+
+def test_damage_that_returns_during_a_verification_is_repaired(sites, damaged):
+    name, events = sites.status().snapshot, Events()
+    sites.pull(verify=True, retention={"last": 9})
+    other = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/g").path
+    sites.mirror()
+    sites.zero_block(sites.target, other)
+    pending = [name]
+    events.verifying = lambda: pending and sites.target.snapshots.restore(sites.root, pending.pop(), "f")
+    assert sites.checked(sites.pull(verify=True, events=events)).differences == ("f", "g")
 
 
 @pytest.mark.parametrize("step", [m.BeginPull, m.FinishPull])

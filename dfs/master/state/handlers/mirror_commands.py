@@ -136,9 +136,9 @@ def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:
         origin = replace(origin, snapshot_id=f"{origin.snapshot_id}/{origin.serial}")
     notes = parts.snapshots.notes(command.path, m.PULL_PROGRESS)
     if command.is_repair:
-        parts.snapshots.suspect_directories.discard(directory.inode)
+        parts.snapshots.repaired_ms[directory.inode] = parts.calendar_ms
     if command.is_suspect:
-        parts.snapshots.suspect_directories.add(directory.inode)
+        parts.snapshots.record_damage(directory.inode)
     has_damage = command.is_suspect or (notes.is_suspect and not command.is_repair)
     notes = replace(notes, missing_count=command.missing_count, missing=command.missing, is_suspect=has_damage)
     _record(parts, command.path, command.name, origin, notes)
@@ -196,7 +196,7 @@ def set_mirror(parts: StateParts, command: m.SetMirror) -> m.ListMirrorsReply:
             serial=parts.namespace.allocate_id(),
         )
     if command.is_suspect:
-        parts.snapshots.suspect_directories.add(directory.inode)
+        parts.snapshots.record_damage(directory.inode)
         for name in snapshots.created_ms:  # after a failback, its own are bases too
             notes = parts.snapshots.notes(command.path, name)
             parts.snapshots.set_notes(command.path, name, replace(notes, is_suspect=True))

@@ -40,7 +40,7 @@ from dfs.master.state.tree.sharing import exchange, share
 from dfs.master.state.tree.snapshots import SNAPSHOTS_MAX
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
-from dfs.paths import SNAPSHOTS, check_name, join, shown, split
+from dfs.paths import SNAPSHOTS, check_name, is_below, join, shown, split
 
 
 def _snapshot_path(command: m.CreateSnapshot | m.RemoveSnapshot) -> Sequence[str]:
@@ -122,8 +122,7 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
         parts.namespace.locate(path, parents=True)  # may raise, so it must precede any change
     if command.safety_name:
         add_snapshot(parts, command.path, command.safety_name, directory)
-    if parts.snapshots.notes(command.path, command.name).is_suspect:  # restored files keep their content IDs
-        parts.snapshots.suspect_directories.add(directory.inode)
+    _record_restored_damage(parts, command, path)
     if parts.level >= LEVEL_INODES:
         return _begin_restore(parts, Restore(path, _restore_source(command)), source)
     resolved = parts.namespace.locate(path, parents=True)
@@ -136,6 +135,17 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
     parts.drop_orphaned_quotas(path)
     parts.moves.forget(parts.now_us, parts.namespace.next_id)
     return stat_reply(resolved)
+
+
+def _record_restored_damage(parts: StateParts, command: m.RestoreSnapshot, path: str) -> None:
+    """Make a mirror verify again if it gets files from before its repair, because they keep their content IDs."""
+    snapshots = parts.snapshots
+    created_ms = snapshots.status(command.path, command.name).created_ms
+    is_suspect = snapshots.notes(command.path, command.name).is_suspect
+    for inode, repaired_ms in [*snapshots.repaired_ms.items()]:
+        mirror = parts.namespace.path_of(inode) if is_suspect or created_ms < repaired_ms else None
+        if mirror is not None and (is_below(path, mirror) or is_below(mirror, path)):
+            snapshots.record_damage(inode)
 
 
 def _begin_restore(parts: StateParts, restore: Restore, source: Node) -> m.StatReply:
@@ -179,7 +189,7 @@ def add_snapshot(parts: StateParts, path: str, name: str, directory: Directory) 
     if parts.snapshots.snapshot_dir(path) is None:
         parts.snapshots.create_snapshot_dir(path, parts.namespace.allocate_id(), parts.calendar_ms)
     parts.snapshots.add(path, name, share(directory), parts.calendar_ms)
-    if directory.inode in parts.snapshots.suspect_directories:
+    if parts.snapshots.awaits_repair(directory.inode):
         parts.snapshots.set_notes(path, name, m.PullNotes(is_suspect=True))
     if parts.level >= LEVEL_PULL_NOTES:
         parts.removed_snapshots.record_creation(parts.calendar_ms)

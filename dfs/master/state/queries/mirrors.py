@@ -38,7 +38,7 @@ def is_suspect(parts: StateParts, path: str) -> bool:
     snapshots = parts.snapshots
     latest = last_pulled(snapshots.origins(path))
     is_latest_suspect = bool(latest) and snapshots.notes(path, latest).is_suspect
-    return is_latest_suspect or parts.find(path).inode in snapshots.suspect_directories
+    return is_latest_suspect or snapshots.awaits_repair(parts.find(path).inode)
 
 
 def _has_lost(parts: StateParts, position: m.Position) -> bool:

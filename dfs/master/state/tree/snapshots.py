@@ -22,6 +22,7 @@ from dfs.paths import check_name, is_below, shown
 
 SNAPSHOTS_MAX = 10_000  # per cluster; in the worst case each one ends up holding a full copy of its tree's metadata
 NO_NOTES: Final = PullNotes()
+UNREPAIRED_MS: Final = (1 << 53) - 1  # later than any time, and exact in JSON
 
 
 @dataclass(slots=True, eq=False)
@@ -47,8 +48,8 @@ class SnapshotTable:
         self.count = 0
         self.size = 0  # bytes of the files in all snapshots
         self.stored_size = 0
-        # The inodes of mirrors whose live files await a repair. They outlast all snapshots, and deletion to the trash.
-        self.suspect_directories: set[int] = set()
+        # By the inode of a mirror that has had damage: when its repair finished. This outlasts all its snapshots.
+        self.repaired_ms: dict[int, int] = {}
         self.awaiting_trees: deque[SnapshotRow] = deque()  # while a checkpoint is being loaded
         self.awaiting_origins: dict[tuple[str, str], Origin] = {}  # the same, by directory and name
 
@@ -78,6 +79,10 @@ class SnapshotTable:
     def origins(self, path: str) -> Mapping[str, Origin]:
         """Return the origins of a directory's pulled snapshots, by name."""
         return self._snapshot_dirs[path].origins if path in self._snapshot_dirs else {}
+
+    def awaits_repair(self, inode: int) -> bool:
+        """Return whether the live files of a directory may have damage that no pull has repaired."""
+        return self.repaired_ms.get(inode) == UNREPAIRED_MS
 
     def find(self, path: str, inner: Sequence[str], shown_path: str) -> Node:
         """Return the node at the components `inner` below `path`/.snapshot; raise `NotFound` or `NotADirectory`."""
@@ -135,6 +140,9 @@ class SnapshotTable:
         self._snapshot_dirs[path].notes.pop(name, None)
         if notes != NO_NOTES:
             self._snapshot_dirs[path].notes[name] = notes
+
+    def record_damage(self, inode: int) -> None:
+        self.repaired_ms[inode] = UNREPAIRED_MS
 
     def remove(self, path: str, name: str, now_ms: int) -> Directory:
         """Remove a snapshot and return its root. The snapshot directory is removed with its last snapshot."""
@@ -323,22 +331,23 @@ SNAPSHOT_NOTES: Final = Table[SnapshotTable, NotesRow](
 )
 
 
-class SuspectRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A directory that may have damaged copies of another cluster's files."""
+class RepairRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A directory that may have had damaged copies of another cluster's files until `repaired_ms`."""
 
     inode: int
+    repaired_ms: int
 
 
-class SuspectRows(msgspec.Struct, frozen=True, array_like=True, tag=212):
-    rows: list[SuspectRow]  # sorted by inode; absent before LEVEL_PULL_NOTES
+class RepairRows(msgspec.Struct, frozen=True, array_like=True, tag=212):
+    rows: list[RepairRow]  # sorted by inode; absent before LEVEL_PULL_NOTES
 
 
-SUSPECT_DIRECTORIES: Final = Table[SnapshotTable, SuspectRow](
-    piece=SuspectRows,
-    export_name="suspect_directory",
+MIRROR_REPAIRS: Final = Table[SnapshotTable, RepairRow](
+    piece=RepairRows,
+    export_name="mirror_repair",
     export_fields={},
-    rows=lambda snapshots: ((16, SuspectRow(inode)) for inode in sorted(snapshots.suspect_directories)),
-    restore=lambda snapshots, row: snapshots.suspect_directories.add(row.inode),
+    rows=lambda snapshots: ((24, RepairRow(*item)) for item in sorted(snapshots.repaired_ms.items())),
+    restore=lambda snapshots, row: snapshots.repaired_ms.update({row.inode: row.repaired_ms}),
     check_invariants=lambda _: None,
     on_restore=UNCHANGED,
     on_rollback=UNCHANGED,
