@@ -239,6 +239,52 @@ async def test_a_new_server_and_one_that_was_down_confirm_nothing(cluster):
     await waits_for(cluster, cluster.servers[0])
 
 
+async def roll_back_with_servers(cluster, count):
+    """The first servers know nothing later than the state, as if they had been rolled back too. Start only those."""
+    await cluster.put("/old", [MIB])
+    await cluster.step(3)
+    for server in cluster.servers[:count]:
+        server.stop()
+    image = cluster.replication.image()
+    await cluster.change(m.MakeDirectory, "/lost")
+    await cluster.step(3)
+    for server in cluster.servers[count:]:
+        server.stop()
+    await cluster.recovery.roll_back(image)
+    for server in cluster.servers[:count]:
+        server.start()
+
+
+@simulated("abc")
+async def test_a_server_that_stopped_with_the_state_confirms_nothing(cluster):
+    await roll_back_with_servers(cluster, 1)
+    await waits_for(cluster, cluster.servers[1])
+
+
+@simulated("abc")
+async def test_a_majority_does_not_overrule_a_server_that_reports_a_moment_later(cluster):
+    await roll_back_with_servers(cluster, 2)
+    await wait_for_leader(cluster)
+    cluster.servers[2].start()
+    cluster.servers[2].cut_s = cluster.now + 1.5
+    with pytest.raises(ReadOnly, match="went back in time"):
+        await cluster.change(m.MakeDirectory, "/new")
+
+
+@simulated("abc")
+async def test_restarted_masters_do_not_wait_for_a_minority_that_is_down(cluster):
+    await cluster.put("/old", [MIB])
+    await cluster.step(3)
+    cluster.servers[0].stop()
+    for step in "stop", "start":
+        for master in cluster.masters:
+            getattr(master, step)()
+        await cluster.step(2)
+    await wait_for_leader(cluster)
+    await cluster.change(m.MakeDirectory, "/new")
+    assert await metadata_findings(cluster) == []
+
+
 @simulated("abc")
 async def test_an_administrator_ends_the_wait_for_lost_servers(cluster):
     await roll_back_without_servers(cluster)

@@ -23,7 +23,7 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
 BARRIER_TIMEOUT_S = 2.0  # less than a chunk server waits for the reply to a heartbeat
-FIRST_SERVER_WAIT_S = 10.0  # for a state that knows no chunk server; well within a client's timeout
+SERVER_WAIT_S = 10.0  # for a running chunk server to find a new leader; well within a client's timeout
 CLOCK_SKEW_MS = 5000  # a mark from further in the future does not show when it was added
 EPOCH_MIN_S = 60.0  # between two epochs that one leader begins because a server stopped responding
 
@@ -81,8 +81,12 @@ class RollbackGuard:
     @property
     def is_first_report_due(self) -> bool:
         """Whether no chunk server has reported to this leader, and a running one could still be on its way."""
-        wait_s = min(self._leadership.config.dead_after_s, FIRST_SERVER_WAIT_S)
-        return not self._heard and self._clock.monotonic() - self._view.began_s < wait_s
+        return not self._heard and self._is_starting
+
+    @property
+    def _is_starting(self) -> bool:
+        wait_s = min(self._leadership.config.dead_after_s, SERVER_WAIT_S)
+        return self._clock.monotonic() - self._view.began_s < wait_s
 
     @property
     def are_reports_due(self) -> bool:
@@ -113,7 +117,9 @@ class RollbackGuard:
         names = self._heard_names()  # a new disk keeps the name
         awaited = {it.server_id for it in servers if it.server_id in self._heard or it.name not in names}
         awaited -= replaced_servers(servers, self._view)
-        self._is_confirmed = awaited <= self._heard or 2 * len(self._witnesses) > len(awaited)
+        # A server may have been rolled back with the masters, or have stopped then, so every running one gets its turn.
+        has_majority = 2 * len(self._witnesses) > len(awaited) and not self._is_starting
+        self._is_confirmed = awaited <= self._heard or has_majority
         return not self._is_confirmed
 
     def _heard_names(self) -> set[str]:
@@ -152,21 +158,14 @@ class RollbackGuard:
                 log.error("masters_rolled_back", server=name, lost_ms=mark.time_ms, action="see `dfs status`")
                 await self._record()
         self._heard.add(server_id)
-        if mark is not None and not self._is_confirmed:
-            self._count_witness(server_id, mark)
+        if mark is not None and not self._is_confirmed and mark in self._state.parts.history:
+            self._witnesses.add(server_id)
         if mark is not None and mark.time_ms < self._state.parts.began_ms and mark not in self._state.parts.history:
             self._strangers.add(server_id)
         else:
             self._strangers.discard(server_id)
         if self._state.parts.servers.get(server_id) is not None:
             self._checked.add(server_id)
-
-    def _count_witness(self, server_id: ServerId, mark: m.HistoryMark) -> None:
-        """One server suffices if it was running when the state ended. One that stopped earlier knows nothing later."""
-        history = self._state.parts.history
-        if mark in history and (last := history.last) is not None:
-            self._witnesses.add(server_id)
-            self._is_confirmed = mark.epoch == last.epoch and mark.count >= last.count - 1
 
     def _is_lost(self, mark: m.HistoryMark) -> bool:
         """Return whether the history should contain a mark but does not. One from before an import does not count."""
