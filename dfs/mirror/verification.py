@@ -12,7 +12,7 @@ from dfs.client.batch_reads import located_pages
 from dfs.client.diff.trees import Differ, entries_below
 from dfs.client.parallel import Cancellation
 from dfs.client.read.open_file import extent_at
-from dfs.errors import DfsError
+from dfs.errors import DfsError, InvalidName
 from dfs.health.fsck import ChunkVerdict, Problem, classify_chunk
 from dfs.ids import id_text
 from dfs.mirror.drafts import STAGING_PREFIX
@@ -38,7 +38,7 @@ class Verification:
         self._original, self._copy = source.differ("", original), target.differ("", copy)
         self._found: set[str] = set()
         self._lost_chunks: set[str] = set()  # the handles of those that could not be read at the target
-        self.unreadable: dict[str, DfsError] = {}  # the files that the source has lost
+        self.unreadable: dict[str, DfsError] = {}  # the files that the source has lost, or that no path reaches
 
     def run(self, omitted: Omissions) -> list[str]:
         """Return the sorted relative paths that differ, or that use a chunk which the target has lost."""
@@ -72,8 +72,17 @@ class Verification:
                 continue
             if [(_facts(it[2]), it[3]) for it in others] != [(_facts(status), first_name)]:
                 self._record("/".join(names))
-            elif status.extent_count:
+            elif status.extent_count and self._is_reachable("/".join(names)):
                 yield "/".join(names), status
+
+    def _is_reachable(self, path: str) -> bool:
+        """A path can be too long with the prefix of a snapshot, and would then fail the requests for other files."""
+        try:
+            for snapshot in self._original, self._copy:
+                paths.split(paths.join(snapshot.new, path))
+        except InvalidName as error:
+            self.unreadable[path] = error
+        return path not in self.unreadable
 
     def _compare_small(self, files: Mapping[str, FileStatus]) -> None:
         wanted = {paths.join(self._original.new, path): status for path, status in files.items()}

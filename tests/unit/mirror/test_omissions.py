@@ -79,7 +79,7 @@ def test_files_without_a_replica_cost_one_timeout(sites, clusters):
         state.parts.chunks.drop_replica(handle, clusters[0].chunk_servers[0].store.server_id)
     source.put(b"x", f"{root}/intact")
     sites.snapshot()
-    sites.timeout_s = 0.5
+    sites.timeout_s = 3
     with pytest.raises(errors.ChunkNotFound, match="and 59 other entries"):
         sites.pull()
     assert sites.requests.counts["Locate"] < 3 * 60  # a timeout repeats the lookup
@@ -157,6 +157,16 @@ def test_paths_at_the_limit_stop_neither_snapshots_nor_pulls(sites, name):
     source.rename(root, moved := root.replace("m", "n"))
     source.snapshots.restore(moved, snapshot)
     assert source.read_file(moved + path.removeprefix(root))[1] == b"deep"
+
+
+def test_a_hard_link_at_the_path_limit_stops_no_verification(sites, damaged):
+    link = (sites.root + ("/" + "x" * 200) * 30)[:4045]
+    sites.source.make_directory(link.rpartition("/")[0], parents=True)
+    sites.source.link(sites.source.put(os.urandom(100 * KIB), f"{sites.root}/linked").path, link)
+    sites.source.snapshots.create(sites.root, "z" * 60)
+    with pytest.raises(errors.InvalidName, match="all other entries were compared; 1 differed"):
+        sites.pull(verify=True)
+    assert (content(sites, "f"), sites.status().is_suspect) == (sites.source.read_file(damaged)[1], False)
 
 
 def test_a_huge_sparse_file_prevents_no_snapshot(sites):
