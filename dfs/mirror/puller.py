@@ -97,9 +97,10 @@ def pull(
 
     `source` needs the rights read and list, and `target` the cluster secret. After an error, call this again to resume.
     `rate` limits file data, in bytes per second. `retention` and `max_age_s` stay in effect for later pulls; a mapping
-    such as `{"weekly": 52}` changes only its periods. `force` allows a target that was promoted, has another source or
-    has unrelated files. Raise `NotFound` if the source has no snapshots, and `Fenced` if `force` is needed or another
-    pull takes over. If some entries cannot be pulled or verified, finish the others, and then raise the first error.
+    such as `{"weekly": 52}` changes only its periods, whereas a `Retention` sets all four, by default to 0. `force`
+    allows a target that was promoted, has another source or has unrelated files. Raise `NotFound` if the source has no
+    snapshots, and `Fenced` if `force` is needed or another pull takes over. If some entries cannot be pulled or
+    verified, finish the others, and then raise the first error.
     """
     counts = dict(asdict(retention) if isinstance(retention, m.Retention) else retention or {})
     if unknown := counts.keys() - asdict(RETENTION).keys():
@@ -330,7 +331,7 @@ class _Puller:
         retention, max_age_s = self._settings.over(history.origin)
         target.store_settings(history.origin, retention, max_age_s)
         self._result.newer = history.newer_than(self._result.snapshot)
-        self._result.notices_losses = source.position is not None and target.takes_notes
+        self._result.notices_losses = self._source.takes_notes and target.takes_notes
         for name in history.expired(retention, source):
             if name != self._result.snapshot:
                 with suppress(errors.NotFound):

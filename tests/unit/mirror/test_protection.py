@@ -12,7 +12,7 @@ from dfs.mirror.history import DAY_MS, History
 from dfs.mirror.omissions import LOST_DATA
 from dfs.net import messages as m
 from dfs.net.parts import SnapshotStatus
-from tests.support.in_process.mirror import Killed, picture
+from tests.support.in_process.mirror import Killed, Sites, picture, start_cluster
 
 KIB = 1024
 LAST = Retention(last=1)
@@ -50,6 +50,21 @@ def test_the_state_that_a_source_has_lost_never_expires(sites, change_count, res
     (kept,) = sites.pull().kept
     assert [sites.mirror().kept for _ in range(2)] == [(), ()]
     assert (picture(target, f"{root}/.snapshot/{kept}"), sites.status().kept_count) == (lost, 1)
+
+
+@KEEPS
+def test_a_memory_image_from_before_the_first_snapshot_is_noticed(tmp_path_factory, clusters):
+    with start_cluster(tmp_path_factory) as new, new.client() as source, clusters[1].client() as target:
+        sites = Sites(source, target, "/first", (new, clusters[1]))
+        source.put(b"x", "/first/old", parents=True)
+        roll_back = sites.back_up_source(restarts=False)
+        source.put(b"only copy", "/first/friday")
+        sites.mirror(retention=LAST)
+        roll_back()
+        for number in range(10):
+            source.make_directory(f"/first/{number}")
+        (kept,) = sites.mirror().kept
+        assert target.read_file(f"/first/.snapshot/{kept}/friday")[1] == b"only copy"
 
 
 @KEEPS

@@ -8,7 +8,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 from dfs.errors import Conflict, InvalidArgument, NotFound
-from dfs.feature_level import LEVEL_COMPACTION, LEVEL_DISKS, LEVEL_FIRST, LEVEL_INLINE, LEVEL_MIRRORS, LEVEL_WRITERS
+from dfs.feature_level import (
+    LEVEL_COMPACTION,
+    LEVEL_DISKS,
+    LEVEL_FIRST,
+    LEVEL_INLINE,
+    LEVEL_MIRRORS,
+    LEVEL_PULL_NOTES,
+    LEVEL_WRITERS,
+)
 from dfs.ids import ServerId, id_text
 from dfs.master.state import commands
 from dfs.master.state.clients.sessions import ALL_WRITERS, WRITER_ID_MAX, WRITERS_MAX
@@ -201,6 +209,8 @@ def raise_level(parts: StateParts, command: commands.RaiseLevel) -> Done:
     starts_compaction = parts.level < LEVEL_COMPACTION <= command.level
     if parts.level < LEVEL_MIRRORS <= command.level:
         parts.lineage.choose_salt(parts.clock_ms, parts.writers.incarnation)
+    if parts.level < LEVEL_PULL_NOTES <= command.level:
+        parts.removed_snapshots.cover(parts.calendar_ms)
     parts.raise_level(command.level)
     if starts_compaction and command.export_keep_ms:
         pin_export(parts, commands.PinExport(Pin(0, parts.clock_ms, parts.clock_ms + command.export_keep_ms)))

@@ -192,7 +192,7 @@ def add_snapshot(parts: StateParts, path: str, name: str, directory: Directory) 
     if parts.snapshots.awaits_repair(directory.inode):
         parts.snapshots.set_notes(path, name, m.PullNotes(is_suspect=True))
     if parts.level >= LEVEL_PULL_NOTES:
-        parts.removed_snapshots.record_creation(parts.calendar_ms)
+        parts.removed_snapshots.cover(parts.calendar_ms)
     _report(parts, directory)
 
 

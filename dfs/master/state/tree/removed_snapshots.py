@@ -16,13 +16,14 @@ REMOVED_MAX = 20_000  # ten weeks of a five-minute schedule
 
 
 class RemovedSnapshots:
-    """Knows all removed snapshots that were created after `since_ms`. That is 0 until the first one is created."""
+    """Knows all removed snapshots that were created after `since_ms`. That is 0 below `LEVEL_PULL_NOTES`."""
 
     def __init__(self) -> None:
         self.since_ms = 0
         self._created_ms: deque[int] = deque()
 
-    def record_creation(self, created_ms: int) -> None:
+    def cover(self, created_ms: int) -> None:
+        """Record the removal of every snapshot that is created at this time or later."""
         self.since_ms = min(self.since_ms or created_ms, created_ms - 1)  # lower after a reset of the cluster time
 
     def add(self, created_ms: int) -> None:
