@@ -79,6 +79,7 @@ class Code(enum.Enum):
     SERVER_DROPS_LARGE_PACKETS = "server_drops_large_packets", "servers", _FAIL, _DEGRADED
     SERVER_UNREACHABLE_FROM_CLIENT = "server_unreachable_from_client", "ports", _FAIL, _DEGRADED
     DISK_FAILED = "disk_failed", "disk", _FAIL, _DEGRADED
+    DISK_HANGING = "disk_hanging", "disk", _FAIL, _DEGRADED
     DISK_FULL = "disk_full", "disk", _WARN, _DEGRADED
     DISK_DRAINING = "disk_draining", "disk", Level.OK, _NOTE
     DISK_DRAIN_BLOCKED = "disk_drain_blocked", "disk", _WARN, _NOTE

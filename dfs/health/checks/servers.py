@@ -15,6 +15,7 @@ from dfs.net.parts import DiskReport, ServerStatus
 from dfs.net.probes import LARGE_PACKETS
 
 DISK_WAIT_SLOW_MS: Final = 200
+DISK_WAIT_HANGING_MS: Final = 10_000  # a client has given up on the server by then
 _FIREWALL_HINT: Final = "check that the firewall allows the server's port, and that its address resolves to its machine"
 _MTU_HINT: Final = (
     "use the same MTU on all interfaces and switches between the machines, and allow ICMP; `ping -M do -s SIZE HOST`"
@@ -31,6 +32,7 @@ def check_servers(seen: Observation) -> Iterator[Finding]:
         yield from _check_heartbeats(server, unreported_log_reason(seen, server.info.name), has_groups=has_groups)
         if is_running(server):
             yield from _check_probes(server, seen.probe_failures.get(server.info.name, ""))
+            yield from _check_hanging_disk(server)
     if up := [server.info.name for server in seen.servers if is_running(server) and not server.probe_failure]:
         yield ok("servers", names_text(up), "alive")
     for server in seen.servers:
@@ -105,6 +107,17 @@ def _check_probes(server: ServerStatus, own_failure: str) -> Iterator[Finding]:
     yield problem(
         code, f"{name} ({server.info.address})", what, why, todo, summary=f"chunk server {name} {what}", node=name
     )
+
+
+def _check_hanging_disk(server: ServerStatus) -> Iterator[Finding]:
+    """Unlike `SERVER_SLOW`, this needs no faster servers to compare with."""
+    if server.disk_wait_ms > DISK_WAIT_HANGING_MS:
+        name, what = server.info.name, f"a disk hangs: a small write has taken {server.disk_wait_ms // 1000} s"
+        why = "writes to that disk fail, and its replicas may be unreadable"
+        todo = "check the disks of the server (dmesg, smartctl), and that no file system is frozen"
+        yield problem(
+            Code.DISK_HANGING, name, what, why, todo, summary=f"a disk of chunk server {name} hangs", node=name
+        )
 
 
 def _disk_finding(name: str, disk: DiskReport) -> Finding:

@@ -223,6 +223,5 @@ def _server(server: ServerStatus) -> ServerStatus:
     """Keep a server's address and capacity. Clients need the disks of local servers to count a shared disk once."""
     disks = server.disks if is_loopback(host_of(server.info.address)) else ()
     plain = tuple(DiskReport(disk.path, disk.capacity, disk.free, 0, disk.state) for disk in disks)
-    return ServerStatus(
-        server.info, server.state, server.heartbeat_age_s, server.capacity, server.free, 0, plain, level=server.level
-    )
+    reduced = ServerStatus(server.info, server.state, server.heartbeat_age_s, server.capacity, server.free, 0, plain)
+    return replace(reduced, level=server.level, disk_wait_ms=server.disk_wait_ms)

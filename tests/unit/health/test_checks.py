@@ -24,6 +24,7 @@ from dfs.health.checks.machine import DirectoryFacts, MachineFacts, diagnose_con
 from dfs.health.checks.masters import check_masters
 from dfs.health.checks.servers import check_servers
 from dfs.health.codes import Code, Level
+from dfs.health.diagnosis import diagnose
 from dfs.health.findings import Finding
 from dfs.health.observation import Observation, UnresponsiveMaster
 from dfs.ids import ServerId
@@ -629,6 +630,14 @@ def test_maintenance_warns_and_blocked_repair_fails() -> None:
         "WARN servers: slow: a small write with fsync takes 700 ms",
         "FAIL repair: 4 chunks cannot be re-replicated: no server has space",
     ]
+
+
+def test_a_hanging_disk_is_degraded_without_faster_servers() -> None:
+    hanging = msgspec.structs.replace(chunk_server(1), disk_wait_ms=32_000)
+    assert problems(diagnose_cluster(status(hanging), report(), None)) == [
+        "FAIL disk: a disk hangs: a small write has taken 32 s"
+    ]
+    assert "a disk of chunk server c1 hangs" in diagnose(Observation(cluster=status(hanging))).problems
 
 
 def test_slow_disks_and_corruption_are_reported() -> None:
