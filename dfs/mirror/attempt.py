@@ -19,7 +19,7 @@ from dfs.mirror.reader import SourceReader
 from dfs.mirror.reuse import Matcher
 from dfs.mirror.site import Site
 from dfs.mirror.transfer import SLICES_PER_BATCH, Transfer
-from dfs.mirror.verification import has_known_damage
+from dfs.mirror.verification import known_damage
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 
@@ -78,7 +78,7 @@ class Attempt:
     def _finish(self, serial: int) -> str:
         target, is_repair = self.target, self.damaged is not None
         if target.takes_notes and not (is_repair or self.history.is_suspect):
-            self.has_damage = has_known_damage(target, m.PULL_PROGRESS, self.omissions)
+            self.has_damage = any(known_damage(target, target.path(m.PULL_PROGRESS), self.omissions))
         name = target.history().free_name(self.wanted.status.name)
         notes = (
             (self.omissions.count, self.omissions.recorded(), is_repair, self.has_damage) if target.takes_notes else ()

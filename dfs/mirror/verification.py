@@ -44,13 +44,14 @@ class Verification:
         """Return the sorted relative paths that differ, or that use a chunk which the target has lost."""
         if _facts(self._original.roots()[1]) != _facts(self._copy.roots()[1]):
             self._record(".")
+        self._record(*known_damage(self._target, self._copy.new, omitted))  # a read would wait for their repair
         size_max = min(PACKED_FILE_SIZE_MAX, self._reader.slice_size)
         for group in grouped(
             self._compare_entries(omitted), lambda file: (1, file[1].size), (LOCATE_FILES_MAX, PACK_SIZE)
         ):
             lost = {path[len(self._copy.new) + 1 :] for path in self._without_replicas(dict(group))}
             self._record(*lost)
-            files = [(path, status) for path, status in group if path not in lost]
+            files = [(path, status) for path, status in group if path not in self._found]
             self._compare_small({path: status for path, status in files if status.size <= size_max})
             for path, status in files:
                 if status.size > size_max and not self._has_checksum(path, status):
@@ -146,13 +147,12 @@ class Verification:
         return total
 
 
-def has_known_damage(target: Site, snapshot: str, omitted: Omissions) -> bool:
-    """Return whether the target's masters know that a pulled file of a snapshot is damaged or lost. No data is read."""
+def known_damage(target: Site, root: str, omitted: Omissions) -> Iterator[str]:
+    """Yield the pulled files below `root` that the target's masters know to be damaged or lost. No data is read."""
     status = target.client.cluster_status()
-    if not (status.healing.salvage_count or status.space.missing):
-        return False
-    damaged = _in_damaged_chunks(target, target.path(snapshot), ())
-    return any(not (path in omitted or path.startswith(STAGING_PREFIX)) for path in damaged)
+    if status.healing.salvage_count or status.space.missing:
+        damaged = _in_damaged_chunks(target, root, ())
+        yield from (path for path in damaged if not (path in omitted or path.startswith(STAGING_PREFIX)))
 
 
 def _in_damaged_chunks(site: Site, root: str, lost_chunks: Container[str]) -> Iterator[str]:

@@ -21,6 +21,7 @@ from dfs.master.admin.export import export_lines, read_export
 from dfs.mirror import PullEvents, Retention, promote, pull
 from dfs.mirror.omissions import LOST_DATA
 from dfs.mirror.site import Site
+from dfs.mirror.verification import Verification
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
 from tests.support.in_process.mirror import Killed, picture, refused_files
@@ -405,6 +406,13 @@ def test_a_mirror_is_reported_as_damaged_until_the_repair(sites, damaged, step):
     assert reported() == ("damaged", [Code.MIRROR_DAMAGED])
     sites.pull()
     assert reported() == ("ok", [])
+
+
+def test_a_verification_does_not_wait_for_damage_that_the_masters_know(sites, monkeypatch):
+    mirror_and_lose(sites)
+    monkeypatch.setattr(Verification, "_without_replicas", lambda *_: ())  # as for a chunk with a damaged replica
+    monkeypatch.setattr(Verification, "_record_loss", mock.Mock(side_effect=AssertionError("the chunk was read")))
+    assert sites.checked(sites.pull(verify=True)).differences == ("f",)
 
 
 def test_the_record_of_damage_that_the_masters_knew_stays(sites):
