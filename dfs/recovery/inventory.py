@@ -31,6 +31,7 @@ class MasterCondition:
     is_excluded: bool = False  # the other masters reject its state
     newer_copies: tuple[NewerCopy, ...] = ()  # that it keeps as the leader, including the state lost in a rollback
     has_strays: bool = False  # known only to the leader
+    is_unconfirmed: bool = False  # it leads, and waits for the chunk servers to confirm its state
 
     @property
     def is_leader(self) -> bool:

@@ -140,7 +140,8 @@ def _ask(master: MasterConfig, key: ClusterKey) -> MasterCondition:
     found = MasterCondition(master, is_local, Presence.RUNNING, role, copy, is_excluded=bool(status.excluded))
     if cluster is None:
         return found
-    return replace(found, newer_copies=_newer_copies(cluster), has_strays=bool(cluster.stray_count))
+    copies, has_strays = _newer_copies(cluster), bool(cluster.stray_count)
+    return replace(found, newer_copies=copies, has_strays=has_strays, is_unconfirmed=cluster.is_unconfirmed)
 
 
 def _cluster_status(leader: Channel) -> m.GetClusterStatusReply:

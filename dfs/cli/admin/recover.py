@@ -190,6 +190,8 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
         verdict = "no copy in the list is newer" if found.out_of_reach() else "it needs no restore"
         if found.last_resort() is not None and not found.out_of_reach():
             verdict += " unless chunks are missing"
+        if found.leader is not None and found.leader.is_unconfirmed:
+            verdict = "the chunk servers may know of a newer one, so start them all, and run this command again"
         name = wanted.name if found.leader is None else f"its leader, {found.leader.master.name}"
         served = (found.leader and found.leader.copy) or wanted
         yield f"The cluster {verb} the state of {name} ({served.state_text}); {verdict}."

@@ -42,6 +42,7 @@ def admin_accept_rollback(cli: Cli, as_json: bool) -> None:
         output.line(
             f"accepted the masters' current state instead of the one of {lost}; writes and garbage collection resume"
         )
+        output.line("the access keys stay disabled until `dfs key enable`; review them with `dfs key ls`")
     elif reply.is_empty_start:
         output.line("accepted the masters' new namespace; the chunks and backups of the earlier one are kept")
     elif reply.was_unconfirmed:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -30,6 +32,11 @@ def test_first_file_gets_the_configured_replication(tmp_path: Path, masters: int
         cluster.close()
 
 
+def run_recover(cluster: ClusterUnderTest) -> str:
+    command = [sys.executable, "-m", "dfs", "admin", "recover", "--config", cluster.config.source]
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout
+
+
 def test_access_keys_wait_until_a_chunk_server_has_confirmed_the_state(tmp_path: Path) -> None:
     """After a rollback, the masters would still know a key that was revoked since."""
     with ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, settings={"wait_for_chunk_servers": "yes"}) as cluster:
@@ -47,5 +54,6 @@ def test_access_keys_wait_until_a_chunk_server_has_confirmed_the_state(tmp_path:
             assert patient.cluster_status().is_unconfirmed
             with pytest.raises(Overloaded, match="until the chunk servers have confirmed"):
                 hasty.stat("/private")
+            assert "may know of a newer one" in run_recover(cluster)
             cluster.start("c1")
             assert patient.stat("/private").path == "/private"
