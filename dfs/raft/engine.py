@@ -190,6 +190,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.serials: dict[str, int] = defaultdict(int)  # serial of the last AppendEntries sent to each peer
         self.answered_serial = 0  # serial of the message being handled, which the reply echoes
         self.matched = (0, 0)  # (term, log index) up to which the log matches the leader of that term
+        self.connection_count = 0
         self.checkpoint_index = 0
         self.checkpoint_size = 0  # journal.appended_size at the last checkpoint
         self.checkpoint_failed_at_s: float | None = None
@@ -470,6 +471,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self._SyncObj__raftNextIndex[self._nodes[peer]] = (match or self.journal.last_index) + 1
             self.sent_index = 0
         self._paused.discard(peer)
+        self.connection_count += 1
         self._SyncObj__onNodeConnected(MasterHandle(peer))
 
     def peer_lost(self, peer: str) -> None:

@@ -546,7 +546,8 @@ class RaftLog:
             role = "joining"
         elif excluded:
             role = "stopped"
-        return LogStatus(role, self.node.journal.term, engine.commit_index, engine.applied_index, leader, excluded)
+        indexes = engine.commit_index, engine.applied_index
+        return LogStatus(role, self.node.journal.term, *indexes, leader, excluded, engine.connection_count)
 
     def _not_leader(self) -> DfsError:
         if self.node.failure is not None:

@@ -108,6 +108,7 @@ class LogStatus:
     applied_index: int
     leader: str | None
     excluded: str = ""
+    connection_count: int = 0  # grows whenever another master connects, as it does after a restart
 
 
 @dataclass(frozen=True, slots=True)

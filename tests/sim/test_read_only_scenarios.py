@@ -16,7 +16,13 @@ from dfs.net import messages as m
 from dfs.net.parts import CallId, Kind
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.network import call
-from tests.support.sim.cluster.scenarios import restore_newest, simulated, step_wall_clock, wait_for_leader
+from tests.support.sim.cluster.scenarios import (
+    restore_newest,
+    simulated,
+    step_wall_clock,
+    wait_for_leader,
+    wait_until_idle,
+)
 
 
 def list_servers(cluster):
@@ -156,6 +162,21 @@ async def test_a_failover_does_not_wait_for_the_chunk_servers(cluster):
     elected_s = cluster.now
     await cluster.change(m.MakeDirectory, "/new")
     assert cluster.now < elected_s + 0.5
+
+
+@simulated("aabb")
+async def test_a_failover_after_a_rolling_restart_of_an_idle_cluster_does_not_wait(cluster):
+    await cluster.put("/old", [MIB])
+    await wait_until_idle(cluster)
+    for follower in [it for it in cluster.masters if it is not cluster.leader]:
+        follower.stop()
+        await cluster.step(5)
+        follower.start()
+        await cluster.step(3)
+    for node in *cluster.servers[:2], cluster.leader:
+        node.stop()
+    await wait_for_leader(cluster)
+    assert not (await cluster.ask(m.GetClusterStatus())).is_unconfirmed
 
 
 @simulated("abcd")

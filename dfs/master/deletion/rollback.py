@@ -39,6 +39,7 @@ class RollbackGuard:
         self.interval_s = leadership.config.heartbeat_interval_s
         self._state, self._view, self._leadership, self._clock = state, view, leadership, leadership.clock
         self._started_s = self._clock.monotonic()
+        self._connection_count = 0
         self.reset()
 
     def reset(self) -> None:
@@ -207,6 +208,9 @@ class RollbackGuard:
         is_old = now_s - self._epoch_s >= EPOCH_MIN_S
         if is_old and any(self._view.liveness(holder, now_s) is not Liveness.ALIVE for holder in self._holders):
             self._begin_epoch()
+        # Without a mark from after its start, a follower would take a failover for a start of all masters.
+        if (count := self._leadership.status().connection_count) != self._connection_count:
+            self._connection_count, self._has_changed = count, True
         if self._has_changed:
             self._has_changed = False
             try:

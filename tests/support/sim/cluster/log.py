@@ -39,7 +39,7 @@ class Replication:
         self.entries: list[bytes] = []
         self.logs: dict[str, SimLog] = {}  # of the running masters
         self.leader: SimLog | None = None
-        self.term = 0
+        self.term = self.start_count = 0
         self.elected_s = cluster.now
         self.state = image.load()  # that of the last leader, which has applied every entry
         self._uncertain: list[bytes] = []  # proposed by the last leader, and not known to be committed
@@ -207,7 +207,8 @@ class SimLog:
         excluded = "it began with another state" if has_met and self._group is not current else ""
         role = "leader" if self.is_leader else "candidate" if leader is None else "follower"
         term = self._term if self.is_leader else self._group.term
-        return LogStatus(role, term, self._applied, self._applied, leader and leader.node.name, excluded)
+        name = leader and leader.node.name
+        return LogStatus(role, term, self._applied, self._applied, name, excluded, self._group.start_count)
 
     def staleness_s(self) -> float | None:
         return None if self._known_leader is None else 0.0

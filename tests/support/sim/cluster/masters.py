@@ -70,6 +70,7 @@ class SimMaster(Node):
         )
         self.log: SimLog = master.log
         self.replication.logs[self.name] = self.log
+        self.replication.start_count += 1
         self.replication.update()
         tasks, master.runner.tasks = master.runner.tasks, {}  # `_run` replaces `run_periodically`
         master.runner.start()
