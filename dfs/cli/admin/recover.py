@@ -241,6 +241,7 @@ def _document(
         "copies": copies,
         "unread": _unread(found),
         "out_of_reach": [output.fields(copy, "description time_ms") for copy in found.out_of_reach()],
+        "is_unconfirmed": found.leader is not None and found.leader.is_unconfirmed,
         "use": wanted and wanted.name,
         **asdict(plan),
     }
