@@ -130,7 +130,8 @@ class AttributeRequests:
         )
         try:
             if name == PORTABLE_XATTR:
-                self._files.set_object_metadata(node, value, flags)
+                ignored = os.XATTR_CREATE if self._cleared.is_hidden(header) else 0
+                self._files.set_object_metadata(node, value, flags & ~ignored)
                 self._cleared.show(header)
             else:
                 self._files.set_attributes(node, new)

@@ -6,38 +6,45 @@ must still succeed, find the attribute gone, and leave the metadata. The removal
 
 from __future__ import annotations
 
-from collections import deque
-from contextlib import suppress
+import threading
+import time
+from collections import OrderedDict, deque
 from typing import Final
 
 from dfs.mount.fuse.credentials import process_group
 from dfs.mount.fuse.protocol import Header
 
-REMEMBERED_MAX: Final = 1024
+LISTERS_MAX: Final = 1024
+HIDDEN_S: Final = 60.0  # limited, so that a later backup by the same process group has the metadata
 
 
 class ClearedMetadata:
-    """Thread-safe, because each method of a deque of plain values is atomic. A program is a process group."""
+    """Thread-safe. A program is a process group."""
 
     def __init__(self) -> None:
-        self._listers: deque[int] = deque(maxlen=REMEMBERED_MAX)
-        self._cleared: deque[tuple[int, int]] = deque(maxlen=REMEMBERED_MAX)  # process group and node ID
+        self._lock = threading.Lock()
+        self._listers: deque[int] = deque(maxlen=LISTERS_MAX)
+        self._hidden_until_s: OrderedDict[tuple[int, int], float] = OrderedDict()  # by process group and node ID
 
     def record_listing(self, request: Header) -> None:
-        if (group := process_group(request)) not in self._listers:
-            self._listers.append(group)
+        with self._lock:
+            if (group := process_group(request)) not in self._listers:
+                self._listers.append(group)
 
     def hide(self, request: Header) -> bool:
         """Hide a file's attribute from the caller. Return False if the caller has not learned of it from a listing."""
-        if (group := process_group(request)) not in self._listers:
-            return False
-        if (group, request.node) not in self._cleared:
-            self._cleared.append((group, request.node))
-        return True
+        with self._lock:
+            if (group := process_group(request)) not in self._listers:
+                return False
+            hidden, now_s = self._hidden_until_s, time.monotonic()
+            while hidden and next(iter(hidden.values())) <= now_s:
+                hidden.popitem(last=False)
+            hidden.setdefault((group, request.node), now_s + HIDDEN_S)
+            return True
 
     def show(self, request: Header) -> None:
-        with suppress(ValueError):
-            self._cleared.remove((process_group(request), request.node))
+        with self._lock:
+            self._hidden_until_s.pop((process_group(request), request.node), None)
 
     def is_hidden(self, request: Header) -> bool:
-        return bool(self._cleared) and (process_group(request), request.node) in self._cleared
+        return time.monotonic() < self._hidden_until_s.get((process_group(request), request.node), 0.0)

@@ -112,7 +112,7 @@ def test_flags_and_bad_values_are_as_for_other_attributes_but_a_removal_loses_no
         here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
 
 
-def test_clearing_the_listed_attributes_hides_the_metadata_until_it_is_set_again(here, other):
+def test_clearing_the_listed_attributes_hides_the_metadata_for_a_while(here, other, monkeypatch):
     node = here.put("listed", DATA)
     here.ask(SET, node)
     assert here.ask(k.ListXattr(4096), node)
@@ -120,7 +120,10 @@ def test_clearing_the_listed_attributes_hides_the_metadata_until_it_is_set_again
     assert (here.ask(k.ListXattr(4096), node), metadata_of(other.stat("/listed"))) == (b"", STORED)
     with pytest.raises(OSError, match="No data"):
         here.ask(GET, node)
-    here.ask(SET, node)
+    here.ask(SET._replace(flags=os.XATTR_CREATE), node)
+    assert here.ask(GET, node) == VALUE
+    monkeypatch.setattr("dfs.mount.handlers.cleared.HIDDEN_S", 0.0)
+    here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
     assert here.ask(GET, node) == VALUE
 
 
