@@ -214,7 +214,8 @@ class _Puller:
                 return self._pull(_Damage(result.snapshot, differing, skipped)), check.unreadable
             except OutdatedError:
                 source = self._pull()
-        raise errors.Conflict(f"{shown(target.directory)} keeps changing during its repair; stop the other pulls")
+        advice = "stop the other pulls, and the clients that write to it"
+        raise errors.Conflict(f"{shown(target.directory)} keeps changing during its repair; {advice}")
 
     def _make_suspect(self) -> None:
         target = self._target

@@ -384,6 +384,19 @@ def test_damage_that_returns_from_the_snapshot_of_another_directory_is_repaired(
     assert sites.checked(sites.pull()).differences == ("d/f",)
 
 
+def test_damage_that_returns_as_a_new_directory_is_repaired(sites):
+    parent, sites.root = sites.root, f"{sites.root}/mirror"
+    path = sites.source.put(os.urandom(100 * KIB), f"{sites.root}/f", parents=True).path
+    sites.mirror()
+    sites.zero_block(sites.target, path)
+    sites.target.snapshots.create(parent, "damaged")
+    sites.pull(verify=True)
+    sites.target.rename(sites.root, f"{parent}/moved")
+    sites.target.snapshots.restore(parent, "damaged", "mirror")
+    kill_verification(sites)
+    assert sites.checked(sites.pull()).differences == ("f",)
+
+
 def test_damage_that_returns_during_a_verification_is_repaired(sites, damaged):
     name, events = sites.status().snapshot, Events()
     sites.pull(verify=True, retention={"last": 9})

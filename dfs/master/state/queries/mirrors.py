@@ -8,7 +8,7 @@ from itertools import islice
 
 from dfs.errors import NotADirectory
 from dfs.master.state.parts import StateParts
-from dfs.master.state.tree.nodes import File
+from dfs.master.state.tree.nodes import Directory, File
 from dfs.master.state.tree.snapshots import NO_NOTES, SnapshotDirectory, last_pulled
 from dfs.net import messages as m
 from dfs.paths import is_below, shown
@@ -35,10 +35,16 @@ def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
 
 def is_suspect(parts: StateParts, path: str) -> bool:
     """Return whether a directory or its latest pulled snapshot may have damaged files, so that a pull must verify."""
-    snapshots = parts.snapshots
-    latest = last_pulled(snapshots.origins(path))
-    is_latest_suspect = bool(latest) and snapshots.notes(path, latest).is_suspect
-    return is_latest_suspect or snapshots.awaits_repair(parts.find(path).inode)
+    snapshots, directory = parts.snapshots, parts.find(path)
+    if snapshots.awaits_repair(directory.inode):
+        return True
+    if latest := last_pulled(snapshots.origins(path)):
+        return snapshots.notes(path, latest).is_suspect
+    names = () if (found := snapshots.snapshot_dir(path)) is None else found.created_ms
+    if directory.inode in snapshots.repaired_ms or not all(name.startswith(m.LOCAL_CHANGES) for name in names):
+        return False
+    # The files of a directory without any history may have been moved or restored from a mirror that had damage.
+    return bool(snapshots.repaired_ms) and isinstance(directory, Directory) and directory.file_count > 0
 
 
 def _has_lost(parts: StateParts, position: m.Position) -> bool:
