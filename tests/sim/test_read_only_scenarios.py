@@ -168,6 +168,7 @@ async def test_a_failover_does_not_wait_for_the_chunk_servers(cluster):
 async def test_a_failover_after_a_rolling_restart_of_an_idle_cluster_does_not_wait(cluster):
     await cluster.put("/old", [MIB])
     await wait_until_idle(cluster)
+    await cluster.step(60)  # the first backup is a change too
     for follower in [it for it in cluster.masters if it is not cluster.leader]:
         follower.stop()
         await cluster.step(5)
