@@ -229,3 +229,20 @@ def test_import_keeps_the_chunks_of_the_lost_state(*, has_offset):
         assert stored_replicas(cluster) == before
 
     without_backups(scenario)()
+
+
+@without_backups
+async def test_resumed_masters_that_reconnect_do_not_count_up_to_the_lost_mark(cluster):
+    await cluster.put("/old", [MIB])
+    await wait_until_idle(cluster)
+    image = cluster.replication.image()
+    await cluster.change(m.MakeDirectory, "/lost")
+    await cluster.step(30)
+    for server in cluster.servers:
+        server.cut_s = cluster.now + 1.5
+    for node in cluster.masters:
+        node.master.state.load(image.pieces)
+    cluster.master.history._has_changed = False  # as in the memory image
+    cluster.replication.start_count += 1
+    await cluster.step(10)
+    assert await rollback_status(cluster) is not None

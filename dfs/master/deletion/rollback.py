@@ -210,7 +210,8 @@ class RollbackGuard:
             self._begin_epoch()
         # Without a mark from after its start, a follower would take a failover for a start of all masters.
         if (count := self._leadership.status().connection_count) != self._connection_count:
-            self._connection_count, self._has_changed = count, True
+            self._connection_count = count
+            self._begin_epoch()  # resumed masters reconnect too, and must not count up to the servers' mark
         if self._has_changed:
             self._has_changed = False
             try:
