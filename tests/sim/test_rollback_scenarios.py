@@ -246,3 +246,16 @@ async def test_resumed_masters_that_reconnect_do_not_count_up_to_the_lost_mark(c
     cluster.replication.start_count += 1
     await cluster.step(10)
     assert await rollback_status(cluster) is not None
+
+
+@without_backups
+async def test_the_first_change_after_a_restart_is_covered_by_a_mark(cluster):
+    await cluster.put("/old", [MIB])
+    await cluster.step(3)
+    image = cluster.replication.image()
+    cluster.paused.add("history")  # its next run may be a whole interval away
+    await restart_masters(cluster)
+    await cluster.change(m.MakeDirectory, "/lost")
+    await cluster.step(0.2)
+    assert any(server.disk.mark not in image.parts.history for server in cluster.servers)
+    cluster.paused.clear()

@@ -158,6 +158,7 @@ class RollbackGuard:
                 self._found = m.RollbackStatus(name, mark.time_ms, self._state.parts.clock_at(self._clock.wall_ms()))
                 log.error("masters_rolled_back", server=name, lost_ms=mark.time_ms, action="see `dfs status`")
                 await self._record()
+        was_unconfirmed = self.is_unconfirmed
         self._heard.add(server_id)
         if mark is not None and not self._is_confirmed and mark in self._state.parts.history:
             self._witnesses.add(server_id)
@@ -167,6 +168,8 @@ class RollbackGuard:
             self._strangers.discard(server_id)
         if self._state.parts.servers.get(server_id) is not None:
             self._checked.add(server_id)
+        if was_unconfirmed and not self.is_unconfirmed:
+            await self.run_once()  # changes begin now, so this heartbeat's reply must have a mark of the new epoch
 
     def _is_lost(self, mark: m.HistoryMark) -> bool:
         """Return whether the history should contain a mark but does not. One from before an import does not count."""
