@@ -226,3 +226,8 @@ def saved_path(path: str, label: str, inode: int, version: int) -> str:
 def is_below(path: str, directory: str) -> bool:
     """Return whether a stored path is `directory` or one of its descendants."""
     return directory in (ROOT, path) or path.startswith(directory + "/")
+
+
+def overlap(one: str, other: str) -> bool:
+    """Return whether two stored paths are equal, or one is below the other."""
+    return is_below(one, other) or is_below(other, one)

@@ -6,7 +6,7 @@ from dfs import errors
 from dfs.client import DfsClient
 from dfs.mirror.site import Site
 from dfs.net import messages as m
-from dfs.paths import is_below, shown
+from dfs.paths import overlap, shown
 
 
 def is_same_cluster(source: DfsClient, target: DfsClient) -> bool:
@@ -18,7 +18,7 @@ def check_sites(source: Site, target: Site) -> None:
         raise errors.AccessDenied("a pull needs the cluster secret of the target, because keys cannot take snapshots")
     if source.client.access.uses_key and not source.client.keys.own().rights & m.KeyRights.READ:
         raise errors.AccessDenied("the source's access key needs the rights read and list")
-    if is_same_cluster(source.client, target.client) and _overlap(source.directory, target.directory):
+    if is_same_cluster(source.client, target.client) and overlap(source.directory, target.directory):
         raise errors.InvalidArgument(
             "the source and the target overlap in one cluster; run the pull with the second site's cluster.ini"
         )
@@ -27,7 +27,7 @@ def check_sites(source: Site, target: Site) -> None:
 def check_not_nested(target: Site) -> None:
     """Check a directory that is not a mirror yet. Nested mirrors would revert each other's changes."""
     for other in target.client.snapshots.mirrors():
-        if not other.is_promoted and _overlap(other.directory, target.directory):
+        if not other.is_promoted and overlap(other.directory, target.directory):
             raise errors.InvalidArgument(
                 f"{shown(target.directory)} overlaps the mirror {shown(other.directory)}; choose another directory"
             )
@@ -41,7 +41,3 @@ def check_related(source: Site, snapshot: str, target: Site) -> None:
             f"{shown(target.directory)} has files, and none of its names is in the source; to save them in a snapshot "
             "and replace them, pull once with --force"
         )
-
-
-def _overlap(one: str, other: str) -> bool:
-    return is_below(one, other) or is_below(other, one)

@@ -19,7 +19,7 @@ from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.operations.declarations import Change
 from dfs.master.state.queries.confinement import places_of
 from dfs.net import messages as m
-from dfs.paths import INODE_MARK, ROOT, is_below, parent
+from dfs.paths import INODE_MARK, ROOT, overlap, parent
 
 CHANGES_MAX: Final = 10_000  # changes retained per feed
 RANGES_MAX: Final = 100_000  # in the watches of one feed
@@ -68,7 +68,7 @@ class KeyFeeds:
             return
         declared = COMMANDS[type(command)]
         for path in declared.changed(command, Change.UNKNOWN):
-            self._report_gap(root for root in self._feeds if is_below(path, root) or is_below(root, path))
+            self._report_gap(root for root in self._feeds if overlap(path, root))
         if removed := declared.changed(command, Change.TREE):  # an ancestor of a feed's root may be gone
             self._report_gap({root for path in removed for root in self._below.get(path, ())})
         live = [path for path in changed_paths(command) or () if not path.startswith(INODE_MARK)]

@@ -51,7 +51,7 @@ class Coverage:
             self._claim(path, node_below(parts.namespace.root, paths.split(path)))
         for path in ordered:
             for directory, _, _, root in parts.snapshots.roots():
-                if paths.is_below(directory, path) or paths.is_below(path, directory):
+                if paths.overlap(directory, path):
                     self._claim(path, node_below(root, paths.split(path)[len(paths.split(directory)) :]))
 
     def unclaimed_members(self) -> set[ChunkHandle]:

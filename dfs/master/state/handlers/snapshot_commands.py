@@ -40,7 +40,7 @@ from dfs.master.state.tree.sharing import exchange, share
 from dfs.master.state.tree.snapshots import SNAPSHOTS_MAX
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
-from dfs.paths import SNAPSHOTS, check_name, is_below, join, shown, split
+from dfs.paths import SNAPSHOTS, check_name, join, overlap, shown, split
 
 
 def _snapshot_path(command: m.CreateSnapshot | m.RemoveSnapshot) -> Sequence[str]:
@@ -144,7 +144,7 @@ def _record_restored_damage(parts: StateParts, command: m.RestoreSnapshot, path:
     is_suspect = snapshots.notes(command.path, command.name).is_suspect
     for inode, repaired_ms in [*snapshots.repaired_ms.items()]:
         mirror = parts.namespace.path_of(inode) if is_suspect or created_ms < repaired_ms else None
-        if mirror is not None and (is_below(path, mirror) or is_below(mirror, path)):
+        if mirror is not None and overlap(path, mirror):
             snapshots.record_damage(inode)
 
 
