@@ -101,9 +101,8 @@ class Attempt:
         for last in self.history.pulled()[-1:]:
             origin, is_repeated = last.origin, original_id(last) == self.wanted.snapshot_id
             is_alike = origin is not None and origin.source == source and not origin.is_promoted
-            is_alike &= (
-                last.notes.is_suspect == self.history.is_suspect
-            )  # a damaged directory is no copy of an intact one
+            # A damaged directory is no copy of an intact snapshot.
+            is_alike &= last.notes.is_suspect == self.history.is_suspect
             if is_repeated and is_alike and last.notes.missing_count == self.omissions.count:
                 names = last.status.name, m.PULL_PROGRESS
                 has_repairs = self.history.is_suspect and self.target.has_rewritten(*names)

@@ -18,10 +18,10 @@ def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
     if isinstance(parts.find(query.path), File):
         raise NotADirectory(f"{shown(query.path)} is a file; only directories have snapshots")
     snapshots = parts.snapshots.snapshot_dir(query.path)
-    history = parts.lineage.position, query.earlier is not None and _has_lost(parts, query.earlier)
-    awaits_repair = is_suspect(parts, query.path)
+    has_lost = query.earlier is not None and _has_lost(parts, query.earlier)
+    history = parts.lineage.position, has_lost, is_suspect(parts, query.path)
     if snapshots is None:
-        return m.ListOriginsReply((), False, parts.calendar_ms, *history, awaits_repair)
+        return m.ListOriginsReply((), False, parts.calendar_ms, *history)
     roots, has_more = snapshots.content.entries.page(query.after, m.MIRRORS_PAGE_MAX)
     found = []
     for name, root in roots:
@@ -30,7 +30,7 @@ def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
         own_id = blake2b(facts.encode(), digest_size=16).hexdigest()
         snapshot_id = own_id if origin is None else origin.snapshot_id
         found.append(m.IdentifiedSnapshot(status, snapshot_id, origin, parts.snapshots.notes(query.path, name)))
-    return m.ListOriginsReply(tuple(found), has_more, parts.calendar_ms, *history, awaits_repair)
+    return m.ListOriginsReply(tuple(found), has_more, parts.calendar_ms, *history)
 
 
 def is_suspect(parts: StateParts, path: str) -> bool:
