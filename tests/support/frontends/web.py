@@ -17,6 +17,7 @@ from urllib.parse import urlencode
 import pytest
 
 from dfs.testing.cluster import WAIT_S, wait_until
+from tests.support.frontends.netlink import without_netlink
 
 LISTEN = "127.0.0.1:0"
 CHROMIUM_FLAGS = (
@@ -116,7 +117,7 @@ def chromium(directory):
         for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
             patch.delenv(name)
         patch.setenv("SE_OFFLINE", "true")
-        browser = webdriver.Chrome(options, webdriver.ChromeService(driver, env=environ))
+        browser = without_netlink(lambda: webdriver.Chrome(options, webdriver.ChromeService(driver, env=environ)))
     try:
         yield browser
     finally:
@@ -149,14 +150,7 @@ class Page:
         script = "return import('/static/api.js').then((api) => api.logIn(arguments[0]))"
         self.browser.execute_script(script, credential)
         self.browser.get(self.url)
-        wait_until(self._has_loaded, WAIT_S, "the page has loaded")
-
-    def _has_loaded(self):
-        """Load the page again if Chromium aborted that because a concurrent test added a network interface."""
-        known_count = len(self._messages)
-        if any("ERR_NETWORK_CHANGED" in entry["message"] for entry in self.console()[known_count:]):
-            self.browser.get(self.url)
-        return bool(self.texts(".top"))
+        self.shows(".top")
 
     def open(self, view):
         self.browser.get(f"{self.url}/#/{view}")
