@@ -23,6 +23,10 @@ class Retry(enum.Enum):
 
 MISSING_ROOT = "missing_root"  # a key of the `details` of `NotFound`: the root of an object tree does not exist
 SERVERS_FULL = "servers_full"  # a key of `details`; "yes" if a write would succeed if the chunk servers had room
+SPACE = "space"  # a key of `details`, with `SERVERS_FULL`, if the leader knows whether waiting will help
+SPACE_FREEING = "freeing"  # deleted data is about to free enough space, within `SPACE_WAIT_S`
+SPACE_EXHAUSTED = "exhausted"  # nothing will free space by itself
+SPACE_WAIT_S = 90.0  # longer than the lease for which mounts keep deleted files
 IDLE_CLOSED = "idle_closed"  # a key of `details`; the server evicted the connection without executing the request
 RESTORING = "restoring"  # a key of the `details` of `Overloaded`; "yes" if a snapshot restore is in the way
 IN_PROGRESS = "in_progress"  # a key of the `details` of `Overloaded`; "started" or "joined" a task of the leader
@@ -257,7 +261,8 @@ class Overloaded(DfsError):
 class NotEnoughServers(DfsError):
     """Fewer chunk servers can accept a chunk than `replicas_min` requires.
 
-    details: `servers_full`, if for lack of space.
+    details: `servers_full`, if for lack of space. `space` is then `freeing` if deleted data is about to make room, and
+    `exhausted` if nothing will; the call does not wait for its timeout in that case.
     """
 
     code = "not_enough_servers"

@@ -223,6 +223,11 @@ def saved_path(path: str, label: str, inode: int, version: int) -> str:
     return f"{directory}/{name[:_SAVED_NAME_MAX]}.{label}-{inode}-{version}"
 
 
+def is_saved_path(path: str) -> bool:
+    """Return whether a path has the form of a `saved_path`. No user has deleted such a trash entry."""
+    return re.search(r"\.(lost|rejected|uncertain-\d+)-\d+-\d+\Z", path) is not None
+
+
 def is_below(path: str, directory: str) -> bool:
     """Return whether a stored path is `directory` or one of its descendants."""
     return directory in (ROOT, path) or path.startswith(directory + "/")

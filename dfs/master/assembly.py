@@ -60,6 +60,7 @@ from dfs.master.files.queries import NamespaceQueries
 from dfs.master.files.recalls import Recalls
 from dfs.master.files.recent_changes import RecentChanges
 from dfs.master.files.recent_relocations import RecentRelocations
+from dfs.master.files.reclamation import SpaceReclaimer
 from dfs.master.files.schedules import ScheduleTask
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.files.writers import OpenWrites
@@ -168,6 +169,7 @@ class Master:
 
         # Files
         self.locator = locator = ChunkLocator(config, state, view, key, clock, rng, lambda: leadership.masters)
+        self.reclaimer = SpaceReclaimer(state, locator, reports, self.monitor, trust, leadership)
         self.tails = TailCoordinator(
             config, state, view, leadership, locator, connections, clock, deletions, pins, reports.list_replica
         )
@@ -192,7 +194,16 @@ class Master:
         # Administration
         self.master_status = MasterStatusReporter(state, leadership, self.log, host)
         self.cluster_status = ClusterStatusReporter(
-            state, view, reports, self.monitor, self.backups, self.compactor, self.tails, self.erasure, history
+            state,
+            view,
+            reports,
+            self.monitor,
+            self.backups,
+            self.compactor,
+            self.tails,
+            self.erasure,
+            history,
+            self.reclaimer,
         )
         self.administration = ServerAdministration(
             state, view, self.monitor, reports, pins, leadership, self.cluster_status.depends_on
@@ -271,6 +282,7 @@ class Master:
             self.compactor.component(),
             self.erasure.component(),
             self.access_control.component(),
+            self.reclaimer.component(),
             # Components that intercept reads for clients of earlier releases
             self.released_readers.component(),
             self.inline.component(),

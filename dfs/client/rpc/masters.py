@@ -33,6 +33,8 @@ from dfs.config import way_to_start
 from dfs.errors import (
     IDLE_CLOSED,
     IN_PROGRESS,
+    SPACE,
+    SPACE_EXHAUSTED,
     AuthenticationFailed,
     ConnectionFailed,
     DeadlineExceeded,
@@ -355,7 +357,8 @@ class Masters:
                 self._record_timeout(address, _brief(error), deadline, history)
                 continue
             history.last_results[address] = _brief(error)
-            if error.retry is Retry.NEVER or (error.retry is Retry.SAME and not is_patient):
+            waits = is_patient and error.details.get(SPACE) != SPACE_EXHAUSTED
+            if error.retry is Retry.NEVER or (error.retry is Retry.SAME and not waits):
                 return answer
             if error.retry in (Retry.SAME, Retry.UNKNOWN):  # the call ID makes a resend idempotent
                 self._record_leader(address)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from dfs.config import ClusterConfig
 from dfs.formatting import count_text, names_text, size_text
+from dfs.health.checks.state import time_text
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation, is_running
@@ -22,11 +23,12 @@ def check_chunks(seen: Observation) -> Iterator[Finding]:
         todo = "restart stopped chunk servers, or add a server or disk space"
         yield problem(Code.REPAIR_BLOCKED, "cluster", what, why, todo)
     if full := full_text(status, seen.config):
-        why = "writes fail; existing data is safe and readable"
+        why = "writes fail, unless the trash of their access key gives way; existing data is safe and readable"
         todo = "delete files and run `dfs expunge`, which reports when the space is free, or add disks or chunk servers"
         if status.space.snapshot_count or seen.uses_key:
             todo += ". Snapshots keep the space of their files; `dfs snapshot du` shows how much each holds"
         yield problem(Code.CLUSTER_FULL, "cluster", full, why, todo, summary=full)
+    yield from _check_expired_trash(status)
     if seen.uses_key:
         return
     yield from _check_single_copies(status)
@@ -40,6 +42,17 @@ def check_chunks(seen: Observation) -> Iterator[Finding]:
     if status.space.unclaimed_count:
         size = size_text(status.space.unclaimed_stored_size)
         yield ok("space", "cluster", f"{size} in unfinished uploads; interrupted uploads are removed within minutes")
+
+
+def _check_expired_trash(status: GetClusterStatusReply) -> Iterator[Finding]:
+    if expired := status.expired_trash:
+        entries = count_text(sum(it.entry_count for it in expired), "trash entry", "trash entries")
+        size, keys = size_text(sum(it.size for it in expired)), names_text([it.key_name for it in expired])
+        last = time_text(max(it.time_ms for it in expired))
+        what = f"{entries} ({size}) expired early because the cluster was full, the last at {last}; deleted by: {keys}"
+        why = "the oldest trash of an access key gives way to its writes, so its deletes may not be undoable for long"
+        todo = "add disks or chunk servers, or lower trash_keep"
+        yield problem(Code.TRASH_EXPIRED_EARLY, "cluster", what, why, todo, summary=f"trash: {what}")
 
 
 def full_text(status: GetClusterStatusReply, config: ClusterConfig | None) -> str:

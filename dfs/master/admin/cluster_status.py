@@ -13,6 +13,7 @@ from dfs.master.component import Component
 from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.erasure.coordinator import ErasureCoordinator
 from dfs.master.files.chunk_locator import server_info
+from dfs.master.files.reclamation import SpaceReclaimer
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.protection import protection_status
@@ -44,10 +45,11 @@ class ClusterStatusReporter:
         tails: TailCoordinator,
         erasure: ErasureCoordinator,
         history: RollbackGuard,
+        reclaimer: SpaceReclaimer,
     ) -> None:
         self._state, self._view, self._reports, self._monitor = state, view, reports, monitor
         self._backups, self._compactor, self._tails, self._erasure = backups, compactor, tails, erasure
-        self._history, self._config, self._clock = history, monitor.config, monitor.clock
+        self._history, self._reclaimer, self._config, self._clock = history, reclaimer, monitor.config, monitor.clock
 
     def component(self) -> Component:
         return Component(
@@ -96,6 +98,7 @@ class ClusterStatusReporter:
             is_start_accepted=bool(state.parts.history.floor_ms),
             orphan_count=self._reports.orphan_count,
             is_unconfirmed=self._history.is_unconfirmed,
+            expired_trash=self._reclaimer.expired_trash(),
             protection=protection_status(
                 state.parts, self._monitor.server_set(), replicated, groups, self._config.replication
             ),

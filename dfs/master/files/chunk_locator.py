@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Iterable, Sized
 from functools import lru_cache
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -23,7 +24,7 @@ from dfs.master.files.sampling import ChainSampler
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
 from dfs.master.raft_state import MasterState
-from dfs.master.servers.view import ClusterView, Liveness, replaced_servers, room_of, why_ineligible
+from dfs.master.servers.view import ClusterView, Liveness, ServerView, replaced_servers, room_of, why_ineligible
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.content.inline import MEMORY_MAX
 from dfs.master.state.queries.files import content_below, contents_of
@@ -131,6 +132,13 @@ def _located_hole(message: m.Locate, length: int) -> parts.LocatedExtent:
     if not message.knows_holes:
         raise Unsupported(f"{message.path!r} is a sparse file, which this client cannot read; upgrade the client")
     return parts.LocatedExtent(HOLE, 0, length, length, crc_of_zeros(length), b"", ())
+
+
+class Shortage(NamedTuple):
+    """The full servers, of which `missing_count` must get room before a chunk can be stored."""
+
+    full: list[ServerView]
+    missing_count: int
 
 
 class ChunkLocator:
@@ -413,7 +421,7 @@ class ChunkLocator:
     def _not_enough_servers(self, replication: int, needed: int, usable: int, refused: list[str]) -> NotEnoughServers:
         named = "; ".join(refused[:SERVERS_NAMED_MAX]) or "no chunk server has registered"
         more = f"; and {len(refused) - SERVERS_NAMED_MAX} more" if len(refused) > SERVERS_NAMED_MAX else ""
-        is_full = usable + self._full_count() >= needed
+        is_full = usable + len(self._full_servers()) >= needed
         trash_hint = self._trash_hint() + self._unlinked_hint() + self._snapshot_hint() if is_full else ""
         return NotEnoughServers(
             f"{usable} of {usable + len(refused)} chunk servers can accept a chunk, but at least {needed} must "
@@ -422,15 +430,29 @@ class ChunkLocator:
             **({SERVERS_FULL: "yes"} if is_full else {}),
         )
 
-    def _full_count(self) -> int:
-        """Return how many servers could accept a chunk if space were freed. A failed disk is not a full one."""
+    def _full_servers(self) -> list[ServerView]:
+        """Return the servers that could accept a chunk if space were freed. A failed disk is not a full one."""
         now_s, wall_ms = self._clock.monotonic(), self._state.parts.clock_at(self._clock.wall_ms())
-        return sum(
-            room_of(seen) < self._config.chunk_size and any(disk.state != "failed" for disk in seen.disks)
+        return [
+            seen
             for server in self._state.parts.servers.all()
             if (seen := self._view.get(server.server_id)) is not None
             and not why_ineligible(server, self._view, now_s, wall_ms, size=0)
+            and room_of(seen) < self._config.chunk_size
+            and any(disk.state != "failed" for disk in seen.disks)
+        ]
+
+    def shortage(self, replication: int) -> Shortage | None:
+        """Return what is missing if only free space can make a write possible, and not a late server's return."""
+        now_s, servers = self._clock.monotonic(), self._state.parts.servers.all()
+        late = (it.server_id for it in servers if self._view.liveness(it.server_id, now_s) is Liveness.LATE)
+        usable = len(self._candidates(())[0]) + sum(
+            seen is None or not seen.has_heartbeat or room_of(seen) >= self._config.chunk_size
+            for seen in map(self._view.get, late)
         )
+        full, missing_count = self._full_servers(), self._needed(replication or self._config.replication) - usable
+        is_short = 0 < missing_count <= len(full) and not self._awaits_first_heartbeats()
+        return Shortage(full, missing_count) if is_short else None
 
     def _trash_hint(self) -> str:
         """Return a hint that deleted files still use space. Access keys see it too, so it names no file."""

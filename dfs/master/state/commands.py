@@ -65,6 +65,18 @@ class ExpireTrash(m.Message, frozen=True, array_like=True):
     limit: int
 
 
+@m.message(0x08F2)
+class ExpireKeyTrash(m.Message, frozen=True, array_like=True):
+    """Free those of these trash entries that the access key has deleted, because the cluster is full.
+
+    `size` is that of the entries when the leader chose them. Reply: EmptyTrashReply.
+    """
+
+    key_id: bytes
+    trash_ids: tuple[int, ...]
+    size: int
+
+
 @m.message(0x0803)
 class ForgetGarbage(m.Message, frozen=True, array_like=True):
     """Record that `server_id` has deleted its replicas of these garbage chunks."""

@@ -48,6 +48,15 @@ class GetClusterStatus(Message, frozen=True, array_like=True):
     """Return the status of the chunk servers, space usage and repair. Only the leader answers."""
 
 
+class ExpiredTrash(p.Part, frozen=True, array_like=True, gc=False):
+    """The trash entries of one access key that have expired early because the cluster was full."""
+
+    key_name: str
+    entry_count: int
+    size: int
+    time_ms: int  # of the latest
+
+
 @message(0x0103)
 class GetClusterStatusReply(Message, frozen=True, array_like=True):
     servers: tuple[p.ServerStatus, ...]
@@ -71,6 +80,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     is_start_accepted: bool = False  # an administrator has decided to keep this state, or it has a long history
     orphan_count: int = 0  # the part of `stray_count` that this state has deleted or abandoned while a server was away
     is_unconfirmed: bool = False  # changes wait until the chunk servers have ruled out a rollback of the masters
+    expired_trash: tuple[ExpiredTrash, ...] = ()  # within the last `trash_keep`
 
     @property
     def is_state_missing(self) -> bool:

@@ -54,7 +54,7 @@ def from_dfs(error: errors.DfsError) -> S3Error:
     """Translate a library error. One without a specific code is treated as temporary, and S3 clients retry it."""
     if isinstance(error, errors.NotFound) and errors.MISSING_ROOT in error.details:
         return S3Error("NoSuchBucket", "The bucket does not exist.")
-    if errors.is_out_of_space(error):
+    if errors.is_out_of_space(error) and error.details.get(errors.SPACE) != errors.SPACE_FREEING:
         return S3Error("InsufficientStorage", error.message)
     code = next((code for kinds, code in _FROM_DFS if isinstance(error, kinds)), "ServiceUnavailable")
     return S3Error(code, error.message)

@@ -16,6 +16,7 @@ from dfs.feature_level import (
     LEVEL_MIRRORS,
     LEVEL_PULL_NOTES,
     LEVEL_WRITERS,
+    LEVEL_YIELDING_TRASH,
 )
 from dfs.ids import ServerId, id_text
 from dfs.master.state import commands
@@ -136,6 +137,14 @@ def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrash
     size = parts.namespace.purge(due)
     oldest_ms = parts.trash.oldest_ms()
     return EmptyTrashReply(len(due), size, oldest_ms is not None and oldest_ms + parts.trash_keep_ms <= parts.clock_ms)
+
+
+@leader_command(
+    commands.ExpireKeyTrash, since=LEVEL_YIELDING_TRASH, changes={}, shares=(), new_chunks=None, is_user_change=False
+)
+def expire_key_trash(parts: StateParts, command: commands.ExpireKeyTrash) -> EmptyTrashReply:
+    due = sorted({it for it in command.trash_ids if parts.trash.of_keys.is_charged(it, command.key_id)})
+    return EmptyTrashReply(len(due), parts.namespace.purge(due), False)
 
 
 @leader_command(commands.ForgetGarbage, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)

@@ -2,7 +2,8 @@
 
 A delete by a key is never refused. If it takes the key over its limit, the key's oldest entries expire. The key could
 have deleted those permanently itself, which is not true of other entries in its directory, so only they are charged to
-it. The entries of the command that exceeded the limit are kept.
+it. The entries of the command that exceeded the limit are kept. The oldest entries also give way to the key's writes on
+a full cluster (dfs.master.files.reclamation).
 """
 
 from __future__ import annotations
@@ -92,6 +93,16 @@ class KeyTrash:
             delete_sorted(self._usage[key_id].ids, ids)
             if not self._usage[key_id].ids:
                 del self._usage[key_id]
+
+    def size_of(self, key_id: bytes) -> int:
+        return self._usage.get(key_id, _UNUSED).size
+
+    def charges_of(self, key_id: bytes) -> Iterator[TrashCharge]:
+        """Yield the entries of a key, oldest first."""
+        return map(self._charges.__getitem__, self._usage.get(key_id, _UNUSED).ids)
+
+    def is_charged(self, trash_id: int, key_id: bytes) -> bool:
+        return trash_id in self._charges and self._charges[trash_id].key_id == key_id
 
     def enforce(self, excess: TrashExcess) -> None:
         """Schedule the expiry of a key's oldest entries if it is over a limit."""

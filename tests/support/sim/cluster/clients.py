@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from dfs.errors import ChunkNotFound, ConnectionFailed, DfsError
-from dfs.ids import ChunkHandle
+from dfs.errors import SPACE, SPACE_EXHAUSTED, ChunkNotFound, ConnectionFailed, DfsError, NotEnoughServers
+from dfs.ids import ChunkHandle, new_session_id
 from dfs.net import messages as m
 from dfs.net.copy_orders import CopyOrder, CopyResult
-from dfs.net.parts import NewChunk, NewExtent, ServerInfo
+from dfs.net.parts import CallId, NewChunk, NewExtent, ServerInfo
 from tests.support.sim.cluster.disk import WHOLE, block_pieces, report_of
+from tests.support.sim.cluster.network import FromKey
 from tests.support.sim.cluster.servers import SimServer
 
 if TYPE_CHECKING:
@@ -50,6 +51,28 @@ class Clients:
             m.CommitFile, path, tuple(chunks), extents, replication, overwrite=True, parents=True
         )
         return [chunk.handle for chunk in chunks]
+
+    async def create_key(self, name: str, directory: str) -> bytes:
+        """Return the ID of an access key with all rights, which is created unless it exists."""
+        if self._cluster.parts.keys.get(key_id := name.encode().ljust(16)) is None:
+            await self._cluster.change(m.CreateKey, key_id, name, directory, int(~m.KeyRights(0)))
+        return key_id
+
+    async def wait_for_room(self, key_id: bytes, timeout_s: float = 30) -> None:
+        """Allocate a chunk as an access key. Like a client, repeat that unless the leader says that it is pointless."""
+        end_s = self._cluster.now + timeout_s
+        while True:
+            try:
+                await self._cluster.ask(FromKey(key_id, m.Allocate(1)))
+            except NotEnoughServers as error:
+                if error.details.get(SPACE) == SPACE_EXHAUSTED or self._cluster.now > end_s:
+                    raise
+            else:
+                return
+            await asyncio.sleep(0.5)
+
+    async def delete_as(self, key_id: bytes, path: str) -> None:
+        await self._cluster.ask(FromKey(key_id, m.Delete(CallId(new_session_id(), 1, 1), path)))
 
     async def append(self, path: str, size: int) -> ChunkHandle | None:
         """Append a record, and return its tail. An appender needs no master for as long as its tail works."""

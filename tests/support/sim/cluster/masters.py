@@ -24,10 +24,10 @@ from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.copy_orders import CopyOrder
-from dfs.net.security.caller import NODE
+from dfs.net.security.caller import NODE, Caller
 from tests.support.in_process.masters import serve
 from tests.support.sim.cluster.log import Replication, SimLog
-from tests.support.sim.cluster.network import Node, SimConnections
+from tests.support.sim.cluster.network import FromKey, Node, SimConnections
 
 if TYPE_CHECKING:
     from tests.support.sim.cluster.cluster import SimCluster
@@ -105,11 +105,14 @@ class SimMaster(Node):
         if isinstance(request, m.SummarizeState):  # the real handler reads the Raft directory
             await asyncio.sleep(FORK_S)
             return m.SummarizeStateReply(summarize(self.replication.parts))
+        caller = NODE
+        if isinstance(request, FromKey):
+            caller, request = Caller(request.key_id, 1), request.request
         is_sign_of_life = isinstance(request, m.Heartbeat | m.RegisterServer | m.ChunkReport)
         sender = self.cluster.server_of(request.server_id) if is_sign_of_life else None
         if sender is not None:
             sender.heard_s = self.cluster.now
-        reply = await serve(self.master, request, RequestContext("sim:1", 1, Deadline.after(timeout_s), NODE))
+        reply = await serve(self.master, request, RequestContext("sim:1", 1, Deadline.after(timeout_s), caller))
         if (
             sender is not None and self.replication.leader is self.log
         ):  # a deposed leader cannot know of a new replication factor

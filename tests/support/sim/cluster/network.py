@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError
@@ -17,6 +17,13 @@ if TYPE_CHECKING:
     from tests.support.sim.cluster.cluster import SimCluster
 
 LATENCY_S = 0.002  # in each direction
+
+
+class FromKey(NamedTuple):
+    """A request to a master, on the connection of an access key."""
+
+    key_id: bytes
+    request: m.Message
 
 
 class Node:

@@ -59,9 +59,19 @@ async def fill(run: Run) -> None:
     run.cluster.recovery.was_space_short = True
     for server in servers:
         server.capacity = server.used + MIB // 2
+    run.spawn(_write_at_the_cost_of_the_trash(run))
     await run.wait(10, 30)
     for server in servers:
         server.capacity = CAPACITY
+
+
+async def _write_at_the_cost_of_the_trash(run: Run) -> None:
+    clients = run.cluster.clients
+    key_id = await clients.create_key("app", "/")
+    for _ in range(3):
+        with contextlib.suppress(DfsError):
+            await clients.delete_as(key_id, run.path())
+    await clients.wait_for_room(key_id, 15)
 
 
 @event(2)

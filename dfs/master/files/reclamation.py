@@ -1,0 +1,191 @@
+"""What the leader does for a write that finds the chunk servers full.
+
+If deleted data is about to free enough space, the write waits. Otherwise the oldest trash entries of the writer's own
+access key expire, a step at a time. If there are none, the refusal says that waiting is pointless.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from dfs import errors
+from dfs.feature_level import LEVEL_YIELDING_TRASH
+from dfs.ids import ServerId
+from dfs.log import get_logger
+from dfs.master.component import Component, Handler, Interceptor
+from dfs.master.deletion.assessor import TrustAssessor
+from dfs.master.deletion.garbage import SCAN_MAX, shortfall
+from dfs.master.files.chunk_locator import ChunkLocator, Shortage
+from dfs.master.healing.monitor import ReplicationMonitor
+from dfs.master.healing.reports import Reports
+from dfs.master.leadership import Leadership
+from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import room_of
+from dfs.master.state.commands import ExpireKeyTrash
+from dfs.master.state.tree.key_trash import STEP_MAX
+from dfs.master.state.tree.trash import Trash, Trashed
+from dfs.net import messages as m
+from dfs.net.aio.server import RequestContext
+from dfs.paths import is_saved_path
+
+STEP_CHUNKS: Final = 16  # the most space that one step frees on each server; a step delays writes by some seconds
+STEP_COMMANDS_MAX: Final = 20  # each expires a bounded number of entries
+SETTLE_BEATS: Final = 3  # heartbeats until a server reports the space of deleted replicas
+RECOUNT_S: Final = 0.25  # between two counts of the garbage, however many writes are refused
+
+log = get_logger(__name__)
+
+
+def oldest_entries(trash: Trash, key_id: bytes, wanted_size: int) -> dict[int, Trashed]:
+    """Return, by ID, the oldest entries of a key until they have `wanted_size` bytes, but at most `STEP_MAX`.
+
+    The data of failed writes is left out, because it is the only copy and nobody has deleted it.
+    """
+    found: dict[int, Trashed] = {}
+    wanted_size = min(wanted_size, trash.of_keys.size_of(key_id))
+    for charge in trash.of_keys.charges_of(key_id):
+        if wanted_size <= 0 or len(found) == STEP_MAX:
+            break
+        if (entry := trash.get(charge.trash_id)) is not None and not is_saved_path(entry.path):
+            found[charge.trash_id] = entry
+            wanted_size -= charge.size
+    return found
+
+
+class SpaceReclaimer:
+    """Adds the detail `SPACE` to the refusals of a full cluster, and lets the trash of access keys give way."""
+
+    def __init__(
+        self,
+        state: MasterState,
+        locator: ChunkLocator,
+        reports: Reports,
+        monitor: ReplicationMonitor,
+        trust: TrustAssessor,
+        leadership: Leadership,
+    ) -> None:
+        self._state, self._locator, self._reports, self._monitor = state, locator, reports, monitor
+        self._trust, self._leadership, self._clock = trust, leadership, leadership.clock
+        self._config, self._lock = leadership.config, asyncio.Lock()
+        self._full_since_s = math.inf  # the first refusal since the last allocation, or the last step
+        self._freeing_s = -math.inf  # when enough space was last seen being freed
+        self._lease_end_ms = 0  # by the mounts' lease clock: until then, the entries of the last step are kept
+        self._counted: tuple[float, Counter[ServerId]] = -math.inf, Counter()
+        self._expired: dict[bytes, m.ExpiredTrash] = {}  # by key ID, on every master
+
+    def component(self) -> Component:
+        return Component(
+            interceptors=[Interceptor((m.Allocate, m.OpenTail), lambda _: True, self._serve)],
+            on_applied=self._record,
+            on_leadership=self._reset,
+        )
+
+    def _reset(self) -> None:
+        self._full_since_s = math.inf
+
+    async def _serve(self, message: m.Allocate | m.OpenTail, context: RequestContext, serve: Handler) -> m.Message:
+        try:
+            reply = await serve(message, context)
+        except errors.NotEnoughServers as error:
+            if errors.is_out_of_space(error):
+                replication = message.replication if isinstance(message, m.Allocate) else 0
+                async with self._lock:
+                    if outlook := await self._outlook(replication, context.caller.key_id):
+                        error.details[errors.SPACE] = outlook
+            raise
+        if isinstance(message, m.Allocate):  # an open tail needs no room
+            self._reset()
+        return reply
+
+    async def _outlook(self, replication: int, key_id: bytes) -> str:
+        """Make room if possible. Return `SPACE_FREEING`, `SPACE_EXHAUSTED`, or "" if neither is certain."""
+        if (shortage := self._locator.shortage(replication)) is None:
+            return ""
+        parts, now_s, beat_s = self._state.parts, self._clock.monotonic(), self._config.heartbeat_interval_s
+        self._full_since_s = min(self._full_since_s, now_s)
+        if self._trust.current().doubts:
+            return ""  # garbage may be kept, so the trash could expire in vain
+        if self._is_freeing(shortage):
+            self._freeing_s = now_s
+        if now_s < self._freeing_s + SETTLE_BEATS * beat_s:
+            return errors.SPACE_FREEING if now_s < self._full_since_s + errors.SPACE_WAIT_S else ""
+        has_trash = parts.level >= LEVEL_YIELDING_TRASH and bool(oldest_entries(parts.trash, key_id, 1))
+        if now_s < self._full_since_s + beat_s:  # the next heartbeats may report room
+            return errors.SPACE_FREEING if has_trash else ""
+        if has_trash:
+            await self._expire(key_id, self._step_size(shortage))
+            return errors.SPACE_FREEING
+        return "" if self._may_free(shortage) else errors.SPACE_EXHAUSTED
+
+    def _is_freeing(self, shortage: Shortage) -> bool:
+        """Whether enough servers get room for a chunk without a further step, or the last step is still under way."""
+        parts = self._state.parts
+        if parts.released or (parts.unlinked.totals.size and parts.unlinked.clock_ms < self._lease_end_ms):
+            return True
+        if (now_s := self._clock.monotonic()) >= self._counted[0] + RECOUNT_S:
+            self._counted = now_s, Counter()
+            for size, servers in self._deleted_chunks():
+                self._counted[1].update(dict.fromkeys(servers, size))
+        rooms = (room_of(seen) + self._counted[1][seen.server_id] for seen in shortage.full)
+        return sum(room >= self._config.chunk_size for room in rooms) >= shortage.missing_count
+
+    def _deleted_chunks(self) -> Iterator[tuple[int, tuple[ServerId, ...]]]:
+        """Yield the size and the servers of the newest garbage, and of the chunks of abandoned uploads."""
+        parts, unclaimed = self._state.parts, self._reports.unclaimed
+        yield from ((it.length, it.servers) for it in islice(parts.chunks.garbage_since(0), SCAN_MAX))
+        for handle in filter(parts.is_abandoned, next(unclaimed.slices(SCAN_MAX), ())):
+            if servers := unclaimed.servers_of(handle):
+                yield unclaimed.stored_size(handle) // len(servers), servers
+
+    def _may_free(self, shortage: Shortage) -> bool:
+        """Whether files that a mount may have open, or surplus replicas, may yet free space."""
+        trims = self._monitor.healing.trims
+        return bool(self._state.parts.unlinked.totals.size or any(trims.size_on(it.server_id) for it in shortage.full))
+
+    def _step_size(self, shortage: Shortage) -> int:
+        """Return the logical bytes that bring the full servers back to their low watermark, up to `STEP_CHUNKS`."""
+        chunk_size = self._config.chunk_size
+        needs = (shortfall(seen.capacity, seen.free, room_of(seen), chunk_size) for seen in shortage.full)
+        stored_size = sum(min(need, STEP_CHUNKS * chunk_size) for need in needs)
+        return -(-stored_size // min(self._config.replication, len(shortage.full)))
+
+    async def _expire(self, key_id: bytes, wanted_size: int) -> None:
+        for _ in range(STEP_COMMANDS_MAX):
+            if not (entries := oldest_entries(self._state.parts.trash, key_id, wanted_size)):
+                break
+            ids, size = tuple(entries), sum(entry.node.size for entry in entries.values())
+            await self._leadership.propose_or_raise(ExpireKeyTrash(key_id, ids, size))
+            fields = {"entries": len(ids), "size": size, "last_id": ids[-1], "last_path": entries[ids[-1]].path}
+            log.warning("trash_expired_early", key=self._name(key_id), **fields, reason="the cluster is full")
+            wanted_size -= size
+        self._full_since_s, self._counted = self._clock.monotonic(), (-math.inf, Counter())
+        self._lease_end_ms = self._state.parts.unlinked.leased_until_ms
+
+    def _name(self, key_id: bytes) -> str:
+        return key.name if (key := self._state.parts.keys.get(key_id)) is not None else key_id.hex()
+
+    # --- for `dfs status`
+
+    def _record(self, command: m.Message | None) -> None:
+        if type(command) is ExpireKeyTrash:
+            self._forget_old()
+            earlier = self._expired.get(command.key_id) or m.ExpiredTrash("", 0, 0, 0)
+            count, size = earlier.entry_count + len(command.trash_ids), earlier.size + command.size
+            time_ms = self._state.parts.calendar_ms
+            self._expired[command.key_id] = m.ExpiredTrash(self._name(command.key_id), count, size, time_ms)
+
+    def _forget_old(self) -> None:
+        """After `trash_keep`, the entries would have expired in any case."""
+        parts = self._state.parts
+        since_ms = parts.calendar_at(self._clock.wall_ms()) - parts.trash_keep_ms
+        self._expired = {key_id: it for key_id, it in self._expired.items() if it.time_ms > since_ms}
+
+    def expired_trash(self) -> tuple[m.ExpiredTrash, ...]:
+        """Return what has given way recently, by key, as far as this master has seen it since its start."""
+        self._forget_old()
+        return tuple(self._expired.values())

@@ -1,0 +1,114 @@
+"""What a write meets on a full cluster: garbage that is being freed, its key's trash, or a refusal."""
+
+from __future__ import annotations
+
+import pytest
+
+from dfs import errors, paths
+from dfs.net import messages as m
+from tests.support.in_process.masters import MIB
+from tests.support.sim.cluster.scenarios import simulated, wait_for_leader
+
+LONG_GRACE = {"garbage_grace_s": 600.0}
+
+
+async def fill_trash(cluster, key_id, names):
+    """Store and delete a file of one chunk for each name. An empty `key_id` deletes with the cluster secret."""
+    for name in names:
+        await cluster.put(f"/{name}", [MIB])
+        await (cluster.clients.delete_as(key_id, f"/{name}") if key_id else cluster.change(m.Delete, f"/{name}"))
+
+
+async def fill_disks(cluster):
+    await cluster.ask(m.TakeBackup())  # which pins the chunks of the trash
+    for server in cluster.servers:
+        server.capacity = server.used + MIB // 2
+    await cluster.step(3)
+
+
+def trash_of(cluster):
+    return [entry.path[1:] for _, entry in cluster.parts.trash.items()]
+
+
+async def refusal_of(cluster, key_id):
+    """Return the error of a write, and how long it took."""
+    began_s = cluster.now
+    with pytest.raises(errors.NotEnoughServers) as raised:
+        await cluster.clients.wait_for_room(key_id)
+    return raised.value, cluster.now - began_s
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_oldest_trash_of_the_writing_key_gives_way(cluster):
+    app, other = [await cluster.clients.create_key(name, "/") for name in ("app", "other")]
+    await fill_trash(cluster, b"", ["admin"])
+    await fill_trash(cluster, other, ["other"])
+    await fill_trash(cluster, app, "012345")
+    await fill_disks(cluster)
+    await cluster.clients.wait_for_room(app)
+    assert trash_of(cluster) == ["admin", "other", *"2345"]
+
+    cluster.elect()
+    await wait_for_leader(cluster)
+    (expired,) = (await cluster.ask(m.GetClusterStatus())).expired_trash
+    assert (expired.key_name, expired.entry_count, expired.size) == ("app", 2, 2 * MIB)
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_write_without_own_trash_is_refused_at_once(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    await fill_trash(cluster, b"", ["admin"])
+    await fill_trash(cluster, app, saved := [paths.saved_path("/file", "rejected", 7, 1)[1:]])
+    await fill_disks(cluster)
+    error, waited_s = await refusal_of(cluster, app)
+    assert (error.details[errors.SPACE], waited_s < 3) == (errors.SPACE_EXHAUSTED, True)
+    assert trash_of(cluster) == ["admin", *saved]
+    assert not (await cluster.ask(m.GetClusterStatus())).expired_trash
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_trash_stays_if_garbage_makes_room(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    await fill_trash(cluster, app, "01")
+    await cluster.put("/large", [MIB, MIB])
+    await fill_disks(cluster)
+    await cluster.change(m.Delete, "/large", skip_trash=True)
+    await cluster.clients.wait_for_room(app)
+    assert trash_of(cluster) == ["0", "1"]
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_steps_continue_past_entries_that_a_copy_keeps(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    for name in "0123":
+        await cluster.put(f"/{name}", [MIB])
+        await cluster.change(m.Copy, f"/{name}", f"/copy{name}")
+        await cluster.clients.delete_as(app, f"/{name}")
+    await fill_trash(cluster, app, "456")
+    await fill_disks(cluster)
+    await cluster.clients.wait_for_room(app)
+    assert trash_of(cluster) == ["6"]
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_one_step_suffices_while_the_lease_of_a_mount_delays_it(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    await fill_trash(cluster, app, "012345")
+    await fill_disks(cluster)
+    await cluster.ask(m.KeepOpen())
+    error, _ = await refusal_of(cluster, app)
+    assert error.details[errors.SPACE] == errors.SPACE_FREEING
+    await cluster.clients.wait_for_room(app, errors.SPACE_WAIT_S - 30)
+    assert trash_of(cluster) == [*"2345"]
+
+
+@simulated("abc", replicas_min=2, **{**LONG_GRACE, "dead_after_s": 60.0})
+async def test_trash_stays_while_a_server_with_room_restarts(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    await fill_trash(cluster, app, "01")
+    full, restarting, _ = cluster.servers
+    full.capacity = full.used + MIB // 2
+    restarting.stop()
+    await cluster.step(5)
+    error, _ = await refusal_of(cluster, app)
+    assert (errors.SPACE in error.details, trash_of(cluster)) == (False, ["0", "1"])
