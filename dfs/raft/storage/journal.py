@@ -54,6 +54,7 @@ INLINE_SIZE_MAX = 64 * 1024  # largest batch, in bytes, that the event loop thre
 _LATENCY_WINDOW = 16  # each fdatasync has a weight of 1/16 in the moving average of the latency
 _INITIAL_LATENCY_S = 0.1  # pessimistic initial average: a disk counts as fast only after a few dozen fast syncs
 _SPARE = "next.tmp"
+_DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 SPARE_THREAD: Final = "raft-journal-spare"  # name of the thread that preallocates the next segment
 
 SYNCS: Final = Histogram()  # latency of each journal write with its fdatasync
@@ -94,7 +95,7 @@ def write_all(fd: int, data: bytes, offset: int) -> None:
 
 def disk_error(error: OSError, directory: Path, doing: str) -> DfsError:
     """Convert an `OSError` from the master's disk to `DiskFull` or `DiskFailed`."""
-    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+    if error.errno in _DISK_FULL:
         return DiskFull(f"{doing} in {directory} failed: the disk is full; free space there and restart this master")
     return DiskFailed(f"{doing} in {directory} failed: {error.strerror}; check the disk, then restart this master")
 
@@ -150,8 +151,7 @@ class Journal:
         try:
             make_directory(directory)
             self.is_reset = False  # the replayed log is empty because a checkpoint replaced all entries
-            previous_end = self._load()
-            self._roll(self._closed_segments[-1][0] + 1 if self._closed_segments else 1, previous_end)
+            self._begin_segment(self._load())
         except OSError as error:
             raise disk_error(error, directory, "opening the Raft journal") from error
 
@@ -159,6 +159,18 @@ class Journal:
 
     def _path(self, number: int) -> Path:
         return self.directory / f"{number:016d}.seg"
+
+    def _begin_segment(self, previous_end: int) -> None:
+        """Start a segment. On a full disk, it gets the unused space of the last one, so that files can be deleted."""
+        number = self._closed_segments[-1][0] + 1 if self._closed_segments else 1
+        try:
+            self._roll(number, previous_end)
+        except OSError as error:
+            if error.errno not in _DISK_FULL or not self._closed_segments:
+                raise
+            _log.warning("journal_disk_full", folder=str(self.directory), action="delete files, or free other space")
+            os.truncate(self._path(number - 1), previous_end)  # `_adopt_tail` has made everything before it durable
+            self._roll(number, previous_end, is_disk_full=True)
 
     def _load(self) -> int:
         """Replay all segments and return the end offset of the last one."""
@@ -509,14 +521,14 @@ class Journal:
         SYNCS.observe(took_s)
         self._synced_offset = self._offset
 
-    def _roll(self, number: int, previous_end: int) -> None:
+    def _roll(self, number: int, previous_end: int, *, is_disk_full: bool = False) -> None:
         """Start segment `number`: fsync its header, rename it into place, then truncate the previous segment."""
         preparer, self._preparer = self._preparer, None
         if preparer is not None:
             preparer.join()
         spare = self.directory / _SPARE
         if preparer is None or not spare.exists():
-            self._fill_spare()
+            self._fill_spare(may_be_short=is_disk_full)
         version, (term, vote) = self.format, self._written_vote
         start = records.encode_head(number, previous_end, self._salt, self._name, version)
         start += encode_record(Kind.VOTE, term, HAS_SEGMENT_INFO, (vote or "").encode(), salt=self._salt)
@@ -536,6 +548,8 @@ class Journal:
         self._synced_offset = self._offset
         if self._closed_segments:
             os.truncate(self._path(self._closed_segments[-1][0]), previous_end)
+        if is_disk_full:
+            return  # a spare would take the space that was left for small files
         preparer = threading.Thread(target=self._prepare, name=SPARE_THREAD, daemon=True)
         try:
             preparer.start()
@@ -569,13 +583,21 @@ class Journal:
             with contextlib.suppress(OSError):
                 (self.directory / _SPARE).unlink()
 
-    def _fill_spare(self) -> None:
+    def _fill_spare(self, *, may_be_short: bool = False) -> None:
+        """Preallocate the next segment. A short one leaves some space for the other files of a starting master."""
         fd = os.open(self.directory / _SPARE, os.O_CREAT | os.O_RDWR | os.O_TRUNC, 0o600)
         try:
             for offset in range(0, self._segment_size, _FILL_SIZE):
-                write_all(fd, bytes(min(_FILL_SIZE, self._segment_size - offset)), offset)
+                try:
+                    write_all(fd, bytes(min(_FILL_SIZE, self._segment_size - offset)), offset)
+                except OSError as error:
+                    if not may_be_short or error.errno not in _DISK_FULL:
+                        raise
+                    break
                 if self._fsync:
                     os.fdatasync(fd)
+            if may_be_short:
+                os.ftruncate(fd, max(0, os.fstat(fd).st_size - _FILL_SIZE))
             if self._fsync:
                 os.fsync(fd)
         finally:

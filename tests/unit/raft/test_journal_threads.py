@@ -140,10 +140,10 @@ def test_journal_directory_waits_for_preallocation(monkeypatch: pytest.MonkeyPat
     fill = Journal._fill_spare
     prepared: list[str] = []
 
-    def late(journal: Journal) -> None:
+    def late(journal: Journal, **options: bool) -> None:
         if threading.current_thread().name == SPARE_THREAD:
             assert goes_on.wait(WAIT_S)
-        fill(journal)
+        fill(journal, **options)
         prepared.append(threading.current_thread().name)
 
     monkeypatch.setattr(Journal, "_fill_spare", late)
