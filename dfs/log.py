@@ -2,11 +2,12 @@
 
 A value that contains special characters is quoted and escaped, so that a file name or a peer cannot forge a line or a
 field. IDs are printed in hex, and other byte strings only as their size. A traceback follows its event, with each line
-prefixed by `    | `.
+prefixed by `    | `. No call blocks on the output (dfs.log_output).
 """
 
 from __future__ import annotations
 
+import io
 import logging
 import os
 import re
@@ -14,14 +15,14 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Mapping
-from functools import lru_cache
-from logging.handlers import RotatingFileHandler
+from collections.abc import Callable, Mapping
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final
 
 from dfs.errors import ConfigError
 from dfs.ids import ID_SIZE
+from dfs.log_output import LineQueue, RotatedFile, write_all
 
 VALUE_SIZE_MAX = 1000  # longer values are truncated
 FILE_SIZE_MAX = 16 * 1024 * 1024  # bytes of a log file before it is rotated
@@ -35,6 +36,7 @@ _unexpected: Counter[str] = Counter()  # by event name, of which there is a fixe
 _unexpected_lock = threading.Lock()
 _PLAIN = re.compile(r"[A-Za-z0-9_./:+@,%*\[\]()<>-]+")
 _FIELDS_ATTRIBUTE = "dfs_fields"
+_FREQUENT: Final = "request"  # the event that is too frequent to wait for each line
 _PRIORITIES: Final = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 _ESCAPED_ALWAYS = frozenset('"\\')
 
@@ -98,28 +100,69 @@ def get_logger(name: str) -> Logger:
 
 def configure(role: str, node: str, level: str, file: Path | None) -> None:
     """Send this process's log to `file`, else `DFS_LOG_FILE`, else stderr. Files are rotated. Call it once."""
-    handler: logging.Handler
+    write: Callable[[bytes], None]
     if file is None and os.environ.get(FILE_VARIABLE):
         file = Path(os.environ[FILE_VARIABLE])
     formatter = LineFormatter(role, node)
     if file is None:
-        handler = logging.StreamHandler(sys.stderr)
-        formatter = _JournalFormatter(role, node)
+        write, formatter = _stderr_writer(), _JournalFormatter(role, node)
     else:
         try:
             file.parent.mkdir(parents=True, exist_ok=True)
-            handler = RotatingFileHandler(file, maxBytes=FILE_SIZE_MAX, backupCount=FILES_KEPT, encoding="utf-8")
+            write = RotatedFile(file, FILE_SIZE_MAX, FILES_KEPT).write
         except OSError as error:
             raise ConfigError(f"cannot write the log file {file}: {error.strerror or error}") from None
-    handler.setFormatter(formatter)
     root = logging.getLogger()
     for old in root.handlers[:]:
         root.removeHandler(old)
         old.close()
-    root.addHandler(handler)
+    root.addHandler(_QueuedHandler(write, formatter))
     root.setLevel(level.upper())
     logging.captureWarnings(capture=True)
-    logging.raiseExceptions = False  # a full log disk must not stop a daemon
+    logging.raiseExceptions = False  # the report of a failed line would block on stderr
+
+
+def flush() -> None:
+    """Write the lines that are still queued. Only a process that ends with `os._exit` needs to call this."""
+    for handler in logging.getLogger().handlers:
+        handler.flush()
+
+
+def _stderr_writer() -> Callable[[bytes], None]:
+    """Bypass the buffer of `sys.stderr`, because the interpreter cannot exit while a blocked thread has its lock."""
+    stream = sys.stderr
+    try:
+        return partial(write_all, stream.fileno())
+    except (AttributeError, OSError, ValueError):  # closed, or replaced by the program
+        return lambda data: print(data.decode(), end="", file=stream or io.StringIO())
+
+
+class _QueuedHandler(logging.Handler):
+    def __init__(self, write: Callable[[bytes], None], formatter: logging.Formatter) -> None:
+        super().__init__()
+        self.setFormatter(formatter)
+        self._queue = LineQueue(write, lambda count: self._own_line("log_lines_dropped", count=count))
+        os.register_at_fork(after_in_child=self._queue.reset)
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Unlike the base class, take no lock, so that one thread's wait delays no other."""
+        try:
+            line = self._line(record)
+        except Exception as error:  # noqa: BLE001 - a value that cannot be formatted must not fail its caller
+            line = self._own_line("log_line_failed", logger=record.name, reason=repr(error))
+        self._queue.add(line, waits=record.msg != _FREQUENT)
+        return True
+
+    def flush(self) -> None:
+        self._queue.flush()
+
+    def _line(self, record: logging.LogRecord) -> bytes:
+        return f"{self.format(record)}\n".encode(errors="backslashreplace")
+
+    def _own_line(self, event: str, **fields: object) -> bytes:
+        record = logging.LogRecord(__name__, logging.WARNING, "log.py", 0, event, (), None)
+        setattr(record, _FIELDS_ATTRIBUTE, fields)
+        return self._line(record)
 
 
 class LineFormatter(logging.Formatter):

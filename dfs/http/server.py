@@ -115,6 +115,7 @@ def _serve_in_this_process(
             on_ready(_url(options, listener))
             server.run([listener])
     log.info("stopped")
+    logs.flush()
     os._exit(0)  # as a worker does
 
 
@@ -216,6 +217,7 @@ def _work(
         threading.Thread(target=_follow_supervisor, args=(pipe, tls, server), daemon=True).start()
         pipe.send(None)
         server.run([listener])
+    logs.flush()
     os._exit(0)  # do not wait for handlers that outlasted the shutdown; they have committed nothing
 
 

@@ -1,7 +1,7 @@
 """The audit log: one JSON line for each change and each denial that this master has answered.
 
-A background thread writes the file, so a slow or full disk delays no request. docs/admin/security.md describes the
-format.
+A background thread writes the file, so a slow or full disk delays no request until the backlog has reached its limit.
+docs/admin/security.md describes the format.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import os
 import threading
 from collections import Counter, deque
 from datetime import UTC, datetime
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,6 +20,7 @@ import msgspec
 from dfs.clock import Clock
 from dfs.errors import AccessDenied, AuthenticationFailed, NoQuorum, NotLeader, Overloaded, SessionExpired, TokenInvalid
 from dfs.log import get_logger
+from dfs.log_output import rotate
 from dfs.master.state.tree.tails import named_paths
 from dfs.net import messages as m
 from dfs.net.security.access_key import KEY_ID_SIZE
@@ -31,7 +31,7 @@ from dfs.paths import INODE_MARK
 FILE_NAME: Final = "audit.jsonl"
 FILE_SIZE_MAX: Final = 64 * 1024 * 1024  # bytes before the file is rotated
 FILES_KEPT: Final = 8  # rotated files
-QUEUED_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes that wait for the disk; further lines are counted and dropped
+QUEUED_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes that wait for the disk, at which audited changes are refused
 FLUSH_EVERY_S: Final = 0.2
 DENIALS_PER_SECOND_MAX: Final = 100  # lines per key; further denials are counted
 UNAUTHENTICATED_PER_MINUTE_MAX: Final = 100  # lines for all such HTTP clients, who must not push out the history
@@ -53,16 +53,17 @@ class AuditFile:
         self.path = directory / FILE_NAME
         self._lines: deque[bytes] = deque()
         self._lock = threading.Lock()
-        self._queued_size = self._lost = 0
+        self._queued_size = 0
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
         self._is_failing = False
 
+    @property
+    def is_backlogged(self) -> bool:
+        return self._queued_size >= QUEUED_SIZE_MAX
+
     def write(self, line: bytes) -> None:
         with self._lock:
-            if self._queued_size >= QUEUED_SIZE_MAX:
-                self._lost += 1
-                return
             self._lines.append(line)
             self._queued_size += len(line)
         if self._thread is None:
@@ -83,12 +84,12 @@ class AuditFile:
     def flush(self) -> None:
         """Append the queued lines. If that fails, they stay queued."""
         with self._lock:
-            lines, lost = list(self._lines), self._lost
+            lines = list(self._lines)
         if not lines:
             return
         data = b"".join(lines)
         try:
-            self._append(data + (_ENCODER.encode({"outcome": "lost", "count": lost}) + b"\n" if lost else b""))
+            self._append(data)
         except OSError as error:
             if not self._is_failing:
                 log.error("audit_log_not_written", path=self.path, reason=error.strerror)
@@ -99,12 +100,11 @@ class AuditFile:
             for _ in lines:
                 self._lines.popleft()
             self._queued_size -= len(data)
-            self._lost -= lost
 
     def _append(self, data: bytes) -> None:
         with contextlib.suppress(FileNotFoundError):
             if self.path.stat().st_size >= FILE_SIZE_MAX:
-                self._rotate()
+                rotate(self.path, FILES_KEPT)
         fd = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             size, rest = os.fstat(fd).st_size, memoryview(data)
@@ -117,12 +117,6 @@ class AuditFile:
         finally:
             os.close(fd)
 
-    def _rotate(self) -> None:
-        names = [self.path, *(self.path.with_name(f"{FILE_NAME}.{number}") for number in range(1, FILES_KEPT + 1))]
-        for newer, older in reversed(list(pairwise(names))):
-            with contextlib.suppress(FileNotFoundError):
-                newer.replace(older)
-
 
 class AuditLog:
     """Formats audit records and limits the rate of denials. Not thread-safe."""
@@ -133,6 +127,12 @@ class AuditLog:
         self._second = 0
         self._denials: Counter[tuple[Caller, str | None]] = Counter()  # in the current second, by key and key name
         self._minute = self._unauthenticated = self._unauthenticated_omitted = 0  # lines of the current minute
+
+    def backlog_error(self) -> Overloaded | None:
+        """Return the refusal of a change if too many lines wait for the disk. No change may happen without its line."""
+        if self._file is None or not self._file.is_backlogged:
+            return None
+        return Overloaded(f"the leader cannot write its audit log {FILE_NAME}; check its data_dir and its log")
 
     def record(
         self,
@@ -199,6 +199,8 @@ class AuditLog:
     def _admit_denial(self, caller: Caller, name: str | None) -> bool:
         """Count a denial, and return whether it gets a line."""
         self.flush_denials()
+        if self.backlog_error():  # a denial cannot be refused, so it is only counted
+            self._denials[caller, name] = max(self._denials[caller, name], DENIALS_PER_SECOND_MAX)
         self._denials[caller, name] += 1
         return self._denials[caller, name] <= DENIALS_PER_SECOND_MAX
 

@@ -175,6 +175,9 @@ class AccessControl:
         if context.caller.is_node:
             if not _is_audited(request):
                 return self._dispatch(request, context)
+            # An administrator must still be able to move the leadership.
+            if isinstance(request, m.Mutation) and (backlog := self._audit.backlog_error()):
+                return _answered(m.ErrorReply.of(backlog))
             self._expect(request)
             answer = self._dispatch(request, context)
             return finished_by(answer, lambda reply: self._audited(request, context, self._explained(request, reply)))
@@ -192,9 +195,8 @@ class AccessControl:
             key = self.valid_key(caller)
             admitted = self._admit(key, caller, request)
         except DfsError as error:
-            refusal, refused = m.ErrorReply.of(error), DirectFuture()
-            refused.set_result(self._audited(request, context, refusal if key is None else redacted(key, refusal)))
-            return refused
+            refusal = m.ErrorReply.of(error)
+            return _answered(self._audited(request, context, refusal if key is None else redacted(key, refusal)))
 
         def finish(reply: m.Message) -> m.Message:
             self._in_progress[key.key_id] -= 1
@@ -219,6 +221,8 @@ class AccessControl:
         if not isinstance(request, m.Mutation) or request.call.sequence > 1:  # a first call creates its session
             check_request(key, request)
         self._check_state(request)
+        if (backlog := self._audit.backlog_error()) and _is_audited(request):
+            raise backlog
         request = self._grants.admit(caller, request)
         self._limits.admit(key, request)
         if getattr(request, "stale_ms", 0) > KEY_STALE_MAX_MS:
@@ -278,6 +282,12 @@ class AccessControl:
     ) -> None:
         key = self._state.parts.keys.get(caller.key_id)
         self._audit.record(caller, None if key is None else key.name, peer, request, reply, origin)
+
+
+def _answered(reply: m.Message) -> Awaitable[m.Message]:
+    future = DirectFuture()
+    future.set_result(reply)
+    return future
 
 
 def _is_audited(request: m.Message) -> bool:

@@ -434,7 +434,7 @@ def test_audit_file_is_private_rotates_and_survives_a_failing_disk(tmp_path: Pat
     file.close()
     directory.mkdir()
     file.flush()
-    assert file.path.read_bytes() == b'1\n2\n{"outcome":"lost","count":1}\n'
+    assert file.path.read_bytes() == b"1\n2\n3\n"
     for line in (b"4\n", b"5\n", b"6\n"):
         file.write(line)
         file.flush()
