@@ -85,7 +85,7 @@ def deleted_below_text(client: DfsClient, path: str) -> str:
     if client.exists(path) or not (below := entries_below(path, client.list_trash())):
         return ""
     entries = output.count_text(len(below), "trash entry", "trash entries")
-    return f"`dfs undelete {shell_quote(path)}` restores {entries} from below it"
+    return f"`dfs undelete --below {shell_quote(path)}` restores {entries} from below it"
 
 
 def no_snapshot_text(client: DfsClient) -> str:

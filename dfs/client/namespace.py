@@ -241,14 +241,21 @@ class NamespaceCalls(LockCalls, TreeCalls):
     # --- trash --------------------------------------------------------------------------------------------
 
     def undelete(
-        self, path: AnyPath, *, trash_id: int = 0, on_entry: Callable[[TrashEntry], None] | None = None
+        self,
+        path: AnyPath,
+        *,
+        trash_id: int = 0,
+        on_entry: Callable[[TrashEntry], None] | None = None,
+        below: bool | None = None,
     ) -> FileStatus:
         """Restore the entry deleted from `path`, by default the newest; raise `NotFound` or `AlreadyExists`.
 
-        If `path` has no entry, or is a directory below which entries were deleted after it, restore instead the newest
-        entry of each missing path below it, one at a time, and call `on_entry` after each.
+        If `path` has no entry or exists again, restore instead the newest entry of each missing path below it, one at
+        a time, and call `on_entry` after each. With `below`, also prefer those entries to an older one of `path`.
+        `below` is true by default if there is an `on_entry`.
         """
-        return undelete(paths.normalise(path), trash_id, self._undelete_entry, self._trash_since, self.stat, on_entry)
+        path = paths.normalise(path)
+        return undelete(path, trash_id, self._undelete_entry, self._trash_since, self.stat, on_entry, below=below)
 
     def _trash_since(self, path: str) -> Iterable[TrashEntry]:
         """Return the trash from the newest entry of `path` on, or nothing if that entry is a file."""

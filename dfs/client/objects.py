@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from stat import S_ISDIR, S_ISREG
-from typing import Final, TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
@@ -43,6 +43,7 @@ from dfs.net.parts import FileFailure, FileStatus, NewAttributes
 __all__ = ["ABSENT", "FileRange", "KeyPage", "ObjectTree"]
 
 T = TypeVar("T", bound=m.Message)
+_Test: TypeAlias = Callable[[str, str, FileStatus], bool]
 SEALS_MAX: Final = 8  # concurrent requests to seal the files of a listing
 SEAL_WAIT_S: Final = 10.0  # per page of a listing; well below the read timeout of S3 clients
 
@@ -89,22 +90,29 @@ class ObjectTree:
         return path
 
     def stat(self, key: str) -> FileStatus:
-        """Return the status of a key, which ends with a slash if it is a directory; raise `NotFound`."""
-        reply = self._stat(key, self._core.stale_ms)
+        """Return the status of a file, or of a directory if the key ends with a slash; raise `NotFound`."""
+        return self._status(key, _is_entry)
+
+    def head(self, key: str) -> FileStatus:
+        """Like `stat`, but find a directory only if `list_keys` shows it as a key, as HeadObject does in S3."""
+        return self._status(key, _is_object)
+
+    def _status(self, key: str, accepts: _Test) -> FileStatus:
+        reply = self._stat(key, self._core.stale_ms, accepts)
         if not reply.is_open:
             return reply.status
         path = reply.status.path
         for tail in self._core.ask(m.Locate(path, 0, takes_inline=True, knows_holes=True), m.LocateReply).tail:
             self._core.ask(m.CloseTail(path, tail.handle), m.Done)
-        return self._stat(key, 0).status
+        return self._stat(key, 0, accepts).status
 
-    def _stat(self, key: str, stale_ms: int) -> m.StatReply:
+    def _stat(self, key: str, stale_ms: int, accepts: _Test) -> m.StatReply:
         path = self.path_of(key)
         try:
             reply = self._look(m.Stat(path, stale_ms, is_itself=True), m.StatReply)
         except (NotADirectory, LinkLoop):
             raise _missing(path) from None
-        if not _is_object(key, path, reply.status):
+        if not accepts(key, path, reply.status):
             raise _missing(path)
         return reply
 
@@ -284,7 +292,7 @@ class ObjectTree:
 
 
 async def try_stat(client: NamespaceCalls, root: str, key: str) -> FileStatus | None:
-    """`ObjectTree.stat` for an event loop. Return None unless one request settles it; then call that method."""
+    """`ObjectTree.head` for an event loop. Return None unless one request settles it; then call that method."""
     core = core_of(client)
     if not core.knows_feature_level(LEVEL_OBJECTS):
         return None
@@ -308,14 +316,17 @@ async def try_open(client: NamespaceCalls, root: str, key: str) -> DfsFile | Non
     return core.download.assume(path, reply.status, located_in(reply), retain=True)
 
 
+def _is_entry(key: str, path: str, status: FileStatus) -> bool:
+    """Whether a lookup of `path` has found the key's file or directory. After a symbolic link, it has not."""
+    return status.path == path and (S_ISDIR if key.endswith("/") else S_ISREG)(status.mode)
+
+
 def _is_object(key: str, path: str, status: FileStatus) -> bool:
-    """Whether the entry that a lookup of `path` has found is the key's object. After a symbolic link, it is not."""
-    if status.path != path:
-        return False
+    """Like `_is_entry`, for the keys that a listing has."""
     if not key.endswith("/"):
-        return S_ISREG(status.mode)
+        return status.path == path and S_ISREG(status.mode)
     is_empty = not status.file_count and not status.directory_count
-    return S_ISDIR(status.mode) and is_directory_key(status.xattrs, is_empty=is_empty)
+    return _is_entry(key, path, status) and is_directory_key(status.xattrs, is_empty=is_empty)
 
 
 def _relative(start: str | None, above: str) -> str | None:

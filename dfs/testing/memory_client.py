@@ -412,10 +412,17 @@ class MemoryClient(MemoryPacking):
     # --- trash --------------------------------------------------------------------------------------------
 
     def undelete(
-        self, path: str, *, trash_id: int = 0, on_entry: Callable[[TrashEntry], None] | None = None
+        self,
+        path: str,
+        *,
+        trash_id: int = 0,
+        on_entry: Callable[[TrashEntry], None] | None = None,
+        below: bool | None = None,
     ) -> FileStatus:
         path = paths.normalise(path)
-        return undelete(path, trash_id, self._undelete_entry, lambda _: self.list_trash(), self.stat, on_entry)
+        return undelete(
+            path, trash_id, self._undelete_entry, lambda _: self.list_trash(), self.stat, on_entry, below=below
+        )
 
     def _undelete_entry(self, path: str, trash_id: int) -> FileStatus:
         with self._lock:

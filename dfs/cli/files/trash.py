@@ -24,14 +24,16 @@ from dfs.net.parts import TrashEntry
 @click.option(
     "--id", "trash_id", type=Count(1), metavar="N", help="Restore entry N of `dfs trash ls` instead of the newest."
 )
+@click.option("--below", is_flag=True, help="Prefer what was deleted below a directory to an older entry of its own.")
 @json_option
 @pass_cli
-def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | None, as_json: bool) -> None:
+def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | None, below: bool, as_json: bool) -> None:
     """Restore the most recently deleted version of PATHS from the trash.
 
-    S3 clients and `rm -r` on a mount delete one file at a time. For such a directory, restore everything that was
-    deleted below it since it was last deleted as a whole, however long ago, unless its path exists again. The trash has
-    only the files then: missing directories are created as by `dfs mkdir`, without their former mode, owner and ACL.
+    S3 clients and `rm -r` on a mount delete one file at a time. If a directory has no entry of its own or exists again,
+    or with --below, restore everything that was deleted below it since it was last deleted as a whole, however long
+    ago, unless its path exists again. The trash has only the files then: missing directories are created as by
+    `dfs mkdir`, without their former mode, owner and ACL.
 
     If only a snapshot has a path, the error gives the command that restores it from there.
     """
@@ -39,19 +41,21 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
         raise click.UsageError("specify the path to restore, as listed by `dfs trash`")
     if trash_id is not None and len(typed_paths) > 1:
         raise click.UsageError("--id requires exactly one path")
+    if trash_id is not None and below:
+        raise click.UsageError("--id selects one entry, so it cannot be combined with --below")
     failures = cli.failures()
     restored: list[dict[str, Any]] = []
     for typed in typed_paths:
         with failures.catch():
             path = cli.resolve(typed)
-            below: list[TrashEntry] = []
+            entries: list[TrashEntry] = []
             try:
-                status = cli.client.undelete(path, trash_id=trash_id or 0, on_entry=below.append)
+                status = cli.client.undelete(path, trash_id=trash_id or 0, on_entry=entries.append, below=below)
             except NotFound as error:
                 raise NotFound(f"{error}{recovery_hint(cli.client, path)}") from error
             restored.append(output.file_json(status, status.path))
             if not as_json:
-                output.line(_restored_text(status.path, len(below)))
+                output.line(_restored_text(status.path, len(entries)))
     if as_json:
         output.print_json(restored)
     failures.finish()

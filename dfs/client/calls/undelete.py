@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from dfs.errors import AccessDenied, AlreadyExists, DfsError, NotADirectory
+from dfs.errors import AccessDenied, AlreadyExists, DfsError, NotADirectory, NotFound
 from dfs.net.parts import FileStatus, Kind, TrashEntry
 from dfs.paths import is_below, shown
 
@@ -16,17 +16,41 @@ def undelete(
     candidates: Callable[[str], Iterable[TrashEntry]],
     stat: Callable[[str], FileStatus],
     on_entry: Callable[[TrashEntry], None] | None,
+    *,
+    below: bool | None,
 ) -> FileStatus:
-    """Restore the entries that were deleted below `path` since its own deletion or, if there are none, its own entry.
+    """Restore the entry of `path` or, if it has none or exists again, the entries that were deleted below it.
 
+    With `below`, which by default is whether there is an `on_entry`, those entries come first if they are the newer.
     `restore` restores one entry. `candidates` lists the trash, and may omit what precedes the newest entry of a path.
     """
-    try:
-        entries = [] if trash_id else entries_below(path, candidates(path))
-    except AccessDenied:  # an access key without the list right
-        entries = []
-    if not entries:
+    if trash_id:
         return restore(path, trash_id)
+    if below or (below is None and on_entry is not None):
+        entries = _visible_below(path, candidates)
+        return _restore_all(path, entries, restore, stat, on_entry) if entries else restore(path, 0)
+    try:
+        return restore(path, 0)
+    except (NotFound, AlreadyExists, AccessDenied):  # the last for the directory of an access key
+        if not (entries := _visible_below(path, candidates)):
+            raise
+    return _restore_all(path, entries, restore, stat, on_entry)
+
+
+def _visible_below(path: str, candidates: Callable[[str], Iterable[TrashEntry]]) -> list[TrashEntry]:
+    try:
+        return entries_below(path, candidates(path))
+    except AccessDenied:  # an access key without the list right
+        return []
+
+
+def _restore_all(
+    path: str,
+    entries: list[TrashEntry],
+    restore: Callable[[str, int], FileStatus],
+    stat: Callable[[str], FileStatus],
+    on_entry: Callable[[TrashEntry], None] | None,
+) -> FileStatus:
     restored_count = 0
     for entry in entries:
         try:

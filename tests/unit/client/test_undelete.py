@@ -44,10 +44,23 @@ def test_the_newest_version_of_each_missing_path_is_restored(client):
         client.undelete("/d")
 
 
-def test_later_deletes_below_a_directory_take_precedence_over_its_own_entry(client):
+def delete_whole_and_then_by_file(client):
     client.put(io.BytesIO(b"1"), "/d/f", parents=True)
     client.delete("/d", recursive=True)
     put_and_delete(client, "/d/f", b"22")
+
+
+@pytest.mark.parametrize(("exists", "below", "size"), [(False, None, 1), (False, True, 2), (True, None, 2)])
+def test_a_directory_means_its_own_entry_if_that_can_be_restored(client, exists, below, size):
+    delete_whole_and_then_by_file(client)
+    if not exists:
+        client.remove_directory("/d")
+    client.undelete("/d", below=below)
+    assert sizes(client) == {"/d/f": size}
+
+
+def test_with_on_entry_later_deletes_below_a_directory_take_precedence_over_its_own_entry(client):
+    delete_whole_and_then_by_file(client)
     client.remove_directory("/d")
     restored = []
     client.undelete("/d", on_entry=restored.append)
@@ -93,7 +106,7 @@ def test_an_access_key_restores_the_entries_of_its_own_directory():
             raise AccessDenied("a key cannot remove, rename or replace its own directory")
         restored.append(trash_id)
 
-    undelete("/team", 0, restore, lambda _: [TrashEntry(7, "/team/f", Kind.FILE, 1, 0, 1)], str, None)
+    undelete("/team", 0, restore, lambda _: [TrashEntry(7, "/team/f", Kind.FILE, 1, 0, 1)], str, None, below=None)
     assert restored == [7]
 
 

@@ -169,10 +169,11 @@ def test_listings_and_lookups_agree_on_which_directories_are_keys(master, monkey
     prefixes = [(f"{name}/", "prefix") for name in ("implicit", "marked", "mixed", "outer")]
     assert listed(master, delimiter="/") == listed(master, delimiter="/", limit=1) == prefixes
     for key in ("marked/", "outer/empty/"):
-        assert tree_of(master).stat(key).path == f"/b/{key[:-1]}"
+        assert tree_of(master).head(key).path == f"/b/{key[:-1]}"
     for key in ("implicit/", "left/", "links/", "mixed/", "outer/"):
         with pytest.raises(errors.NotFound):
-            tree_of(master).stat(key)
+            tree_of(master).head(key)
+        assert tree_of(master).stat(key).path == f"/b/{key[:-1]}"
 
 
 def test_a_directory_that_is_no_key_can_be_put_without_overwrite(master):
