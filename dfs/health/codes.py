@@ -141,6 +141,7 @@ class Code(enum.Enum):
     SECRET_EDITED = "secret_edited", "secret", _WARN, _NONE
     KEY_UNUSABLE = "key_unusable", "key", _FAIL, _NONE
     BUCKET_SETTING_INACTIVE = "bucket_setting_inactive", "s3", _WARN, _NONE
+    BUCKET_PUBLICLY_WRITABLE = "bucket_publicly_writable", "s3", _WARN, _NONE
 
     # the local machine
     DIRECTORY_UNUSABLE = "directory_unusable", "disk", _FAIL, _NONE

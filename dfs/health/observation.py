@@ -57,6 +57,7 @@ class BucketSetting:
     kind: str
     key: KeyRecord | None
     now_ms: int  # the time by which the masters expire keys
+    allows_writes: bool = False  # the policy lets everyone write or delete objects
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from dfs.http.messages import Request
 from dfs.s3.accounts import Account, Accounts, KeyRefused
 from dfs.s3.bucket_settings import BucketSettings
 from dfs.s3.context import Context, Settings
-from dfs.s3.handlers.policies import check_canned_acl
+from dfs.s3.foreign_apis import check_is_s3
 from dfs.s3.operations import Operation, check_headers, select_operation
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.form import read_form
@@ -54,6 +54,7 @@ class Admission:
     def route(self, trace: Trace) -> S3Request:
         """Parse a request. If it has an origin, look up the CORS rules now, so that any response can use them."""
         request = self.parse(trace)
+        check_is_s3(request)
         if not (is_signed(request) or is_form(request)):  # a form has its signature in its body
             trace.http.claim(ANONYMOUS)
         if "origin" in request.headers and request.bucket:
@@ -78,8 +79,7 @@ class Admission:
         self._virtual_hosts.check(request)
         operation = select_operation(request)
         trace.operation = operation.name
-        if operation.name in _STORING and not trace.http.has_length:
-            raise S3Error("MissingContentLength", "The request needs a Content-Length header.")
+        _require_length(trace)
         return operation, self._context(trace, request, account, signature)
 
     def _admit_form(self, trace: Trace, request: S3Request) -> tuple[Operation, Context]:
@@ -107,12 +107,12 @@ class Admission:
 
     def _context(self, trace: Trace, request: S3Request, account: Account, signature: Signature) -> Context:
         trace.payload = Payload(request.headers, request.body, signature.chunk_signer(account.secret))
-        context = Context(request, account, trace.payload, self._settings, self._buckets, self._public)
-        check_canned_acl(context)
-        return context
+        return Context(request, account, trace.payload, self._settings, self._buckets, self._public)
 
     def _admit_anonymous(self, trace: Trace, request: S3Request) -> tuple[Operation, Context]:
-        trace.is_anonymous = True
+        trace.is_anonymous, is_read = True, request.method in ("GET", "HEAD")
+        if not is_read:
+            adopt_query_headers(request)
         try:
             operation = select_operation(request)
         except S3Error:
@@ -120,8 +120,14 @@ class Admission:
         trace.operation = operation.name
         account = self._public.authorize(request, operation.name)
         self._virtual_hosts.check(request)
-        empty = Payload({}, iter(()), ChunkSigner(b"", "", ""))  # no anonymous operation reads a body
-        return operation, Context(request, account, empty, self._settings, self._buckets, self._public, True)
+        _require_length(trace)
+        trace.payload = Payload({} if is_read else request.headers, request.body, ChunkSigner(b"", "", ""))
+        return operation, Context(request, account, trace.payload, self._settings, self._buckets, self._public, True)
+
+
+def _require_length(trace: Trace) -> None:
+    if trace.operation in _STORING and not trace.http.has_length:
+        raise S3Error("MissingContentLength", "The request needs a Content-Length header.")
 
 
 def arrival_s(http: Request) -> float:

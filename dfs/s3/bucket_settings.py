@@ -21,9 +21,11 @@ from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.errors import InvalidName, LinkLoop, NoAttribute, NotADirectory, NotFound
 from dfs.http.messages import require_thread
+from dfs.net.messages import KeyRecord, KeyRights
 from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 
 SettingKind: TypeAlias = Literal["policy", "cors", "lifecycle", "tagging"]
+OWNER_RIGHTS: Final = KeyRights.READ | KeyRights.LIST | KeyRights.WRITE
 CACHE_AGE_MAX_S: Final = 1.0
 CACHED_MAX: Final = 1024  # buckets per worker
 _KINDS: Final[Mapping[str, SettingKind]] = {BUCKET_XATTRS + kind: kind for kind in get_args(SettingKind)}
@@ -46,6 +48,11 @@ SettingTable: TypeAlias = Mapping[SettingKind, Setting]
 def bucket_status(node: DfsClient, path: str) -> FileStatus:
     """Return the current status of a bucket's directory with its extended attributes, without following a link."""
     return core_of(node).entry(path, with_xattrs=True)
+
+
+def may_configure(key: KeyRecord, bucket: str) -> bool:
+    """Whether an access key may change the settings of the bucket at this path."""
+    return paths.is_below(bucket, key.root) and key.rights & OWNER_RIGHTS == OWNER_RIGHTS
 
 
 def settings_of(status: FileStatus) -> SettingTable:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
@@ -13,18 +12,15 @@ from dfs.client.namespace import core_of
 from dfs.client.objects import ObjectTree
 from dfs.errors import Conflict, LimitExceeded, LinkLoop, NotADirectory, NotFound
 from dfs.feature_level import LEVEL_BUCKET_SETTINGS
-from dfs.net.messages import KeyRights
 from dfs.net.parts import FileStatus, Kind
 from dfs.s3.accounts import Account
-from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind
+from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind, may_configure
 from dfs.s3.credentials import Credential
 from dfs.s3.protocol.documents import element, fields
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.payload import Payload
 from dfs.s3.protocol.request import S3Request
 from dfs.s3.public_access import PublicAccess
-
-OWNER_RIGHTS: Final = KeyRights.READ | KeyRights.LIST | KeyRights.WRITE
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +60,7 @@ class Context:
     def find(self) -> FileStatus | None:
         """Return the status of the request's object, or None if there is none."""
         try:
-            return self.bucket.stat(self.request.key)
+            return self.bucket.head(self.request.key)
         except NotFound:
             return None
 
@@ -123,7 +119,7 @@ class Context:
     @contextmanager
     def _changing_settings(self) -> Iterator[None]:
         """Authorize a change. The gateway makes it with the cluster secret, so the masters do not check the rights."""
-        if not self._covers_bucket or self.account.record.rights & OWNER_RIGHTS != OWNER_RIGHTS:
+        if not may_configure(self.account.record, self.bucket.root):
             raise S3Error(
                 "AccessDenied",
                 "Changing a bucket's settings needs the rights read, list and write on the whole bucket.",

@@ -10,7 +10,7 @@ import re
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -18,10 +18,11 @@ from typing import Final
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.calls.startup import once_accepted
+from dfs.client.keys import parse_rights
 from dfs.config import decode_text
 from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, NotFound
 from dfs.log import get_logger
-from dfs.net.messages import KeyRecord, KeyState
+from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.security.access_key import KEY_ID_SIZE
 
 REVOKED_SUFFIX: Final = "-revoked"  # of a revoked key whose own name another key has
@@ -34,18 +35,24 @@ SECRET_SIZE_MAX: Final = 256
 _ID: Final = re.compile(r"[!-+\--~]+")  # a comma or a space would end the ID in an Authorization header
 _SECTION: Final = re.compile(r"\[([^\]]+)\]\s*(#.*)?")
 _SETTINGS: Final = ("access_key_id", "secret_access_key")
+_KEY_SETTINGS: Final = ("rights", "path")  # as in `dfs key create`
 
 log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """An ID and a secret from the place `source`. `key` is the name or ID of an access key, or "" to create one."""
+    """An ID and a secret from the place `source`. `key` is the name or ID of an access key, or "" to create one.
+
+    With `rights`, a missing `key` is created for the directory `path`, by default the gateway's root.
+    """
 
     source: str
     access_key_id: str
     secret: str = field(repr=False)
     key: str = field(default="", repr=False)
+    rights: int = 0  # KeyRights
+    path: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,8 +93,11 @@ def parse_credentials(data: bytes, file: str) -> list[Choice]:
         name = name.strip().lower().removeprefix("aws_")
         if section := _SECTION.fullmatch(line):
             sections.append((source, section[1].strip() or section[1], {}))
-        elif not has_value or name not in _SETTINGS:
-            raise ConfigError(f"{source}: expected `[KEY]`, `access_key_id = ID` or `secret_access_key = SECRET`")
+        elif not has_value or name not in (*_SETTINGS, *_KEY_SETTINGS):
+            raise ConfigError(
+                f"{source}: expected `[KEY]`, `access_key_id = ID`, `secret_access_key = SECRET`, `rights = RIGHTS` or "
+                "`path = DIRECTORY`"
+            )
         elif not sections:
             raise ConfigError(f"{source}: a line `[KEY]` with the name of an access key must come first")
         elif name in sections[-1][2]:
@@ -98,7 +108,21 @@ def parse_credentials(data: bytes, file: str) -> list[Choice]:
             sections[-1][2][name] = value
     if not sections:
         raise ConfigError(f"{file}: contains no credentials")
-    return [_checked(source, values, _SETTINGS, key) for source, key, values in sections]
+    return [_with_key_settings(_checked(source, values, _SETTINGS, key), values) for source, key, values in sections]
+
+
+def _with_key_settings(choice: Choice, values: Mapping[str, str]) -> Choice:
+    if values.keys().isdisjoint(_KEY_SETTINGS):
+        return choice
+    path = values.get("path", "").strip()
+    if "path" in values and (not path.startswith("/") or "\0" in path):
+        raise ConfigError(f"{choice.source}: path must be an absolute directory of the cluster, such as /photos")
+    try:
+        rights = parse_rights(values.get("rights", "").strip())
+    except InvalidArgument:
+        raise ConfigError(f"{choice.source}: rights must be a list of read, list, append and write") from None
+    rights |= KeyRights.APPEND if rights & KeyRights.WRITE else 0
+    return replace(choice, rights=int(rights), path=path and paths.normalise(path))
 
 
 def _read(file: Path) -> bytes:
@@ -144,7 +168,10 @@ def bind(node: DfsClient, root: str, choices: Sequence[Choice]) -> tuple[Credent
     """
     keys, now_ms, credentials = node.keys.list(), node.keys.now_ms(), list[Credential]()
     for choice in choices:
-        key = named_key(choice, keys) if choice.key else _own_key(node, root, choice)
+        if choice.rights:
+            key = _described_key(node, root, choice)
+        else:
+            key = named_key(choice, keys) if choice.key else _own_key(node, root, choice)
         if (status := key.status(now_ms)) == "active":
             log.info("credentials_loaded", source=choice.source, key=key.name, directory=key.root)
         else:
@@ -159,8 +186,38 @@ def named_key(choice: Choice, keys: Sequence[KeyRecord]) -> KeyRecord:
     found = [key for key in keys if key.key_id.hex() == choice.key.lower()]
     found = found or [key for key in keys if key.name == choice.key]
     if not found:
-        raise ConfigError(f"{choice.source}: no access key has this name or ID; create it with `dfs key create`")
+        raise ConfigError(
+            f"{choice.source}: no access key has this name or ID; create it with `dfs key create`, or add a line such "
+            "as `rights = read,list,write` to the section, and optionally `path = /BUCKET`"
+        )
     return min(found, key=lambda key: (key.state is not KeyState.REVOKED, key.created_ms))
+
+
+def _described_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
+    """Return the key of a section that has `rights`, and create it if it never existed.
+
+    Its ID is derived from its name, so concurrent gateways create one key, and none creates a revoked key again.
+    """
+    path, key_id = choice.path or root, hashlib.sha256(f"dfs s3 key {choice.key}".encode()).digest()[:KEY_ID_SIZE]
+    if not paths.overlap(path, root):
+        raise ConfigError(f"{choice.source}: path is outside of {paths.shown(root)}, where the buckets are")
+
+    def exists() -> bool:
+        return any(choice.key in (key.name, key.key_id.hex()) or key.key_id == key_id for key in node.keys.list())
+
+    if not exists():
+        with suppress(AlreadyExists, InvalidArgument):  # another gateway was faster, or the name is invalid
+            once_accepted(partial(node.keys.create, choice.key, path, KeyRights(choice.rights).names, key_id=key_id))
+        if not exists():
+            raise ConfigError(f"{choice.source}: the text in brackets is not a valid name of an access key")
+    key = named_key(choice, node.keys.list())
+    if key.state is not KeyState.REVOKED and (key.rights, key.root) != (choice.rights, path):
+        raise ConfigError(
+            f"{choice.source}: the access key {key.name!r} already exists with the rights "
+            f"{','.join(KeyRights(key.rights).names)} on {paths.shown(key.root)}, which cannot be changed; put a "
+            "new name in the brackets, and revoke the old key"
+        )
+    return key
 
 
 def find_key(node: DfsClient, choice: Choice) -> KeyRecord:
@@ -220,6 +277,8 @@ def _remedy(choice: Choice, key: KeyRecord) -> str:
         return f"enable the key with `dfs key enable {key.name}`"
     if key.state is not KeyState.REVOKED:
         return f"enable the key with `dfs key rotate {key.name}`"
+    if choice.rights:
+        return "remove the section, or put a new name in its brackets"
     if choice.key:
         return "remove the section, or put the ID of a new key in its brackets"
     return f"choose another {ID_VARIABLE}, or give this one to a new key with --credentials"

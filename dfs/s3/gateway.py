@@ -16,6 +16,7 @@ from dfs.log import get_logger
 from dfs.s3.admission import Admission
 from dfs.s3.bucket_settings import BucketSettings
 from dfs.s3.context import Settings
+from dfs.s3.foreign_apis import ForeignRequest
 from dfs.s3.handlers import cors, reads
 from dfs.s3.health import Health
 from dfs.s3.metrics import Counters
@@ -99,6 +100,8 @@ class Gateway:
             if not trace.is_anonymous:
                 raise
         self._admission.accounts.invalidate()
+        if trace.http.method not in ("GET", "HEAD"):  # its body may have been read
+            raise S3Error("ServiceUnavailable", "The access key of the bucket policy has changed; try again.")
         return self._run(trace)
 
     def _run(self, trace: Trace) -> Response:
@@ -121,7 +124,9 @@ class Gateway:
         trace.error = error.code
         if error.code in _DENIALS:
             self._denials.add(trace.http, trace.denial(self._settings.root, error.message))
-        return error_document(error, trace.http.id)
+        return (
+            error.response(trace.http.id) if isinstance(error, ForeignRequest) else error_document(error, trace.http.id)
+        )
 
     def _traced(self, trace: Trace, pieces: Generator[bytes, None, None]) -> Generator[bytes, None, None]:
         """Record the error that cuts a download short, such as the revocation of its key."""
@@ -150,9 +155,7 @@ def _as_s3_error(error: S3Error | DfsError | BodyIncomplete, trace: Trace) -> S3
         return error
     if isinstance(error, BodyIncomplete):
         return S3Error("RequestTimeout", f"Nothing was stored: {error}.")
-    translated = from_dfs(error)
+    translated = from_dfs(error, is_anonymous=trace.is_anonymous)
     if translated.status >= 500:
         log.warning("request_unavailable", operation=trace.operation, request_id=trace.http.id, reason=error.message)
-    if trace.is_anonymous:  # the library's message names paths, access keys and servers
-        return S3Error(translated.code, "The cluster has refused the request, or is unavailable.")
     return translated

@@ -152,7 +152,7 @@ _IMPLEMENTED: Final = frozenset(  # exceptions to these prefixes
 )
 _RANGE_FROM_START: Final = re.compile(r"bytes 0-(-1|[0-9]{1,18})/([0-9]{1,18})")
 _DEFAULT_VALUES: Final = {  # values, in lower case, that ask for nothing new; an empty value never does
-    "x-amz-acl": ("private", "bucket-owner-read", "bucket-owner-full-control", "public-read"),  # see check_canned_acl
+    "x-amz-acl": ("private", "bucket-owner-read", "bucket-owner-full-control", "public-read"),  # none grants anything
     "x-amz-bucket-namespace": ("global",),
     "x-amz-bucket-object-lock-enabled": ("false",),
     "x-amz-object-lock-legal-hold": ("off",),

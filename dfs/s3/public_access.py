@@ -13,15 +13,10 @@ from dfs.errors import NotFound
 from dfs.http.messages import require_thread
 from dfs.s3.accounts import Account, Accounts
 from dfs.s3.bucket_settings import BucketSettings, SettingTable
-from dfs.s3.protocol.bucket_policy import (
-    GET_BUCKET_LOCATION,
-    GET_OBJECT,
-    GET_OBJECT_VERSION,
-    LIST_BUCKET,
-    stored_policy,
-)
+from dfs.s3.protocol import bucket_policy as actions
+from dfs.s3.protocol.bucket_policy import GET_OBJECT, GET_OBJECT_VERSION, LIST_BUCKET, stored_policy
 from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.request import S3Request
+from dfs.s3.protocol.request import S3Request, parse_copy_source
 
 _ACTIONS: Final = {  # the operations that can be anonymous, and the action that each needs
     "GetObject": GET_OBJECT,
@@ -29,7 +24,18 @@ _ACTIONS: Final = {  # the operations that can be anonymous, and the action that
     "HeadBucket": LIST_BUCKET,
     "ListObjects": LIST_BUCKET,
     "ListObjectsV2": LIST_BUCKET,
-    "GetBucketLocation": GET_BUCKET_LOCATION,
+    "GetBucketLocation": actions.GET_BUCKET_LOCATION,
+    "PutObject": actions.PUT_OBJECT,
+    "CopyObject": actions.PUT_OBJECT,
+    "CreateMultipartUpload": actions.PUT_OBJECT,
+    "UploadPart": actions.PUT_OBJECT,
+    "UploadPartCopy": actions.PUT_OBJECT,
+    "CompleteMultipartUpload": actions.PUT_OBJECT,
+    "AbortMultipartUpload": actions.ABORT_UPLOAD,
+    "ListParts": actions.LIST_PARTS,
+    "ListMultipartUploads": actions.LIST_UPLOADS,
+    "DeleteObject": actions.DELETE_OBJECT,
+    "DeleteObjects": actions.DELETE_OBJECT,
 }
 
 
@@ -45,15 +51,27 @@ class PublicAccess:
         if action == GET_OBJECT and "versionId" in request.query:
             action = GET_OBJECT_VERSION
         name = request.query.get("prefix", "") if operation.startswith("ListObjects") else request.key
-        account = self._grantor(request.bucket, action, name) if action else None
+        if operation == "DeleteObjects":  # its keys are in the body, and the handler asks `may_delete` for each
+            account = self._grantor(request.bucket, action, None)
+        else:
+            account = self._grantor(request.bucket, action, name) if action else None
         if account is None:
             if action == GET_OBJECT and self._is_visibly_missing(request.bucket, request.key):
                 raise S3Error("NoSuchKey", "The key does not exist.")
             raise anonymous_denied()
-        if any(parameter.startswith("response-") for parameter in request.query):
+        if operation in ("CopyObject", "UploadPartCopy") and not self.is_readable(*parse_copy_source(request)):
+            raise anonymous_denied()
+        if any(name.startswith("response-") and not _is_attachment(name, text) for name, text in request.query.items()):
             # A link could otherwise make a browser run a stored file as a page.
-            raise S3Error("InvalidRequest", "An anonymous request must not have response-* parameters.")
+            raise S3Error(
+                "InvalidRequest",
+                "An anonymous request must not have response-* parameters, except an attachment's disposition.",
+            )
         return account
+
+    def may_delete(self, bucket: str, key: str) -> bool:
+        """Whether everyone may delete an object. `authorize` has refreshed the settings."""
+        return self._decide(self._buckets.cached(bucket), bucket, actions.DELETE_OBJECT, key) is not None
 
     def is_readable(self, bucket: str, key: str) -> bool:
         """Whether everyone may read an object or, if `key` is empty, list the whole bucket."""
@@ -69,26 +87,33 @@ class PublicAccess:
         if lister := self._decide(self._buckets.cached(bucket), bucket, LIST_BUCKET, key):
             require_thread()
             try:
-                lister.client.objects(paths.join(self._root, bucket)).stat(key)
+                lister.client.objects(paths.join(self._root, bucket)).head(key)
             except NotFound:
                 return True
         return False
 
-    def _grantor(self, bucket: str, action: str, name: str) -> Account | None:
-        account = self._decide(self._buckets.cached(bucket), bucket, action, name)
+    def _grantor(self, bucket: str, action: str, name: str | None) -> Account | None:
+        """Return the account that an allowed action uses; None for `name` means any. A write never uses the cache."""
+        settings = {} if action in actions.WRITE_ACTIONS else self._buckets.cached(bucket)
+        account = self._decide(settings, bucket, action, name)
         return account or self._decide(self._buckets.read(bucket), bucket, action, name)
 
-    def _decide(self, settings: SettingTable, bucket: str, action: str, name: str) -> Account | None:
-        policy = settings.get("policy")
-        if policy is None or not stored_policy(policy.content, bucket).allows(action, name):
+    def _decide(self, settings: SettingTable, bucket: str, action: str, name: str | None) -> Account | None:
+        if (setting := settings.get("policy")) is None:
             return None
-        return self._active(policy.key_id)
+        policy = stored_policy(setting.content, bucket)
+        is_allowed = action in policy.grants if name is None else policy.allows(action, name)
+        return self._active(setting.key_id) if is_allowed else None
 
     def _active(self, key_id: bytes) -> Account | None:
         try:
             return self._accounts.of_key(key_id)
         except S3Error:
             return None
+
+
+def _is_attachment(name: str, text: str) -> bool:
+    return name == "response-content-disposition" and text.partition(";")[0].strip().lower() == "attachment"
 
 
 def anonymous_denied() -> S3Error:

@@ -15,10 +15,12 @@ from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.errors import DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
+from dfs.health.checks.buckets import why_inactive
 from dfs.health.observation import BucketSetting
 from dfs.log import get_logger
 from dfs.net.parts import BUCKET_XATTRS, FileStatus
-from dfs.s3.bucket_settings import settings_of
+from dfs.s3.bucket_settings import Setting, settings_of
+from dfs.s3.protocol.bucket_policy import stored_policy
 
 ENTRIES_MAX: Final = 20_000  # that one survey lists, in all roots together
 _ROOT_PREFIX: Final = BUCKET_XATTRS + "root."  # one attribute for each root, so that concurrent gateways lose none
@@ -31,7 +33,7 @@ def record_root(node: DfsClient, root: str) -> None:
     """Make the buckets in `root` known to the survey. A failure does not keep the gateway from serving."""
     value = paths.encode_name(root)
     try:
-        if root not in _roots(node):
+        if root not in gateway_roots(node):
             node.setxattr(paths.ROOT, _ROOT_PREFIX + hashlib.sha256(value).hexdigest()[:16], value)
     except DfsError as error:
         log.warning("root_not_recorded", reason=error.message, action="`dfs doctor` will not check these buckets")
@@ -40,7 +42,7 @@ def record_root(node: DfsClient, root: str) -> None:
 def survey_settings(node: DfsClient) -> list[BucketSetting]:
     """Return the policies and lifecycle rules of all buckets, with their keys. `node` holds the cluster secret."""
     found = [
-        (bucket, kind, setting.key_id)
+        (bucket, kind, setting)
         for bucket, status in islice(root_entries(node), ENTRIES_MAX)
         for kind, setting in settings_of(status).items()
         if kind in _ACTING
@@ -48,10 +50,22 @@ def survey_settings(node: DfsClient) -> list[BucketSetting]:
     if not found:
         return []
     keys, now_ms = {key.key_id: key for key in node.keys.list()}, node.keys.now_ms()
-    return [BucketSetting(bucket, kind, keys.get(key_id), now_ms) for bucket, kind, key_id in found]
+    return [
+        BucketSetting(bucket, kind, keys.get(it.key_id), now_ms, kind == "policy" and _allows_writes(it, bucket))
+        for bucket, kind, it in found
+    ]
 
 
-def _roots(node: DfsClient) -> list[str]:
+def settings_of_key(node: DfsClient, key_id: bytes) -> list[BucketSetting]:
+    """Return the settings that are in effect and act as a key, and so end with it."""
+    return [it for it in survey_settings(node) if it.key and it.key.key_id == key_id and not why_inactive(it)]
+
+
+def _allows_writes(policy: Setting, bucket: str) -> bool:
+    return stored_policy(policy.content, paths.basename(bucket)).allows_writes
+
+
+def gateway_roots(node: DfsClient) -> list[str]:
     """Return the recorded roots and, last because it may hold many files, the default root."""
     xattrs = core_of(node).entry(paths.ROOT, with_xattrs=True).xattrs
     recorded = {paths.decode_name(value) for name, value in xattrs if name.startswith(_ROOT_PREFIX)}
@@ -60,7 +74,7 @@ def _roots(node: DfsClient) -> list[str]:
 
 def root_entries(node: DfsClient) -> Iterator[tuple[str, FileStatus]]:
     """Yield the path and status of each entry of the gateways' roots. The directories among them are the buckets."""
-    for root in _roots(node):
+    for root in gateway_roots(node):
         with suppress(InvalidName, NotFound, NotADirectory, LinkLoop):  # the directory is no longer a root
             for entry in node.list(root, with_xattrs=True):
                 yield paths.join(root, entry.path), entry

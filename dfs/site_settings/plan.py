@@ -18,8 +18,7 @@ from dfs.master.state.cluster.topology import why_unplaceable
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
-from dfs.s3.bucket_settings import Setting
-from dfs.s3.context import OWNER_RIGHTS
+from dfs.s3.bucket_settings import OWNER_RIGHTS, Setting
 from dfs.s3.credentials import REVOKED_SUFFIX
 from dfs.s3.protocol import lifecycle
 from dfs.s3.protocol.bucket_policy import parse_policy

@@ -33,7 +33,7 @@ KEYS = (
 )
 INVALID_KEYS = ("a//b", "./a", "d/../a", "x" * 256, "n\0", "/", ".snapshot/x", "d/.s3-uploads/x")
 MISSING_BUCKET = "no-such-bucket"
-MISSING_FEATURES = {"x-amz-acl": "public-read", "x-amz-server-side-encryption": "AES256"}
+MISSING_FEATURES = {"x-amz-acl": "public-read-write", "x-amz-server-side-encryption": "AES256"}
 TAGS = {"a": ("1", ""), "A": ("x y",), "k+-=._:/@": ("v+-=._:/@",), "k" * 128: ("v" * 256,)}
 INVALID_TAGS = (
     *([("a", "1"), ("a", "2")], [("k" * 129, "")], [("a", "v" * 257)], [("", "1")], [("a", "*")]),
@@ -133,6 +133,7 @@ class Generator:
         key, headers = self._key(), self._some(STORED_HEADERS, 0.15) | self._tagging_header(0.3)
         headers |= self._some({name: CONDITIONS[name] for name in ("if-match", "if-none-match")}, 0.1)
         headers |= self._some({name: (value,) for name, value in MISSING_FEATURES.items()}, 0.005)
+        headers = ({"x-amz-acl": "public-read"} if len(headers) == 2 else {}) | headers  # both ignore it
         size = self._random.choices((0, 1, 10, 5000, 65536, 140_000, 1_100_000), (2, 2, 9, 4, 1, 1, 0.3))[0]
         if key.endswith("/") and intended("s3-directory-content"):
             size = 0
@@ -246,7 +247,7 @@ class Generator:
                 *[self._call("GetBucketConfiguration", "GET", "", {name: ""})] * 4,
                 self._call("DeleteBucketConfiguration", "DELETE", "", {deleted: ""}),
                 self._call("PutAcl", "PUT", self._random.choice(("", key)), {"acl": ""}, {"x-amz-acl": "private"}),
-                self._call("PutAcl", "PUT", key, {"acl": ""}, {"x-amz-acl": "public-read"}),
+                self._call("PutAcl", "PUT", key, {"acl": ""}, {"x-amz-acl": "public-read-write"}),
                 self._call("GetObjectConfiguration", "GET", key, {self._random.choice(("acl", "tagging")): ""}),
                 self._call("GetObjectLock", "GET", key, {self._random.choice(("retention", "legal-hold")): ""}),
             )

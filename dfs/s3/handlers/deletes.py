@@ -13,6 +13,7 @@ from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fiel
 from dfs.s3.protocol.errors import S3Error, from_dfs, not_implemented
 from dfs.s3.protocol.metadata import etag_of, metadata_of
 from dfs.s3.protocol.request import check_key, check_version_id, normalized_key
+from dfs.s3.public_access import anonymous_denied
 
 KEYS_MAX: Final = 1000  # per request
 # These fail the whole request before it deletes anything, because every further lookup would fail the same way.
@@ -38,6 +39,8 @@ def delete_objects(context: Context) -> Response:
     failures: dict[str, S3Error] = {}
     for key, entry in keys.items():
         try:
+            if context.is_anonymous and not context.public.may_delete(context.request.bucket, key):
+                raise anonymous_denied()
             _check_entry(key, entry)
             if (version := _expected_version(context, key, entry.findtext("ETag"))) is not None:
                 versions[key] = version
@@ -46,7 +49,7 @@ def delete_objects(context: Context) -> Response:
         except _CLUSTER_ERRORS:
             raise
         except DfsError as error:
-            failures[key] = from_dfs(error)
+            failures[key] = from_dfs(error, is_anonymous=context.is_anonymous)
     failures |= _delete(context, versions)
     results = [element("Error", fields(Key=key, Code=it.code, Message=it.message)) for key, it in failures.items()]
     if request.findtext("Quiet", "").strip().lower() != "true":
@@ -68,7 +71,7 @@ def _expected_version(context: Context, key: str, condition: str | None) -> int 
     if condition is None:
         return 0
     try:
-        status = context.bucket.stat(key)
+        status = context.bucket.head(key)
     except NotFound:
         return None
     if not matches(condition, etag_of(status, metadata_of(status))):
@@ -81,8 +84,8 @@ def _delete(context: Context, versions: dict[str, int]) -> dict[str, S3Error]:
     if not versions:
         context.require_bucket()
     failures = context.bucket.delete_many(versions, skip_trash=context.settings.skip_trash)
-    return {key: _translated(error) for key, error in failures.items() if not isinstance(error, NotFound)}
+    return {key: _translated(context, error) for key, error in failures.items() if not isinstance(error, NotFound)}
 
 
-def _translated(error: DfsError) -> S3Error:
-    return precondition_failed() if isinstance(error, Conflict) else from_dfs(error)
+def _translated(context: Context, error: DfsError) -> S3Error:
+    return precondition_failed() if isinstance(error, Conflict) else from_dfs(error, is_anonymous=context.is_anonymous)

@@ -315,7 +315,7 @@ def _find_upload(context: Context) -> tuple[FileStatus, Upload]:
     upload_id, key = context.request.query["uploadId"], context.request.key
     with suppress(NotFound):
         if UPLOAD_ID.fullmatch(upload_id):
-            directory = context.client.objects(_base(context)).stat(f"{UPLOADS}/{upload_name(key, upload_id)}/")
+            directory = context.client.objects(_base(context)).head(f"{UPLOADS}/{upload_name(key, upload_id)}/")
             if (upload := upload_of(directory)) and upload.key == key:
                 return directory, upload
     context.require_bucket()

@@ -54,7 +54,7 @@ def get_acl(context: Context) -> Response:
 
 
 def put_acl(context: Context) -> Response:
-    """Accept an ACL that asks for no more than is in effect. The ACL headers have been checked."""
+    """Accept the ACL `private` or `public-read`, and ignore it, as MinIO does. The ACL headers have been checked."""
     _require_target(context)
     content = context.payload.read(DOCUMENT_SIZE_MAX)
     if content or not context.request.headers.get("x-amz-acl"):
@@ -62,25 +62,7 @@ def put_acl(context: Context) -> Response:
         owner, grants = acl.findtext("Owner/ID", ""), acl.findall("AccessControlList/Grant")
         if not grants or not all(_is_for_owner(grant, owner) or _is_public_read(grant) for grant in grants):
             raise not_implemented("ACLs other than private and public-read")
-        if any(map(_is_public_read, grants)):
-            _require_public(context)
     return Response()
-
-
-def check_canned_acl(context: Context) -> None:
-    """Refuse a write with the ACL `public-read` unless the policy makes its object or bucket public."""
-    request = context.request
-    if request.method in ("PUT", "POST") and request.headers.get("x-amz-acl", "").lower() == "public-read":
-        _require_public(context)
-
-
-def _require_public(context: Context) -> None:
-    request = context.request
-    if not context.public.is_readable(request.bucket, request.key):
-        if request.key:
-            context.require_bucket()
-        action = "read this key" if request.key else "list this bucket"
-        raise not_implemented(f"the ACL public-read, unless a bucket policy already lets everyone {action}")
 
 
 def _is_for_owner(grant: Element, owner: str) -> bool:
@@ -98,6 +80,6 @@ def _is_public_read(grant: Element) -> bool:
 def _require_target(context: Context) -> None:
     if context.request.key:
         with no_such_key(context):
-            context.bucket.stat(context.request.key)
+            context.bucket.head(context.request.key)
     else:
         context.require_bucket()

@@ -37,7 +37,7 @@ OVERRIDES: Final = {f"response-{name}": name for name in STANDARD_HEADERS}
 def head_object(context: Context) -> Response:
     _check_part_number(context.request)
     with no_such_key(context):
-        return _response(context, context.bucket.stat(context.request.key))[0]
+        return _response(context, context.bucket.head(context.request.key))[0]
 
 
 async def begin_head_object(context: Context) -> Response | Continuation:
@@ -110,7 +110,7 @@ def get_object_attributes(context: Context) -> Response:
     if not wanted.issubset(ATTRIBUTES):
         raise S3Error("InvalidArgument", f"x-amz-object-attributes must list some of {', '.join(ATTRIBUTES)}.")
     with no_such_key(context):
-        status = context.bucket.stat(context.request.key)
+        status = context.bucket.head(context.request.key)
     metadata = metadata_of(status)
     etag, mtime_s = etag_of(status, metadata), status.mtime_ms // 1000
     if not is_modified(headers, etag, mtime_s):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from dfs.client.objects import FileRange
 from dfs.errors import Conflict, NoAttribute
 from dfs.http.messages import Response
-from dfs.net.parts import NewAttributes
+from dfs.net.parts import CONTENT_XATTRS, FileStatus, Kind, NewAttributes, split_time
 from dfs.s3.context import Context
 from dfs.s3.handlers.reads import no_such_key
 from dfs.s3.handlers.writes import ATTEMPTS_MAX
@@ -21,13 +22,14 @@ from dfs.s3.protocol.tags import (
     encode_tags,
     parse_tagging,
     tag_elements,
+    tag_xattrs,
     tags_of,
 )
 
 
 def get_object_tagging(context: Context) -> Response:
     with no_such_key(context):
-        return _tagging(tags_of(context.bucket.stat(context.request.key)))
+        return _tagging(tags_of(context.bucket.head(context.request.key)))
 
 
 def put_object_tagging(context: Context) -> Response:
@@ -45,15 +47,27 @@ def _set_object_tags(context: Context, tags: Tags) -> None:
     new = NewAttributes(xattrs=((XATTR, encode_tags(tags) if tags else None),))
     for _ in range(ATTEMPTS_MAX):
         with no_such_key(context), suppress(Conflict):
-            status = context.bucket.stat(context.request.key)
+            status = context.bucket.head(context.request.key)
             if tags == tags_of(status) and context.account.may_replace:
                 return  # storing them again would postpone the object's expiry
+            if status.kind is Kind.FILE and status.link_count > 1:
+                _replace_link(context, status, tags)
+                return
             with suppress(NoAttribute):
                 context.client.set_attributes(
                     status.path, new, follow_symlinks=False, inode=status.inode, version=status.version
                 )
             return
     raise S3Error("SlowDown", "The object keeps changing; try again.")
+
+
+def _replace_link(context: Context, status: FileStatus, tags: Tags) -> None:
+    """Give a key a copy of its file with new tags, because the file's other hard links are other keys."""
+    kept = [(name, value) for name, value in status.xattrs if name.startswith(CONTENT_XATTRS) and name != XATTR]
+    mtime_us, rest_ns = split_time(status.mtime_ns)
+    new = NewAttributes(mtime_us=mtime_us, mtime_rest_ns=rest_ns, xattrs=(*kept, *tag_xattrs(tags)))
+    ranges = [FileRange(status.path, status.version, 0, status.size)] if status.size else []
+    context.bucket.compose(context.request.key, ranges, attributes=new, version=status.version)
 
 
 def get_bucket_tagging(context: Context) -> Response:

@@ -155,7 +155,7 @@ def with_source(context: Context, copy: Callable[[Source], T]) -> T:
     source_context = dataclasses.replace(context, request=dataclasses.replace(context.request, bucket=bucket, key=key))
     for _ in range(ATTEMPTS_MAX):
         with no_such_key(source_context):
-            status = source_context.bucket.stat(key)
+            status = source_context.bucket.head(key)
         metadata = metadata_of(status)
         etag, mtime_s = etag_of(status, metadata), status.mtime_ms // 1000
         if not is_modified(context.request.headers, etag, mtime_s, "x-amz-copy-source-"):

@@ -1,4 +1,4 @@
-"""Bucket policies: the statements that let everyone read or list objects.
+"""Bucket policies: the statements that let everyone read, list, write or delete objects.
 
 A policy with any other statement is refused, because accepting it would promise something that nothing enforces.
 """
@@ -8,25 +8,32 @@ from __future__ import annotations
 import fnmatch
 import json
 import re
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from dfs import paths
 from dfs.s3.protocol.documents import unique_members
 from dfs.s3.protocol.errors import S3Error
 from dfs.upload_names import UPLOADS
 
+Extent: TypeAlias = Literal["all", "some", ""]
 POLICY_SIZE_MAX: Final = 20 * 1024  # bytes, as in S3
 PATTERNS_MAX: Final = 1000  # combinations of an action with a resource or prefix
 GET_OBJECT: Final = "s3:GetObject"
 GET_OBJECT_VERSION: Final = "s3:GetObjectVersion"
 LIST_BUCKET: Final = "s3:ListBucket"
 GET_BUCKET_LOCATION: Final = "s3:GetBucketLocation"
-_OBJECT_ACTIONS: Final = (GET_OBJECT, GET_OBJECT_VERSION)
-_ACTIONS: Final = {name.lower(): name for name in (*_OBJECT_ACTIONS, LIST_BUCKET, GET_BUCKET_LOCATION)}
-_ARN: Final = "arn:aws:s3:::"
+LIST_UPLOADS: Final = "s3:ListBucketMultipartUploads"
+PUT_OBJECT: Final = "s3:PutObject"
+DELETE_OBJECT: Final = "s3:DeleteObject"
+ABORT_UPLOAD: Final = "s3:AbortMultipartUpload"
+LIST_PARTS: Final = "s3:ListMultipartUploadParts"
+WRITE_ACTIONS: Final = (PUT_OBJECT, DELETE_OBJECT, ABORT_UPLOAD)
+_OBJECT_ACTIONS: Final = (GET_OBJECT, GET_OBJECT_VERSION, *WRITE_ACTIONS, LIST_PARTS)
+_ACTIONS: Final = (*_OBJECT_ACTIONS, LIST_BUCKET, LIST_UPLOADS, GET_BUCKET_LOCATION)
+ARN: Final = "arn:aws:s3:::"
 _EVERYONE: Final = ("*", {"AWS": "*"}, {"AWS": ["*"]})
 _NEVER_PUBLIC: Final = frozenset((paths.SNAPSHOTS, UPLOADS))
 
@@ -36,10 +43,32 @@ class Policy:
     """For each allowed action, the names to which it applies: keys, or the prefixes of listings."""
 
     grants: dict[str, re.Pattern[str]]
+    key_patterns: dict[str, frozenset[str]] = field(default_factory=dict)  # of the actions on objects, with wildcards
+
+    @property
+    def allows_writes(self) -> bool:
+        return not self.grants.keys().isdisjoint(WRITE_ACTIONS)
 
     def allows(self, action: str, name: str) -> bool:
         names = self.grants.get(action)
         return names is not None and names.fullmatch(name) is not None and _NEVER_PUBLIC.isdisjoint(name.split("/"))
+
+    def extent_below(self, actions: Collection[str], prefix: str) -> Extent:
+        """Return to how many of the possible keys that begin with `prefix` one of the actions may apply."""
+        extent: Extent = ""
+        for pattern in (it for action in actions for it in self.key_patterns.get(action, ())):
+            literal = re.split(r"[*?]", pattern)[0]
+            if pattern == literal + "*" and prefix.startswith(literal):
+                return "all"
+            if literal.startswith(prefix) or (literal != pattern and prefix.startswith(literal)):
+                extent = "some"
+        return extent
+
+
+class _Grant(NamedTuple):
+    action: str
+    names: str  # a regular expression
+    key_pattern: str = ""  # the same with wildcards, for an action on objects
 
 
 @lru_cache(maxsize=256)
@@ -65,16 +94,19 @@ def parse_policy(content: bytes, bucket: str) -> Policy:
     grants = {grant for statement in statements for grant in _grants(statement, bucket)}
     if len(grants) > PATTERNS_MAX:
         raise _malformed(f"it has more than {PATTERNS_MAX} combinations of an action with a resource or prefix")
+    by_action = {action: sorted(it for it in grants if it.action == action) for action in {it.action for it in grants}}
     return Policy(
+        {action: re.compile("|".join(it.names for it in own)) for action, own in by_action.items()},
         {
-            action: re.compile("|".join(names for granted, names in grants if granted == action))
-            for action in {action for action, _ in grants}
-        }
+            action: frozenset(it.key_pattern for it in own)
+            for action, own in by_action.items()
+            if action in _OBJECT_ACTIONS
+        },
     )
 
 
-def _grants(statement: object, bucket: str) -> Iterator[tuple[str, str]]:
-    """Yield the actions of a statement, each with a regular expression for names to which it applies."""
+def _grants(statement: object, bucket: str) -> Iterator[_Grant]:
+    """Yield what a statement allows. A wildcard in an action stands for the actions that dfs can allow."""
     if not isinstance(statement, dict):
         raise _malformed("a statement must be an object")
     if unknown := statement.keys() - {"Sid", "Effect", "Principal", "Action", "Resource", "Condition"}:
@@ -87,32 +119,32 @@ def _grants(statement: object, bucket: str) -> Iterator[tuple[str, str]]:
         raise _not_enforced("a Principal other than *")
     resources = {rest for resource in _strings(statement["Resource"], "Resource") for rest in _below(bucket, resource)}
     condition = statement.get("Condition", {})
-    for action in {_action(name) for name in _strings(statement["Action"], "Action")}:
-        if condition != {} and action != LIST_BUCKET:
-            raise _not_enforced(f"a Condition for {action}")
-        if action in _OBJECT_ACTIONS:
-            patterns = [_wildcards(resource[1:]) for resource in resources if resource[1:]]
-        else:
-            patterns = _prefixes(condition) if "" in resources else []
-        if not patterns:
-            needed = f"{_ARN}{bucket}/*" if action in _OBJECT_ACTIONS else _ARN + bucket
-            raise _malformed(f"{action} applies to no resource of its statement; it needs one such as {needed}")
-        yield from ((action, pattern) for pattern in patterns)
+    for name in _strings(statement["Action"], "Action"):
+        actions = [action for action in _ACTIONS if re.fullmatch(_wildcards(name.lower()), action.lower())]
+        if not actions:
+            raise _not_enforced(f"the action {name[:60]!r}")
+        grants = [grant for action in actions for grant in _grants_of(action, resources, condition)]
+        if not grants:
+            needed = f"{ARN}{bucket}/*" if actions[0] in _OBJECT_ACTIONS else ARN + bucket
+            raise _malformed(f"{actions[0]} applies to no resource of its statement; it needs one such as {needed}")
+        yield from grants
 
 
-def _action(name: str) -> str:
-    if name.lower() not in _ACTIONS:
-        raise _not_enforced(f"the action {name[:60]!r}")
-    return _ACTIONS[name.lower()]
+def _grants_of(action: str, resources: set[str], condition: object) -> list[_Grant]:
+    if condition != {} and action != LIST_BUCKET:
+        raise _not_enforced(f"a Condition for {action}")
+    if action in _OBJECT_ACTIONS:
+        return [_Grant(action, _wildcards(resource[1:]), resource[1:]) for resource in resources if resource[1:]]
+    return [_Grant(action, names) for names in _prefixes(condition)] if "" in resources else []
 
 
 def _below(bucket: str, resource: str) -> tuple[str, ...]:
     """Return what follows the bucket in a resource: nothing, a slash and a pattern for keys, or both."""
-    if resource == _ARN + "*":
+    if resource == ARN + "*":
         return "", "/*"
     head, slash, keys = resource.partition("/")
-    if head not in (_ARN + bucket, _ARN + "*"):
-        raise _malformed(f"the resource {resource[:100]!r} is not {_ARN}{bucket} or below it")
+    if head not in (ARN + bucket, ARN + "*"):
+        raise _malformed(f"the resource {resource[:100]!r} is not {ARN}{bucket} or below it")
     if keys.startswith("/") or "//" in keys:
         raise _malformed(f"the resource {resource[:100]!r} has two slashes in a row, so it matches no key")
     return (slash + keys,)
@@ -148,7 +180,7 @@ def _malformed(reason: str) -> S3Error:
 
 
 def _not_enforced(feature: str) -> S3Error:
-    actions = ", ".join(_ACTIONS.values())
+    actions = ", ".join(_ACTIONS)
     return S3Error(
         "NotImplemented",
         f"dfs does not implement {feature} in a bucket policy, which can only allow everyone {actions}.",

@@ -106,6 +106,12 @@ def rule_elements(stored: bytes) -> str:
     return stored.decode().removeprefix(f"<{ROOT}>").removesuffix(f"</{ROOT}>")
 
 
+def without_rule(stored: bytes, rule_id: str) -> bytes | None:
+    """Return stored rules without one of them, or None if no other is left."""
+    rules = [_markup(rule) for rule in _parse(stored) if rule.findtext("ID") != rule_id]
+    return element(ROOT, rules).encode() if rules else None
+
+
 @lru_cache(maxsize=PARSED_MAX)
 def enabled_rules(stored: bytes) -> tuple[Rule, ...]:
     return tuple(_rule(rule) for rule in _parse(stored) if _text(rule, "Status") == "Enabled")

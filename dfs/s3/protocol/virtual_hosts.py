@@ -16,7 +16,7 @@ from typing import Final
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
-from dfs.errors import LinkLoop, NotADirectory, NotFound
+from dfs.errors import InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.http.messages import require_thread
 from dfs.net.parts import Kind
 from dfs.s3.protocol.errors import S3Error
@@ -46,6 +46,8 @@ class VirtualHosts:
             return
         period = int(time.monotonic()) // CACHE_S
         bucket = bucket_in_host(request, self._server_names, self._machine, lambda name: self._cached(name, period))
+        if bucket:  # the bucket in the path may have been created just now
+            bucket = bucket_in_host(request, self._server_names, self._machine, lambda name: self._is_bucket(name, 0))
         if bucket:
             raise virtual_hosted(
                 f"the host name begins with the bucket name {bucket!r}",
@@ -56,7 +58,7 @@ class VirtualHosts:
         require_thread()
         try:
             return core_of(self._node).entry(paths.join(self._root, name)).kind is Kind.DIRECTORY
-        except (NotFound, NotADirectory, LinkLoop):
+        except (NotFound, NotADirectory, LinkLoop, InvalidName):
             return False
 
 
@@ -66,7 +68,8 @@ def bucket_in_host(
     """Return the bucket that the Host header names, or "" for a path-style request.
 
     A name below an IP address or a server name is always virtual. Any other is virtual if it consists of the name of a
-    bucket other than the one in the path and a likely name of the gateway. `machine` is this machine's short name.
+    bucket other than the one in the path, and `localhost` or a name of this machine, whose short name is `machine`.
+    Another likely name of the gateway counts only if the gateway knows its own names, or the path has no valid bucket.
     """
     host = host_name(request.headers.get("host", ""))
     if host in server_names or not _has_labels(host):
@@ -79,21 +82,18 @@ def bucket_in_host(
     if labels[0] == machine:
         return ""
     for bucket, rest in splits:
-        if (
-            _may_be_gateway(rest, machine)
-            and bucket != request.bucket
-            and is_dns_compatible(bucket)
-            and is_bucket(bucket)
-        ):
+        is_own = rest == "localhost" or rest.partition(".")[0] == machine
+        is_candidate = (is_own or _may_be_gateway(rest)) and bucket != request.bucket and is_dns_compatible(bucket)
+        if not (is_candidate and is_bucket(bucket)):
+            continue
+        if is_own or server_names or (request.bucket and not is_bucket(request.bucket)):
             return bucket
     return ""
 
 
-def _may_be_gateway(name: str, machine: str) -> bool:
+def _may_be_gateway(name: str) -> bool:
     """Whether a name is more likely a host than a domain, such as `lan`, `example.com` or a Kubernetes namespace."""
     labels = name.split(".")
-    if name == "localhost" or labels[0] == machine:
-        return True
     return len(labels) > 2 and "svc" not in labels[:2]
 
 

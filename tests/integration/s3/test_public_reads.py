@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import io
 import itertools
 import json
+from contextlib import closing
 
+import boto3
 import pytest
+from botocore import UNSIGNED
+from botocore.config import Config
+from botocore.credentials import Credentials
+from botocore.exceptions import ClientError
 
 from dfs.testing.cluster import ClusterUnderTest, wait_until
+from dfs.web.bucket_presets import policy_content
 from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 
 pytestmark = [pytest.mark.long, pytest.mark.guarantee("Anonymous requests reach only what a policy allows")]
@@ -70,7 +78,10 @@ def test_a_policy_allows_only_what_it_names(gateway, s3, client, bucket):
     denied += ["GET ?prefix=pub/", "GET ?policy", "GET ?uploads", "GET /pub/a?acl", "GET /pub/a?tagging", "HEAD /"]
     denied += ["PUT /pub/a", "DELETE /pub/a", "POST /pub/a?uploads", "POST ?delete", "DELETE ?policy"]
     expected = dict.fromkeys(denied, 403) | {"HEAD /pub/a": 200, "GET /pub/none": 404, "GET /pub/link": 404}
-    expected["GET /pub/a?response-content-type=text/html"] = 400
+    expected["GET /pub/a?response-content-type=text/html"] = expected[
+        "GET /pub/a?response-content-disposition=inline"
+    ] = 400
+    expected["GET /pub/a?response-content-disposition=attachment%3Bfilename=b"] = 200
     assert statuses(gateway, bucket, *expected) == expected
     s3.delete_bucket_policy(Bucket=bucket)
     assert gateway.send("GET", f"/{bucket}/pub/a")[0] == 403
@@ -139,22 +150,84 @@ def test_only_a_key_with_all_rights_on_the_bucket_changes_its_policy(gateway, s3
     assert s3.get_bucket_policy(Bucket=bucket)["Policy"] == policy(bucket)
 
 
-def test_public_read_is_accepted_where_the_policy_allows_it(s3, bucket):
+def test_public_read_is_accepted_and_only_the_policy_grants_it(gateway, s3, bucket):
     public, private = ({"Bucket": bucket, "Key": key} for key in ("pub/new", "private/b"))
-    assert error_code(s3.put_object, **public, ACL="public-read") == "NotImplemented"
-    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
     s3.put_object(**public, ACL="public-read")
+    assert gateway.send("GET", f"/{bucket}/pub/new")[0] == 403
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
     acl = {name: s3.get_object_acl(**public)[name] for name in ("Owner", "Grants")}
     assert [grant["Permission"] for grant in acl["Grants"]] == ["FULL_CONTROL", "READ"]
-    s3.put_object_acl(**public, AccessControlPolicy=acl)
+    s3.put_object_acl(**private, AccessControlPolicy=acl)
+    s3.put_bucket_acl(Bucket=bucket, ACL="public-read")
     assert len(s3.get_object_acl(**private)["Grants"]) == 1
-    assert {
-        error_code(s3.put_object, **private, ACL="public-read"),
-        error_code(s3.create_multipart_upload, **private, ACL="public-read"),
-        error_code(s3.put_object_acl, **private, AccessControlPolicy=acl),
-        error_code(s3.put_object, **public, ACL="public-read-write"),
-        error_code(s3.put_bucket_acl, Bucket=bucket, ACL="public-read"),
-    } == {"NotImplemented"}
+    assert set(statuses(gateway, bucket, "GET /private/b", "GET /").values()) == {403}
+    assert error_code(s3.put_object, **public, ACL="public-read-write") == "NotImplemented"
+
+
+@pytest.fixture
+def anonymous(gateway, s3, bucket):
+    """A client without credentials, which may upload below `pub/`."""
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy_content("upload", bucket, "pub/").decode())
+    with gateway.boto3(Credentials("unused", "unused"), signature_version=UNSIGNED) as made:
+        yield made
+
+
+def test_anonymous_writes_work_below_their_prefix(anonymous, s3, client, bucket):
+    target, large = {"Bucket": bucket, "Key": "pub/new"}, bytes(range(256)) * 36_000
+    anonymous.put_object(**target, Body=b"small", ContentType="text/plain")
+    assert s3.head_object(**target)["ContentType"] == "text/plain"
+    anonymous.upload_fileobj(io.BytesIO(large), bucket, "pub/large")  # in two parts
+    assert client.read_file(f"/{bucket}/pub/large")[1] == large
+    upload = target | {"UploadId": anonymous.create_multipart_upload(**target)["UploadId"]}
+    assert "Parts" not in anonymous.list_parts(**upload)
+    anonymous.abort_multipart_upload(**upload)
+    anonymous.delete_object(**target)
+    assert error_code(anonymous.get_object, Bucket=bucket, Key="pub/a") == "AccessDenied"
+    assert sorted(entry.path for entry in client.list(f"/{bucket}/pub")) == ["a", "large"]
+    s3.delete_bucket_policy(Bucket=bucket)
+    assert error_code(anonymous.put_object, **target) == "AccessDenied"
+
+
+def test_anonymous_writes_never_reach_outside_their_prefix(gateway, anonymous, s3, client, bucket):
+    client.symlink("../private", f"/{bucket}/pub/link")
+    client.link(f"/{bucket}/private/b", f"/{bucket}/pub/hard")
+    upload = s3.create_multipart_upload(Bucket=bucket, Key="private/new")["UploadId"]
+    denied = ["PUT /private/b", "PUT /pubx", "PUT /pub/../private/b", "PUT /pub/.s3-uploads/x", "DELETE /private/b"]
+    denied += ["PUT /pub/a?tagging", "PUT /pub/a?acl", "PUT /", "DELETE /", "PUT ?policy", "POST /private/b?uploads"]
+    denied += [f"DELETE /private/new?uploadId={upload}", f"PUT /pub/c?x-amz-copy-source=/{bucket}/private/b"]
+    expected = dict.fromkeys(denied, 403) | {f"DELETE /pub/new?uploadId={upload}": 404}
+    expected |= {"PUT /pub/link/b": 409, "DELETE /pub/link/b": 204, "PUT /pub/hard": 200}
+    assert statuses(gateway, bucket, *expected) == expected
+    assert error_code(anonymous.copy_object, Bucket=bucket, Key="pub/c", CopySource=f"{bucket}/pub/a") == "AccessDenied"
+    result = anonymous.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "pub/a"}, {"Key": "/private/b"}]})
+    assert ([it["Key"] for it in result["Deleted"]], [it["Code"] for it in result["Errors"]]) == (
+        ["pub/a"],
+        ["AccessDenied"],
+    )
+    assert client.read_file(f"/{bucket}/private/b")[1] == b"private/b"
+    assert [entry.path for entry in client.list(f"/{bucket}/private")] == ["b"]
+
+
+def test_a_rotation_during_anonymous_writes_stores_no_partial_object(gateway, client, bucket):
+    with gateway.boto3(new_credentials(client, bucket, f"/{bucket}")) as publisher:
+        publisher.put_bucket_policy(Bucket=bucket, Policy=policy_content("public", bucket, "").decode())
+    assert gateway.send("PUT", f"/{bucket}/k", b"first")[0] == 200
+    client.keys.rotate(bucket)
+    status = gateway.send("PUT", f"/{bucket}/k", b"second")[0]
+    assert (status, client.read_file(f"/{bucket}/k")[1]) in ((200, b"second"), (503, b"first"))
+    assert gateway.send("PUT", f"/{bucket}/k", b"third")[0] == 200
+
+
+def test_doctor_warns_of_public_writes(cluster, anonymous, bucket):
+    findings = json.loads(cluster.run_cli("doctor", "--json").stdout)["findings"]
+    assert any(it["code"] == "bucket_publicly_writable" and it["level"] == "WARN" for it in findings)
+
+
+def test_sts_is_refused_in_its_own_format(gateway):
+    session = boto3.Session("id", "secret", region_name="us-east-1")
+    sts = session.client("sts", endpoint_url=gateway.url, config=Config(proxies={}))
+    with closing(sts), pytest.raises(ClientError, match=r"NotImplemented.*dfs key create"):
+        sts.assume_role(RoleArn="arn:aws:iam::123456789012:role/x", RoleSessionName="name")
 
 
 def test_a_copy_of_a_bucket_inherits_no_settings(s3, client, bucket):

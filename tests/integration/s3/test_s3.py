@@ -268,7 +268,7 @@ def test_presigned_urls(gateway, credentials, s3, bucket, version):
         ({"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}, "IncompleteBody"),
         ({"x-amz-meta-large": "x" * 9000}, "MetadataTooLarge"),
         ({"x-amz-server-side-encryption": "AES256"}, "NotImplemented"),
-        ({"x-amz-acl": "public-read"}, "NotImplemented"),
+        ({"x-amz-acl": "public-read-write"}, "NotImplemented"),
         ({"x-amz-write-offset-bytes": "3"}, "NotImplemented"),
     ],
 )
@@ -365,7 +365,7 @@ def test_configurations_stay_in_their_initial_state(s3, bucket):
     acl["Grants"].append({"Grantee": {"Type": "Group", "URI": "AllUsers"}, "Permission": "FULL_CONTROL"})
     assert {
         error_code(s3.put_object_acl, **target, AccessControlPolicy=acl),
-        error_code(s3.put_bucket_acl, Bucket=bucket, ACL="public-read"),
+        error_code(s3.put_bucket_acl, Bucket=bucket, ACL="public-read-write"),
         error_code(s3.put_bucket_versioning, Bucket=bucket, VersioningConfiguration={"Status": "Enabled"}),
     } == {"NotImplemented"}
     assert read(s3, bucket, "k") == b"data"

@@ -146,8 +146,7 @@ def test_a_form_that_fails_after_its_fields_leaves_the_object_unchanged(gateway,
 
 
 def test_a_field_is_refused_like_the_same_header(gateway, s3, bucket):
-    publish(s3, bucket, "public/")
-    for given in ({"x-amz-server-side-encryption": "AES256"}, {"acl": "public-read"}, {"acl": "public-read-write"}):
+    for given in ({"x-amz-server-side-encryption": "AES256"}, {"acl": "public-read-write"}):
         assert post(gateway, bucket, signed_fields(s3, bucket, given)) == (501, "NotImplemented")
     assert post(gateway, bucket, signed_fields(s3, bucket, {"acl": "public-read"}, "public/k")) == (204, "")
     assert [entry["Key"] for entry in s3.list_objects_v2(Bucket=bucket)["Contents"]] == ["public/k"]

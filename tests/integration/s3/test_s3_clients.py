@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 from dfs.testing.cluster import ClusterUnderTest, wait_until
+from dfs.web.bucket_presets import describe_policy
 from tests.support.frontends.certificate import write_certificate
 from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 from tests.support.mount.fuse_mounts import cut, require_permission, why_not_mountable
@@ -254,12 +255,23 @@ def test_mc_grants_and_revokes_anonymous_downloads(gateway, s3, mc, prefix):
     for key in keys:
         s3.put_object(Bucket=bucket, Key=key, Body=b"content")
     mc("anonymous", "set", "download", target)
-    for refused in ("upload", "public"):
-        assert "s3:" in mc("anonymous", "set", refused, target, exit_code=1), "the error names the refused action"
     check("download", [key for key in keys if key.startswith(prefix)])
     assert gateway.send("PUT", f"/{bucket}/public/new", b"content")[0] == 403
+    for permission, readable in (("upload", []), ("public", [key for key in keys if key.startswith(prefix)])):
+        mc("anonymous", "set", permission, target)
+        check(permission, readable)
+        assert [gateway.send("PUT", f"/{bucket}/{key}", b"new")[0] for key in keys] == [200, 403 if prefix else 200]
+        stored = s3.get_bucket_policy(Bucket=bucket)["Policy"].encode()
+        assert prefix or describe_policy(stored, bucket)["access"] == permission
     mc("anonymous", "set", "none", target)
     check("private", [])
+
+
+def test_mc_admin_shows_a_refusal_even_if_a_bucket_is_named_minio(s3, mc):
+    s3.create_bucket(Bucket="minio")
+    assert "dfs key create" in mc("admin", "user", "add", "dfs", "app", "a-made-up-secret", exit_code=1)
+    s3.put_object(Bucket="minio", Key="admin/v3/notes")
+    assert [it["Key"] for it in s3.list_objects_v2(Bucket="minio")["Contents"]] == ["admin/v3/notes"]
 
 
 def test_mc_adds_edits_and_removes_lifecycle_rules(s3, mc):

@@ -195,3 +195,18 @@ def test_mc_manages_tags_and_rules(s3, gateway, client, credentials, bucket, tmp
     s3.put_object(Bucket=bucket, Key="logs/tagged", Body=b"12345", Tagging="a=1&b=2")
     later_ms = cluster_time_ms(client) + 8 * DAY_MS
     wait_until(lambda: expire_at(client, "/", later_ms).objects == 1, WAIT_S, "the tagged object has expired")
+
+
+@pytest.mark.parametrize("content", [b"", b"figures"])
+def test_tagging_a_key_leaves_its_other_hard_links_unchanged(s3, client, bucket, content):
+    target = {"Bucket": bucket, "Key": "export"}
+    s3.put_object(**target, Body=content, Tagging="a=1", Metadata={"m": "1"})
+    client.setxattr(f"/{bucket}/export", "user.kept", b"1")
+    client.link(f"/{bucket}/export", f"/{bucket}/archive")
+    before, mtime_ns = s3.head_object(**target), client.stat(f"/{bucket}/export").mtime_ns
+    s3.put_object_tagging(**target, Tagging=tag_set(state="obsolete"))
+    assert [tags_of(s3, bucket, key) for key in ("export", "archive")] == [{"state": "obsolete"}, {"a": "1"}]
+    after = s3.get_object(**target)
+    assert (after["ETag"], after["Metadata"], after["Body"].read()) == (before["ETag"], {"m": "1"}, content)
+    assert client.stat(f"/{bucket}/export").mtime_ns == mtime_ns
+    assert client.getxattr(f"/{bucket}/export", "user.kept") == b"1"

@@ -278,9 +278,14 @@ class _Checker:
         """An anonymous request is answered if the policy allows it, and only then. Even "missing" is an answer."""
         changes = [one for one in self._operations if one.grant or (one.via == EVENT and one.name in LOSSES)]
         for one in self._operations:
-            if one.via != ANONYMOUS or one.name not in ("read", "list"):
+            if one.via != ANONYMOUS or one.name not in ("read", "list", "put", "delete"):
                 continue
             key, grants = one.path.partition("/")[2], _possible_grants(changes, one)
+            if one.name in ("put", "delete"):
+                allows = [key.startswith(grant.writable) for grant in grants]
+                if all(allows) if one.error is Error.DENIED else not (one.error or any(allows)):
+                    yield Violation(POLICIES, f"was {'denied' if one.error else 'accepted'} under {grants}", one)
+                continue
             allows = [key.startswith(grant.prefixes) if key else grant.may_list for grant in grants]
             may_know = any(allows) or (one.error is Error.MISSING and any(grant.may_list for grant in grants))
             if one.error in (Error.NONE, Error.MISSING) and not may_know:

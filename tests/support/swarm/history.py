@@ -38,10 +38,11 @@ class Error(enum.StrEnum):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """What a bucket allows anonymous requests: to read the keys with these prefixes, and to list all keys."""
+    """What a bucket allows anonymous requests: to read the keys with `prefixes`, to list all keys, and to write."""
 
     prefixes: tuple[str, ...] = ()
     may_list: bool = False
+    writable: tuple[str, ...] = ()  # prefixes
 
 
 class Operation(msgspec.Struct, kw_only=True):

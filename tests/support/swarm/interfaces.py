@@ -384,8 +384,11 @@ class S3(Interface):
             parts += f"<Part><PartNumber>{number}</PartNumber><ETag>{hashlib.md5(part).hexdigest()}</ETag></Part>"
         body = f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>".encode()
         self.request("POST", path, f"uploadId={upload}", body)
-        if "list" in self.rights and upload.encode() in self.request("GET", path.partition("/")[0], "uploads="):
+        if self._is_listed(path, upload):
             raise Failure(Error.WRONG, f"the completed upload is still listed; rights {','.join(sorted(self.rights))}")
+
+    def _is_listed(self, path: str, upload: str) -> bool:
+        return "list" in self.rights and upload.encode() in self.request("GET", path.partition("/")[0], "uploads=")
 
     def copy(self, style: str, source: str, target: str) -> None:
         self.request("PUT", target, x_amz_copy_source=(quote_plus if style == "plus" else quote)(source, safe="/"))
@@ -398,10 +401,13 @@ class Anonymous(S3):
     """Unsigned requests. The checks decide from the history of the policies whether each may succeed."""
 
     def __init__(self, gateway: Gateway) -> None:
-        super().__init__(ANONYMOUS, ("read", "list"), gateway, Credentials("", ""))
+        super().__init__(ANONYMOUS, ("read", "list", "append", "write"), gateway, Credentials("", ""))
 
     def request(self, method: str, path: str, query: str = "", body: bytes = b"", **headers: str) -> bytes:
         return self._send(method, _target(path, query), body, headers)
+
+    def _is_listed(self, path: str, upload: str) -> bool:
+        return False  # no policy of the swarm lets everyone list uploads
 
     def expect_refusal(self, method: str, path: str, query: str) -> None:
         """Raise `Failure` unless a request is denied, is invalid, or is a listing without results."""

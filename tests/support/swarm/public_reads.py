@@ -11,10 +11,11 @@ from tests.support.swarm.actor import NAMES, Actor, Skip
 from tests.support.swarm.configuration import ACTORS, ALL_RIGHTS, EXPIRING, ROOT, home_of
 from tests.support.swarm.history import Grant
 from tests.support.swarm.interfaces import S3, Anonymous, s3_credentials
-from tests.support.swarm.steps import list_directory, read_path, snapshot_path, step
+from tests.support.swarm.steps import delete_path, list_directory, put_path, read_path, snapshot_path, step
 
 FEATURE = "public reads"
 PREFIXES = ("a", "b ", "d+é", "f/", EXPIRING)  # the key "f" is not below "f/"
+WRITABLE = "b "  # the only prefix that a policy opens for writes
 
 
 def _anonymous(actor: Actor) -> Anonymous:
@@ -24,6 +25,8 @@ def _anonymous(actor: Actor) -> Anonymous:
 def _policy(bucket: str, grant: Grant) -> bytes:
     allowed = {"s3:GetObject": [f"arn:aws:s3:::{bucket}/{prefix}*" for prefix in grant.prefixes]}
     allowed |= {"s3:ListBucket": [f"arn:aws:s3:::{bucket}"]} if grant.may_list else {}
+    if writable := [f"arn:aws:s3:::{bucket}/{prefix}*" for prefix in grant.writable]:
+        allowed |= dict.fromkeys(("s3:PutObject", "s3:DeleteObject"), writable)
     statements = [
         {"Effect": "Allow", "Principal": {"AWS": ["*"]}, "Action": [action], "Resource": resources}
         for action, resources in allowed.items()
@@ -37,7 +40,8 @@ def _policy(bucket: str, grant: Grant) -> bytes:
 def publish(actor: Actor) -> None:
     """Set a policy with a new access key, which can then be revoked without harm to the other steps."""
     rng, keys, name = actor.rng, actor.admin.client.keys, f"publisher-{next(actor.numbers)}"
-    grant = Grant(rng.choice((("",), tuple(rng.sample(PREFIXES, 2)))), may_list=rng.random() < 0.5)
+    readable, writable = rng.choice((("",), tuple(rng.sample(PREFIXES, 2)))), rng.choice(((), (WRITABLE,), (WRITABLE,)))
+    grant = Grant(readable, may_list=rng.random() < 0.5, writable=writable)
     with actor.record("create key", actor.admin, "", actor.home, detail=name):
         key = keys.key_file(keys.create(name, rng.choice((ROOT, f"{ROOT}/{actor.home}")), ALL_RIGHTS))
     via, actor.model.publisher = S3("s3", ALL_RIGHTS, actor.s3.gateway, s3_credentials(key)), None
@@ -79,6 +83,22 @@ def list_anonymously(actor: Actor) -> None:
     list_directory(actor, _anonymous(actor), style, home_of(actor.rng.randrange(ACTORS)))
 
 
+@step(4, FEATURE)
+def write_anonymously(actor: Actor) -> None:
+    """Put or delete a file of the actor's own home, inside or outside the prefix that its policy may open."""
+    path, via = actor.pick([*actor.paths, *filter(_may_be_writable, actor.paths * 3)]), _anonymous(actor)
+    if actor.bursting:
+        raise Skip
+    if path in actor.model.names and actor.rng.random() < 0.3:
+        delete_path(actor, path, (via, "trash"))
+    else:
+        put_path(actor, path, (via, actor.rng.choice(("signed", "signed", "multipart"))))
+
+
+def _may_be_writable(path: str) -> bool:
+    return path.partition("/")[2].startswith(WRITABLE)
+
+
 def read_all_anonymously(actor: Actor) -> None:
     for path in (f"{home_of(number)}/{name}" for number in range(ACTORS) for name in NAMES):
         with contextlib.suppress(Skip):
@@ -105,6 +125,7 @@ def read_snapshot_anonymously(actor: Actor) -> None:
 @step(1, FEATURE)
 def change_anonymously(actor: Actor) -> None:
     requests = [(method, actor.existing_path(), query) for method in ("PUT", "DELETE") for query in ("", "tagging=")]
+    requests = [(method, path, query) for method, path, query in requests if query or not _may_be_writable(path)]
     _expect_refusal(actor, *actor.pick([*requests, ("DELETE", actor.home, "policy=")]))
 
 

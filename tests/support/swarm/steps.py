@@ -119,10 +119,10 @@ def _rights_at(file: File, offset: int) -> str:
     return "write" if offset < len(file.content) else "append"
 
 
-def _put(actor: Actor, path: str) -> None:
+def put_path(actor: Actor, path: str, chosen: tuple[Interface, str] | None = None) -> None:
     old, content = actor.model.names.get(path), actor.data()
     rights = "write" if old else "append"
-    via, style = actor.interface("put", rights)
+    via, style = chosen or actor.interface("put", rights)
     if isinstance(via, Mounted) and old and not old.content:  # a mount fills the file in place
         rights = "append"
     if isinstance(via, Console) and old and not old.content and "write" not in via.rights:
@@ -151,7 +151,7 @@ def _put(actor: Actor, path: str) -> None:
 
 @step(10)
 def put(actor: Actor) -> None:
-    _put(actor, actor.pick(actor.paths, "path"))
+    put_path(actor, actor.pick(actor.paths, "path"))
 
 
 @step(5)
@@ -200,8 +200,8 @@ def compact(actor: Actor) -> None:
 # --- names
 
 
-def _delete(actor: Actor, path: str) -> None:
-    via, style = actor.interface("delete", "write")
+def delete_path(actor: Actor, path: str, chosen: tuple[Interface, str] | None = None) -> None:
+    via, style = chosen or actor.interface("delete", "write")
     if "trash" not in actor.configuration.features and "permanent" in via.styles("delete"):
         style = "permanent"
     actor.prepare(via, path)
@@ -219,13 +219,13 @@ def _delete(actor: Actor, path: str) -> None:
 
 @step(4)
 def delete(actor: Actor) -> None:
-    _delete(actor, actor.existing_path())
+    delete_path(actor, actor.existing_path())
 
 
 @step(2)
 def change_crowd(actor: Actor) -> None:
     path = actor.pick(actor.crowd_paths)
-    (_delete if path in actor.model.names else _put)(actor, path)
+    (delete_path if path in actor.model.names else put_path)(actor, path)
 
 
 @step(3)

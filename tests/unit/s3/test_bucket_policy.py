@@ -58,8 +58,8 @@ def test_a_condition_selects_the_prefixes_of_listings(operator, allowed):
     [
         READ | {"Effect": "Deny"},
         READ | {"Principal": {"AWS": ["*", "arn:aws:iam::1:root"]}},
-        READ | {"Action": [GET_OBJECT, "s3:PutObject"]},
-        READ | {"Action": "s3:*"},
+        READ | {"Action": [GET_OBJECT, "s3:PutBucketPolicy"]},
+        READ | {"Action": "s3:Describe*"},
         READ | {"NotResource": f"{BUCKET}/secret/*"},
         READ | {"Resource": BUCKET + "/${aws:username}/*"},
         READ | {"Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}},
@@ -109,3 +109,22 @@ def test_a_wildcard_can_stand_for_the_bucket():
 
 def test_the_policy_of_a_renamed_bucket_allows_nothing():
     assert [stored_policy(text(READ).encode(), name).allows(GET_OBJECT, "k") for name in ("b", "c")] == [True, False]
+
+
+def test_a_wildcard_stands_for_the_actions_that_apply_to_the_resources():
+    assert set(parsed(READ | {"Action": "s3:get*"}).grants) == {GET_OBJECT, "s3:GetObjectVersion"}
+    assert [parsed(READ | {"Action": name}).allows_writes for name in ("s3:Get*", "s3:*")] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "extents"),
+    [
+        ("*", ["all", "all", "all"]),
+        ("pub*", ["some", "all", ""]),
+        ("pub/a.txt", ["some", "some", ""]),
+        ("*.png", ["some", "some", "some"]),
+    ],
+)
+def test_the_extent_of_a_grant_below_a_directory(pattern, extents):
+    policy = parsed(READ | {"Resource": f"{BUCKET}/{pattern}"})
+    assert [policy.extent_below([GET_OBJECT], prefix) for prefix in ("", "pub/", "other/")] == extents

@@ -10,6 +10,7 @@ import pytest
 
 from dfs.errors import ConfigError, OutcomeUnknown, Overloaded
 from dfs.http.messages import WouldBlock
+from dfs.net.messages import KeyRights, KeyState
 from dfs.s3 import accounts
 from dfs.s3.accounts import Accounts
 from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE, Choice, bind, parse_credentials, read_choices
@@ -194,3 +195,41 @@ def test_the_logs_get_the_id_of_the_key_and_never_a_secret(node):
     known = Accounts(node, [credential])
     logged = [accounts.parse_key_id(known.claimed_key(text)) for text in ("admin", secret, "CD" * 16)]
     assert logged == [credential.key_id, b"", b"\xcd" * 16]
+
+
+def described(node, lines):
+    return bind(node, "/s3", parse_credentials((FILE + lines).encode(), "f"))
+
+
+@pytest.mark.parametrize(
+    ("lines", "root", "rights"),
+    [
+        ("rights = write, read", "/s3", ["read", "append", "write"]),
+        ("path = /s3/a b/\nrights=list", "/s3/a b", ["list"]),
+    ],
+)
+def test_a_section_with_rights_creates_its_key_once(node, lines, root, rights):
+    with ThreadPoolExecutor(3) as pool:
+        ((credential,),) = set(pool.map(lambda _: described(node, lines), range(3)))
+    (key,) = node.keys.list()
+    assert (key.key_id, key.name, key.root, KeyRights(key.rights).names) == (credential.key_id, "alice", root, rights)
+    with pytest.raises(ConfigError, match="already exists with the rights"):
+        described(node, "rights = read")
+    node.keys.revoke("alice")
+    assert described(node, lines) == (credential,)
+    assert [it.state for it in node.keys.list()] == [KeyState.REVOKED]
+
+
+@pytest.mark.parametrize(
+    ("lines", "cause"),
+    [
+        ("path = /s3/a", "rights must be"),
+        (f"rights = {SECRET}", "rights must be a list of read, list, append and write$"),
+        ("rights = read\npath = a", "absolute"),
+        ("rights = read\npath = /other", "outside"),
+    ],
+)
+def test_a_wrong_description_creates_no_key(node, lines, cause):
+    with pytest.raises(ConfigError, match=cause):
+        described(node, lines)
+    assert not node.keys.list()

@@ -33,15 +33,17 @@ def request_to(host, target="/backup/x", method="PUT"):
         ("storage.prod.svc", (), ""),
         ("storage.prod.svc.cluster.local:9000", (), ""),
         ("node1.eu.example.com", (), ""),
-        ("photos.storage.prod.svc.cluster.local", (), "photos"),
+        ("photos.corp.example.com", (), ""),
+        ("photos.example.co.uk", (), ""),
+        ("photos.storage.prod.svc.cluster.local", ("other",), "photos"),
         ("photos.node1:9000", (), "photos"),
         ("photos.node1.lan", (), "photos"),
         ("my.photos.localhost", (), "my.photos"),
         ("photos.127.0.0.1:9000", (), "photos"),
         ("photos.localhost:9000", (), "photos"),
-        ("Photos.S3.example.com.", (), "photos"),
-        ("my.photos.s3.example.com", (), "my.photos"),
-        ("backup.old.s3.example.com", (), "backup.old"),
+        ("Photos.S3.example.com.", ("other",), "photos"),
+        ("my.photos.s3.example.com", ("other",), "my.photos"),
+        ("backup.old.s3.example.com", ("other",), "backup.old"),
         ("photos.dfs.internal", ("dfs.internal",), "photos"),
         ("missing.s3.example.com", ("s3.example.com",), "missing"),
         ("backup.s3.example.com", ("s3.example.com",), "backup"),
@@ -58,3 +60,11 @@ def test_the_bucket_in_a_host_name_is_found(host, server_names, bucket):
 def test_a_path_without_its_bucket_gets_an_error_that_names_the_cause(method, target):
     with pytest.raises(S3Error, match="virtual-hosted"):
         select_operation(request_to("photos.example.com", target, method))
+
+
+@pytest.mark.parametrize(
+    ("target", "bucket"), [("/backup/x", ""), ("/", ""), ("/cat.png", "photos"), ("/d/x", "photos")]
+)
+def test_a_gateway_without_names_guesses_at_a_foreign_name_only_if_the_path_has_no_bucket(target, bucket):
+    request = request_to("photos.s3.example.com", target)
+    assert bucket_in_host(request, frozenset(), "node1", BUCKETS.__contains__) == bucket
