@@ -74,11 +74,7 @@ def _with_secret(call: Call, key: KeyRecord) -> Json:
 
 def revoke_key(call: Call) -> Json:
     """With `id`, revoke only the key that the page showed, and not a newer one of the same name."""
-    try:
-        key_id = bytes.fromhex(call.query.get("id", ""))
-    except ValueError:
-        raise bad_request("the parameter `id` must be hexadecimal") from None
-    return key_json(call.client.keys.revoke(call.query.get("name", ""), key_id=key_id))
+    return key_json(call.client.keys.revoke(call.query.get("name", ""), key_id=call.key_id))
 
 
 # --- snapshots and their schedules

@@ -72,6 +72,14 @@ class Call:
             raise bad_request("the path must be absolute, such as /data, and contain no NUL character")
         return paths.normalise(path)
 
+    @property
+    def key_id(self) -> bytes:
+        """The optional parameter `id`, which names an access key."""
+        try:
+            return bytes.fromhex(self.query.get("id", ""))
+        except ValueError:
+            raise bad_request("the parameter `id` must be hexadecimal") from None
+
     def number(self, name: str) -> int:
         """Return an optional parameter, by default 0."""
         try:

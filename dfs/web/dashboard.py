@@ -23,6 +23,7 @@ from dfs.net.health_checks import LIVE_PATH
 from dfs.net.messages import DeniedRequest, KeyRights
 from dfs.s3.credentials import Choice
 from dfs.web import administration, archives, files, previews, shares, versions
+from dfs.web.buckets import Buckets
 from dfs.web.calls import Call, Handler, PublicRoutes, Routes, for_operator, json_response, parse_query, read_json
 from dfs.web.errors import WebError, bad_request, busy, from_dfs, login_required
 from dfs.web.links import LoginLinks
@@ -82,7 +83,8 @@ class Dashboard:
             if (suffix := PurePath(file.name).suffix) in _TYPES
         }
         sampler = self._sampler = Sampler(DfsClient(node.access, timeout_s=SAMPLE_TIMEOUT_S), config_path)
-        self._shares = shares.ShareLinks(node, public, self._report)
+        self._shares = shares.ShareLinks(node, public, self._report, choices=choices)
+        buckets = self._buckets = Buckets(node, sampler.forget_buckets)
         self._routes: Routes = {
             ("GET", "/api/session"): self._describe_session,
             ("POST", "/api/logout"): self._log_out,
@@ -92,7 +94,8 @@ class Dashboard:
             **administration.ROUTES,
             ("GET", "/api/archive"): archives.download,
             ("POST", "/api/share"): self._shares.create,
-            **files.routes(node),
+            **buckets.routes(),
+            **files.routes(node, buckets),
             **previews.ROUTES,
             **versions.ROUTES,
         }
@@ -106,6 +109,7 @@ class Dashboard:
         self._sampler.close()
         self._sessions.close()
         self._shares.close()
+        self._buckets.close()
         self._node.close()
 
     def overloaded(self, _request: Request) -> Response:

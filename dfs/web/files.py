@@ -6,6 +6,7 @@ import itertools
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import BinaryIO, Final, cast
 
 from dfs import paths
@@ -16,6 +17,7 @@ from dfs.errors import AlreadyExists, NotFound
 from dfs.feature_level import LEVEL_OBJECT_LINKS
 from dfs.http.messages import Response
 from dfs.net.parts import FileStatus, Kind
+from dfs.web.buckets import Buckets
 from dfs.web.calls import Call, Routes
 from dfs.web.downloads import PIECE_SIZE, send_file
 from dfs.web.errors import WebError, bad_request
@@ -29,7 +31,7 @@ def stat(call: Call) -> Json:
     return file_json(call.client.stat(call.path), call.path)
 
 
-def list_page(call: Call) -> Json:
+def list_page(buckets: Buckets, call: Call) -> Json:
     """Return a path's status and, for a directory, one page of entries. `next` has the parameters of the next page."""
     path, order = call.path, Order.parse(call.query)
     status = call.client.stat(path)
@@ -43,6 +45,7 @@ def list_page(call: Call) -> Json:
     return {
         "self": file_json(status, path),
         "entries": [file_json(entry, paths.join(path, entry.path)) for entry in entries[:PAGE_SIZE]],
+        "marks": buckets.annotate(call, status, entries[:PAGE_SIZE]),
         "has_more": has_more,
         "next": order.cursor(entries[PAGE_SIZE - 1]) if has_more else None,
     }
@@ -145,11 +148,11 @@ def restore(call: Call) -> Json:
     return file_json(status, status.path)
 
 
-def routes(node: DfsClient) -> Routes:
+def routes(node: DfsClient, buckets: Buckets) -> Routes:
     """`node` holds the cluster secret. It reads only `trash_keep`, which a key cannot but must know before a delete."""
     return {
         ("GET", "/api/stat"): stat,
-        ("GET", "/api/list"): list_page,
+        ("GET", "/api/list"): partial(list_page, buckets),
         ("POST", "/api/directory"): make_directory,
         ("POST", "/api/delete"): delete,
         ("POST", "/api/rename"): rename,

@@ -5,9 +5,12 @@ from __future__ import annotations
 import contextlib
 import heapq
 import itertools
+import math
 import threading
 import time
 from collections import deque
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -19,13 +22,15 @@ from dfs.client.servers import room
 from dfs.config import load_config
 from dfs.documents import Json, df_json, file_json, quota_json
 from dfs.errors import ConfigError, DfsError
-from dfs.feature_level import LEVEL_STATISTICS
+from dfs.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_STATISTICS
 from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import diagnose
 from dfs.health.documents import status_json
+from dfs.health.observation import BucketSetting
 from dfs.local.cluster import local_log_reasons
 from dfs.log import get_logger
 from dfs.net.messages import GetClusterStatusReply, GetStatisticsReply
+from dfs.s3.setting_survey import survey_settings
 from dfs.web.errors import busy
 
 WATCHED_PAUSE_S: Final = 1.0  # between samples while a browser shows them
@@ -34,6 +39,7 @@ HISTORY_S: Final = 3600.0
 PAUSE_FACTOR: Final = 40  # the pause is at least this many times the leader's time for one request, up to the step
 FIRST_SAMPLE_WAIT_S: Final = 15.0
 SPACE_AGE_MAX_S: Final = 10.0
+BUCKETS_AGE_MAX_S: Final = 15.0
 SPACE_ROWS_MAX: Final = 12  # of the largest directories, and of the fullest quotas
 SPACE_SCAN_MAX: Final = 10_000  # entries of the root directory, and quotas, from which those are chosen
 
@@ -88,6 +94,8 @@ class Sampler:
         self._charted: Reading | None = None
         self._history: deque[Json] = deque(maxlen=int(HISTORY_S / HISTORY_STEP_S))
         self._space: tuple[float, Json] | None = None
+        self._buckets: Sequence[BucketSetting] = ()
+        self._surveyed_s = self._watched_s = -math.inf
         self._space_lock = threading.Lock()
         self._is_ready, self._is_watched, self._is_stopped = threading.Event(), threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="dfs sampler", daemon=True)
@@ -101,6 +109,7 @@ class Sampler:
 
     def cluster(self) -> Json:
         """Return the latest sample with its age."""
+        self._watched_s = time.monotonic()
         self._is_watched.set()
         self._is_ready.wait(FIRST_SAMPLE_WAIT_S)
         if (latest := self._latest) is None:
@@ -144,10 +153,24 @@ class Sampler:
                 self._config = load_config(self._config_path)
         extras = Extra.REPORT | Extra.VERDICT
         seen = observe(self._client, self._config, extras, log_reasons=local_log_reasons(self._config))
+        if seen.cluster is not None and seen.cluster.level >= LEVEL_BUCKET_SETTINGS:
+            seen = replace(seen, bucket_settings=self._bucket_settings())
         status, live = status_json(diagnose(seen)), [server for server in seen.servers if server.state != "dead"]
         df = None if seen.cluster is None else df_json(seen.cluster, *room(live))
         term = max((master.term for master in seen.masters), default=0)
         return ClusterSample({"status": status, "df": df, "findings": status["findings"]}, seen.cluster, term)
+
+    def forget_buckets(self) -> None:
+        """Make the next sample survey the bucket settings again."""
+        self._surveyed_s = -math.inf
+
+    def _bucket_settings(self) -> Sequence[BucketSetting]:
+        """The survey lists the roots of the gateways, so it is repeated only while a browser shows its findings."""
+        if self._watched_s > self._surveyed_s + BUCKETS_AGE_MAX_S:
+            self._surveyed_s = time.monotonic()
+            with contextlib.suppress(DfsError):  # the leader has just failed, which the next sample shows
+                self._buckets = survey_settings(self._client)
+        return self._buckets
 
     def _run(self) -> None:
         while not self._is_stopped.is_set():

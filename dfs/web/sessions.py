@@ -47,6 +47,7 @@ class Session:
     expires_s: float
     secret: DerivedKeys  # from which the credential of the login was derived
     ring: KeyRing = field(repr=False)
+    choice: Choice | None = None  # the chosen S3 credentials of the login, if it used any
     cookie: str = field(default_factory=secrets.token_urlsafe, repr=False)
     token: str = field(default_factory=secrets.token_urlsafe, repr=False)
     slots: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(REQUESTS_PER_SESSION_MAX))
@@ -119,7 +120,10 @@ class Sessions:
 
     def begin_with_key(self, key_id: str, secret: str) -> Session:
         """Log in with S3 credentials: those that the operator chose, or the generated ones of a key."""
-        if (choice := self._choices.get(key_id)) and _is_same(secret, choice.secret):
+        choice = self._choices.get(key_id)
+        if choice and not _is_same(secret, choice.secret):
+            choice = None
+        if choice:
             try:
                 with slot(self._logins, "logins"):
                     key = find_key(self._node, choice)
@@ -138,12 +142,14 @@ class Sessions:
             raise login_required(message).of_key(record.key_id if record else b"", is_authenticated=False)
         if (status := record.status(self._clock.wall_ms())) != "active":
             raise login_required(f"the access key is {status}; ask the administrator for a new one").of_key(named)
-        return self._add(record, origin)
+        return self._add(record, origin, choice)
 
-    def _add(self, key: KeyRecord | None, secret: DerivedKeys) -> Session:
+    def _add(self, key: KeyRecord | None, secret: DerivedKeys, choice: Choice | None = None) -> Session:
         """Add a session. At a limit, end the oldest of the same key, or else of any user, but never the operator's."""
         now_s = self._clock.monotonic()
-        session = Session(ForwardingClient(self._node, key), key, now_s + SESSION_LIFETIME_S, secret, self._ring)
+        session = Session(
+            ForwardingClient(self._node, key), key, now_s + SESSION_LIFETIME_S, secret, self._ring, choice
+        )
         weakref.finalize(session, session.client.close)  # not before its last download ends
         with self._lock:
             kept = [*(old for old in self._by_cookie.values() if old.expires_s > now_s), session]

@@ -2,7 +2,8 @@
 
 Like an S3 presigned URL, a link is stored nowhere and acts as the access key that created it, so the masters enforce
 the key's rights. Like a login link, it is signed with a key that is derived from the cluster secret, so every dashboard
-can verify it. It also names the inode and the snapshot, so it never leads to another file that takes the path.
+can verify it. It also names the inode and the snapshot, so it never leads to another file that takes the path. A link
+of a login with chosen credentials has a digest of them, and ends when the dashboard no longer has them.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import hmac
 import html
 import math
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -30,6 +31,7 @@ from dfs.net.messages import KeyRecord
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.security.access_key import derive_secret
 from dfs.net.security.keyring import DerivedKeys, KeySet
+from dfs.s3.credentials import Choice
 from dfs.web import archives
 from dfs.web.calls import Call, parse_query
 from dfs.web.downloads import send_file
@@ -76,6 +78,7 @@ class Link(NamedTuple):
     key: str
     generation: int
     expires: int  # seconds since 1970
+    login: str = ""  # see `_login_digest`; without one, it is neither in the URL nor signed
 
     @property
     def key_id(self) -> bytes:
@@ -83,16 +86,18 @@ class Link(NamedTuple):
 
     def target(self, secret: DerivedKeys) -> str:
         """Return the URL without its origin."""
-        query = self._asdict() | {"signature": _signature([str(value) for value in self], secret)}
+        query = {name: str(value) for name, value in self._asdict().items() if value or name != "login"}
+        query["signature"] = _signature(list(query.values()), secret)
         return f"{PATH}?{urlencode(query, safe='/', quote_via=quote)}"
 
 
 def verify(query: dict[str, str], keys: KeySet, now_ms: int) -> tuple[Link, DerivedKeys]:
     """Return the link in a query, and the secret that signed it; raise `WebError` if it is invalid or has expired."""
-    path, inode, snapshot, key, generation, expires = texts = [query.get(name, "") for name in Link._fields]
+    path, inode, snapshot, key, generation, expires, login = texts = [query.get(name, "") for name in Link._fields]
+    texts = texts if login else texts[:-1]
     for secret in (keys.for_access_keys if key else keys.for_nodes).values():
         if hmac.compare_digest(query.get("signature", "").encode(), _signature(texts, secret).encode()):
-            link = Link(path, int(inode), int(snapshot), key, int(generation), int(expires))
+            link = Link(path, int(inode), int(snapshot), key, int(generation), int(expires), login)
             if now_ms >= link.expires * 1000:
                 message = f"It was valid until {datetime.fromtimestamp(link.expires, UTC):%Y-%m-%d %H:%M} UTC."
                 raise WebError(403, "link_expired", f"{message} {_ASK_AGAIN}").of_key(link.key_id)
@@ -104,15 +109,28 @@ def _signature(texts: list[str], secret: DerivedKeys) -> str:
     return hmac.digest(derive_secret(secret.derivation, _KEY_ID, 0), msgspec.json.encode(texts), "sha256")[:16].hex()
 
 
+def _login_digest(choice: Choice, secret: DerivedKeys) -> str:
+    """Identify chosen credentials. The digest is keyed, so that a link does not help to guess their secret."""
+    return _signature([choice.access_key_id, choice.secret, choice.key], secret)
+
+
 class ShareLinks:
     """Creates and serves links. Thread-safe.
 
     `node` holds the cluster secret, `public` is the origin of `--url` or empty, and `report` audits a refusal.
+    `choices` are the current chosen credentials.
     """
 
     def __init__(
-        self, node: DfsClient, public: str, report: Callable[[Request, WebError], None], clock: Clock = SYSTEM_CLOCK
+        self,
+        node: DfsClient,
+        public: str,
+        report: Callable[[Request, WebError], None],
+        clock: Clock = SYSTEM_CLOCK,
+        *,
+        choices: Sequence[Choice] = (),
     ) -> None:
+        self._choices = choices
         self._node, self._public, self._report, self._clock = node, public, report, clock
         self._ring = node.access.load_key().ring
         self._session = lru_cache(CLIENTS_MAX)(self._new_session)
@@ -133,9 +151,9 @@ class ShareLinks:
         expires_s = math.ceil(self._clock.wall_ms() / 1000) + lifetime_s
         if key and key.expires_ms:
             expires_s = min(expires_s, key.expires_ms // 1000)
-        link = Link(
-            *archives.identity_of(self._node, status), session.key_id.hex(), key.generation if key else 0, expires_s
-        )
+        creator = session.key_id.hex(), key.generation if key else 0
+        login = _login_digest(session.choice, session.secret) if session.choice else ""
+        link = Link(*archives.identity_of(self._node, status), *creator, expires_s, login)
         log.info("share_link_created", user=session.name, path=link.path, expires=expires_s, peer=call.request.peer)
         origin = self._public or call.request.headers["origin"]
         return {"url": origin + link.target(session.secret), "expires_ms": expires_s * 1000}
@@ -148,6 +166,8 @@ class ShareLinks:
             except WebError:
                 raise _invalid() from None
             link, secret = verify(query, self._ring.refresh(), self._clock.wall_ms())
+            if link.login and all(link.login != _login_digest(choice, secret) for choice in self._choices):
+                raise _revoked(link)
             request.claim(_ALL_LINKS)
             response = self._send(request, link, secret)
         except WebError as error:

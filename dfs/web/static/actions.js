@@ -1,6 +1,7 @@
 // The actions of the file browser and their dialogs. The masters enforce rights; the page only explains them in advance.
 
 import { downloadUrl, get, post } from "./api.js";
+import { detailsDialog } from "./buckets.js";
 import { confirmDialog, formDialog } from "./dialogs.js";
 import { h, redraw } from "./dom.js";
 import { count, duration, name, size, time } from "./format.js";
@@ -183,6 +184,7 @@ export function readingActions(state, entry) {
   const { path, type } = entry;
   return [
     type === "file" && { label: "Preview", run: () => previewDialog(path) },
+    type === "file" && { label: "Details", run: () => detailsDialog(path) },
     type === "file" && { label: "Download", href: downloadUrl(path) },
     type === "directory" && { label: "Download archive", href: archiveUrl(path) },
     (type === "file" || type === "directory") && { label: "Share…", run: () => shareDialog(state, entry) },

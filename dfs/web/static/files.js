@@ -2,6 +2,7 @@
 
 import { createDirectory, entryActions, may, pathLink, readingActions, report, restoreActions, selectionActions } from "./actions.js";
 import { get, post } from "./api.js";
+import { markBadges, markNotice, settingsDialog } from "./buckets.js";
 import { h, redraw } from "./dom.js";
 import { count, duration, name, size, time } from "./format.js";
 import { openMenu } from "./menu.js";
@@ -69,11 +70,13 @@ function entryLink(state, entry, label = entry.name) {
   return h("a.entry", { href: link("files", { path: entry.path, ...(isByName(order) ? {} : order) }) }, content);
 }
 
+const markOf = ({ self, marks }, entry) => (entry === self ? marks.self : Object.hasOwn(marks.entries, entry.name) ? marks.entries[entry.name] : null);
+
 function fileRow(state, entry, isSelectable) {
   const note = entry.name === ".s3-uploads" ? "Unfinished S3 uploads" : entry.type === "directory" ? count(entry.file_count, "file") : entry.type === "link" ? `→ ${name(entry.link)}` : entry.type === "file" ? count(entry.replication, "replica") : entry.type;
   return h(`tr.${selected.has(entry.path) ? "selected" : ""}`,
     isSelectable && h("td.select", checkbox(`Select ${name(entry.name)}`, [entry])),
-    h("td.grow", entryLink(state, entry), h("span.muted.narrow", time(entry.mtime_ms))), h("td.wide.muted", note), h("td.num.wide.muted", time(entry.mtime_ms)), h("td.num", size(entry.size)),
+    h("td.grow", h("div.named", entryLink(state, entry), markBadges(markOf(state.data, entry))), h("span.muted.narrow", time(entry.mtime_ms))), h("td.wide.muted", note), h("td.num.wide.muted", time(entry.mtime_ms)), h("td.num", size(entry.size)),
     h("td.actions", menuButton(state, entry)));
 }
 
@@ -134,7 +137,9 @@ function directoryView(state) {
     h("div.toolbar", { id: link("files", { path }) }, crumbs(state.session.root, path),
       may(state, "list") && [search("Jump to name", null, (text) => link("files", { path, after: justBefore(text) })),
         h("a.button", { href: link("files", { path: snapshotsOf(saved?.live ?? path) }), "aria-label": "Snapshots of this path" }, "Snapshots")],
-      isWritable && uploadActions(state, path)),
+      isWritable && uploadActions(state, path),
+      data?.marks.is_configurable && button("Bucket settings", () => settingsDialog(path))),
+    markNotice(state.data?.marks?.self),
     saved ? snapshotBanner(state, saved) : uploads.render(may(state, "write")),
     h("section.card.listing", listing, h("footer",
       h("span.muted", data?.self.type === "directory" && `${count(data.self.file_count, "file")}, ${size(data.self.size)} in total. `, isWritable && h("span.wide", "Drop files or directories to upload them.")),
@@ -180,7 +185,7 @@ async function loadPage(state) {
 
 export const files = {
   title: "Files",
-  load: (state) => (may(state, "list") ? loadPage(state) : null),
+  load: (state) => (may(state, "list") ? loadPage(state) : get("marks", { path: directoryOf(state) }).then((marks) => ({ marks }), () => null)),
   dropTarget: (state) => may(state, "append") && state.data?.self?.type !== "file" && !splitSnapshot(directoryOf(state)) && directoryOf(state),
   render(state) {
     files.isLoadedOnce = Boolean(state.data?.isCostly);

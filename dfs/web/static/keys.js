@@ -51,9 +51,15 @@ const rotate = (state, key) => destroy(state, {
   done: () => `Rotated the access key ${name(key.name)}.`,
 }).then(showSecret);
 
-const revoke = (state, key) => destroy(state, {
+/** Render the bucket settings that act as a key. If they cannot be listed, say so rather than prevent a revocation. */
+const settingsOf = (key) => get("keys/settings", { id: key.id }).then(
+  ({ entries }) => entries.length > 0 && [h("p", "These bucket settings act as this key, and stop too:"), h("ul.summary", entries.map(({ path, kind }) =>
+    h("li", h("span", name(path)), h("span.muted", kind === "policy" ? "public access" : "expiry of files"))))],
+  (error) => h("p.notice.warn", "Public access and expiry that this key has set stop too, but cannot be listed now. ", prose(error.message)));
+
+const revoke = async (state, key) => destroy(state, {
   title: `Revoke ${name(key.name)}?`,
-  message: "Every client, S3 credential, session and share link of this key stops working, including credentials that were chosen for a gateway. This cannot be undone. Its files are kept.",
+  message: [h("p", "Every client, S3 credential, session and share link of this key stops working, including credentials that were chosen for a gateway. This cannot be undone. Its files are kept."), await settingsOf(key)],
   action: "Revoke",
   run: () => post("keys/revoke", { name: key.name, id: key.id }),
   done: () => `Revoked the access key ${name(key.name)}.`,

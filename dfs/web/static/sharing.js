@@ -12,7 +12,7 @@ const LOOPBACK = /^(localhost|127\.[\d.]+|\[::1\])$/;
 export const archiveUrl = (path) => tokenUrl("archive", { path });
 
 function showLink({ session }, entry, { url, expires_ms }) {
-  const early = `To end it early, rename or delete the ${entry.type === "directory" ? "directory" : "file"}${session.is_operator ? "" : ", or have your access key rotated"}.`;
+  const early = `To end it early, rename or delete the ${entry.type === "directory" ? "directory" : "file"}${session.is_operator ? "" : ", or have your access key rotated or your secret replaced"}.`;
   contentDialog({
     title: `Link to ${name(entry.name || entry.path)}`,
     content: [

@@ -69,7 +69,7 @@ def any_page(browser, cluster, dashboard, folder):
     cluster.up()  # an earlier test may have failed while a node was down
     yield (made := Page(browser, dashboard, folder / "downloads"))
     messages, entries = made.console(), browser.get_log("performance")
-    print(browser.current_url, made.texts("body"), *messages, sep="\n")  # pytest shows this if the test has failed
+    print(browser.current_url, made.texts("body"), *messages, sep="\n")  # noqa: T201 - shown if the test has failed
     browser.get("about:blank")  # an open page keeps polling
     assert not [entry["message"] for entry in messages if entry["source"] != "network"]
     events = [json.loads(entry["message"])["message"] for entry in entries]

@@ -386,7 +386,7 @@ def test_key_without_the_right_is_told_why_and_changes_nothing(client, home, pag
     client.snapshots.create(home, "monday")
     path, saved = f"{home}/a", f"{home}/.snapshot/monday/a"
     page = page_with_key("list")
-    reading = dict.fromkeys(("Preview", "Download", "Share…"), "Your key lacks the “read” right")
+    reading = dict.fromkeys(("Preview", "Details", "Download", "Share…"), "Your key lacks the “read” right")
     assert refusals(page, "a") == reading | dict.fromkeys(
         ("Rename…", "Move…", "Delete…"), "Your key lacks the “write” right"
     )
@@ -396,7 +396,7 @@ def test_key_without_the_right_is_told_why_and_changes_nothing(client, home, pag
     page.shows(".banner")
     assert refusals(page, "a")["Restore a copy…"] == "Your key lacks the “read” right"
     assert {
-        *(error_of(page, "get", name, path=path) for name in ("preview", "image", "file")),
+        *(error_of(page, "get", name, path=path) for name in ("preview", "image", "file", "object")),
         error_of(page, "get", "archive", path=home),
         error_of(page, "post", "share", path=path, lifetime_s=60),
     } == {"access_denied"}

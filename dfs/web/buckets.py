@@ -1,0 +1,250 @@
+"""The API for S3 buckets: the marks in listings, the details of an object, and the settings of a bucket.
+
+Settings are read and stored with the cluster secret, as in the gateway, so this module checks the session's rights.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import islice
+
+import msgspec
+
+from dfs import paths
+from dfs.client import DfsClient
+from dfs.client.namespace import core_of
+from dfs.documents import Json, file_json
+from dfs.errors import NotFound, Unsupported
+from dfs.feature_level import LEVEL_BUCKET_SETTINGS
+from dfs.health.checks.buckets import why_inactive
+from dfs.health.observation import BucketSetting
+from dfs.http.auditing import ForwardingClient
+from dfs.net.messages import KeyRecord
+from dfs.net.parts import FileStatus, Kind
+from dfs.s3 import portable
+from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind, bucket_status, may_configure, settings_of
+from dfs.s3.protocol import cors, lifecycle
+from dfs.s3.protocol.bucket_policy import Policy, stored_policy
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.metadata import etag_of, metadata_of, stored_headers
+from dfs.s3.setting_survey import ENTRIES_MAX, gateway_roots, settings_of_key
+from dfs.web import bucket_presets as presets
+from dfs.web.bucket_marks import Effects
+from dfs.web.calls import Call, Routes, for_operator
+from dfs.web.errors import WebError, bad_request
+
+
+class _Change(msgspec.Struct, forbid_unknown_fields=True):
+    """`version` is that of the settings that the page showed. `key` is the ID of the key that the operator chose."""
+
+    version: str
+    key: str = ""
+    access: str = ""
+    prefix: str = ""
+    origins: str = ""
+    days: str = ""
+    removed_id: str = ""
+
+
+class Buckets:
+    """Thread-safe. `node` holds the cluster secret. `on_change` is called after a setting has changed."""
+
+    def __init__(self, node: DfsClient, on_change: Callable[[], None]) -> None:
+        self._node, self._on_change = ForwardingClient(node, None), on_change
+
+    def close(self) -> None:
+        self._node.close()
+
+    def routes(self) -> Routes:
+        return {
+            ("GET", "/api/marks"): lambda call: self.annotate(call, call.client.stat(call.path), ()),
+            ("GET", "/api/object"): self._describe_object,
+            ("GET", "/api/bucket"): self._describe_bucket,
+            ("POST", "/api/bucket/access"): self._set_access,
+            ("POST", "/api/bucket/cors"): self._set_cors,
+            ("POST", "/api/bucket/expiry"): self._set_expiry,
+            ("GET", "/api/keys/settings"): for_operator(self._settings_of_key),
+        }
+
+    # --- listings
+
+    def annotate(self, call: Call, status: FileStatus, entries: Sequence[FileStatus]) -> Json:
+        """Return the marks of a path and, by name, of its entries, and whether it is a bucket that the session owns."""
+        roots = gateway_roots(self._node)
+        around = list(self._buckets_around(status.path, roots))
+        marks = {entry.path: _mark(around, paths.join(status.path, entry.path), entry) for entry in entries}
+        if status.path in roots and (names := {it.path for it in entries if it.kind is Kind.DIRECTORY}):
+            for entry in islice(self._node.list(status.path, after=min(names)[:-1], with_xattrs=True), ENTRIES_MAX):
+                if entry.path in names:
+                    names.remove(entry.path)
+                    path = paths.join(status.path, entry.path)
+                    marks[entry.path] = _mark([*around, self._effects(path, entry)], path, entry)
+                if not names:
+                    break
+        key = call.session.key
+        return {
+            "self": _mark(around, status.path, status),
+            "entries": {name: mark for name, mark in marks.items() if mark},
+            "is_configurable": _is_bucket(status, roots) and (key is None or may_configure(key, status.path)),
+        }
+
+    def _buckets_around(self, path: str, roots: Sequence[str]) -> Iterator[Effects]:
+        """Yield the buckets that contain a path. There are several if the root of a gateway is inside a bucket."""
+        for root in roots:
+            if path != root and paths.is_below(path, root):
+                name = path.removeprefix(root).lstrip("/").partition("/")[0]
+                if name != paths.SNAPSHOTS:
+                    with suppress(NotFound):
+                        yield self._effects(bucket := paths.join(root, name), bucket_status(self._node, bucket))
+
+    def _effects(self, path: str, status: FileStatus) -> Effects:
+        acting = {kind: it for kind, it in settings_of(status).items() if kind in ("policy", "lifecycle")}
+        active = {kind: it.content for kind, it in acting.items() if not self._why_inactive(path, kind, it)}
+        policy = stored_policy(active["policy"], paths.basename(path)) if "policy" in active else Policy({})
+        with suppress(KeyError, S3Error):  # a gateway applies no rules that it cannot parse
+            return Effects(path, policy, lifecycle.enabled_rules(active["lifecycle"]))
+        return Effects(path, policy, ())
+
+    def _why_inactive(self, path: str, kind: str, setting: Setting) -> str:
+        key = None
+        with suppress(NotFound):
+            key = self._node.keys.get(setting.key_id) if setting.key_id else None
+        return why_inactive(BucketSetting(path, kind, key, self._node.keys.now_ms()))
+
+    def _describe_object(self, call: Call) -> Json:
+        """Return what HeadObject and GetObjectTagging would."""
+        with call.client.open(call.path) as file:  # which needs the read right
+            status = core_of(call.client).entry(file.status.path, with_xattrs=True)
+        metadata, around = metadata_of(status), list(self._buckets_around(status.path, gateway_roots(self._node)))
+        headers = stored_headers(status.path, metadata)
+        return {
+            "self": file_json(status, call.path),
+            "etag": etag_of(status, metadata),
+            "headers": {name: text.encode("latin-1").decode(errors="replace") for name, text in headers.items()},
+            "tags": portable.of_status(status).tags,
+            "mark": _mark(around, status.path, status),
+        }
+
+    # --- settings
+
+    def _bucket(self, call: Call) -> FileStatus:
+        path, key = call.client.stat(call.path).path, call.session.key
+        if key is not None and not may_configure(key, path):
+            message = "the settings of a bucket need the rights read, list and write on the whole bucket"
+            raise WebError(403, "access_denied", message)
+        if not _is_bucket(status := bucket_status(self._node, path), gateway_roots(self._node)):
+            raise bad_request(f"{paths.shown(path)} is not a bucket, which is a directory in the root of a gateway")
+        return status
+
+    def _owners(self, path: str) -> list[KeyRecord]:
+        now_ms = self._node.keys.now_ms()
+        return [key for key in self._node.keys.list() if key.status(now_ms) == "active" and may_configure(key, path)]
+
+    def _describe_bucket(self, call: Call) -> Json:
+        status = self._bucket(call)
+        table, name = settings_of(status), paths.basename(status.path)
+        content = {kind: setting.content for kind, setting in table.items()}
+
+        def actor(kind: SettingKind) -> Json:
+            setting = table.get(kind)
+            problem = setting and self._why_inactive(status.path, kind, setting)
+            return {"key": setting and setting.key_id.hex(), "problem": problem or None}
+
+        with _as_bad_request():
+            return {
+                "path": status.path,
+                "version": _version(status),
+                "policy": presets.describe_policy(content.get("policy"), name) | actor("policy"),
+                "cors": presets.describe_cors(content.get("cors")),
+                "lifecycle": {"rules": presets.describe_rules(content.get("lifecycle"))} | actor("lifecycle"),
+                "keys": None
+                if call.session.key
+                else [{"id": key.key_id.hex(), "name": key.name} for key in self._owners(status.path)],
+            }
+
+    def _set_access(self, call: Call) -> Json:
+        def content(change: _Change, name: str, _old: bytes | None) -> bytes | None:
+            return None if change.access == "private" else presets.policy_content(change.access, name, change.prefix)
+
+        return self._change(call, "policy", content)
+
+    def _set_cors(self, call: Call) -> Json:
+        def content(change: _Change, _name: str, _old: bytes | None) -> bytes | None:
+            return presets.cors_content(cors.parse_origins(change.origins)) if change.origins.strip() else None
+
+        return self._change(call, "cors", content)
+
+    def _set_expiry(self, call: Call) -> Json:
+        """Add a rule, or remove the rule `removed_id`. The other rules stay as they are."""
+
+        def content(change: _Change, _name: str, old: bytes | None) -> bytes | None:
+            if change.removed_id:
+                return old and lifecycle.without_rule(old, change.removed_id)
+            return presets.with_expiry(old, change.prefix, change.days.strip())
+
+        return self._change(call, "lifecycle", content)
+
+    def _change(
+        self, call: Call, kind: SettingKind, content_of: Callable[[_Change, str, bytes | None], bytes | None]
+    ) -> Json:
+        change, status = call.body(_Change), self._bucket(call)
+        if not core_of(self._node).has_feature_level(LEVEL_BUCKET_SETTINGS):
+            raise Unsupported(f"bucket settings need feature level {LEVEL_BUCKET_SETTINGS}; finish the upgrade")
+        if change.version != _version(status):
+            raise WebError(409, "conflict", "the settings of the bucket have changed; open them again")
+        name, old = paths.basename(status.path), settings_of(status).get(kind)
+        with _as_bad_request():
+            content = content_of(change, name, None if old is None else old.content)
+        settings = BucketSettings(self._node, paths.parent(status.path))
+        if content is None:
+            settings.delete(name, kind, status.inode)
+        else:
+            if old and change.removed_id:  # removing one rule must not put the others of an invalid key into effect
+                key_id = old.key_id
+            else:
+                key_id = call.session.key_id or (b"" if kind == "cors" else self._chosen_key(change, status.path))
+            settings.store(name, kind, Setting(key_id, status.inode, content))
+        self._on_change()
+        return {"path": status.path}
+
+    def _chosen_key(self, change: _Change, path: str) -> bytes:
+        if change.key not in [key.key_id.hex() for key in self._owners(path)]:
+            raise bad_request(
+                "this setting acts as an access key; choose or create one with the rights read, list and write on the "
+                "whole bucket"
+            )
+        return bytes.fromhex(change.key)
+
+    def _settings_of_key(self, call: Call) -> Json:
+        """Return the settings that would stop working without the key `id`."""
+        found = settings_of_key(self._node, call.key_id)
+        return {"entries": [{"path": it.bucket, "kind": it.kind} for it in found]}
+
+
+def _is_bucket(status: FileStatus, roots: Sequence[str]) -> bool:
+    is_live = paths.SNAPSHOTS not in status.path.split("/") and status.path != paths.ROOT
+    return status.kind is Kind.DIRECTORY and is_live and paths.parent(status.path) in roots
+
+
+def _mark(buckets: Sequence[Effects], path: str, status: FileStatus) -> Json | None:
+    """Combine the marks of nested buckets, so that none hides another."""
+    marks = [mark for bucket in buckets if (mark := bucket.mark(path, status))]
+    return (
+        {name: min((it[name] for it in marks if it[name]), default=marks[0][name]) for name in marks[0]}
+        if marks
+        else None
+    )
+
+
+def _version(status: FileStatus) -> str:
+    return hashlib.sha256(msgspec.msgpack.encode((status.inode, sorted(settings_of(status).items())))).hexdigest()[:32]
+
+
+@contextmanager
+def _as_bad_request() -> Iterator[None]:
+    try:
+        yield
+    except S3Error as error:
+        raise bad_request(error.message) from None
