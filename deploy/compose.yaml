@@ -30,6 +30,9 @@ services:
       interval: 10s
       timeout: 5s
       start_period: 60s
+    logging: # the request log has about 240 bytes for each request
+      driver: json-file
+      options: {max-size: 16m, max-file: "4"}
     restart: unless-stopped
     stop_grace_period: 60s # for requests in progress
     read_only: true

@@ -49,6 +49,9 @@ masters:
   priorityClassName: ""
   podAnnotations: {}
   podLabels: {}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 chunkServers:
   replicas: 3
@@ -67,6 +70,9 @@ chunkServers:
   priorityClassName: ""
   podAnnotations: {}
   podLabels: {}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 s3:
   enabled: true
@@ -81,12 +87,20 @@ s3:
     existingSecret: "" # replaces the two values above
     accessKeyIdKey: access-key-id
     secretAccessKeyKey: secret-access-key
+  # Further credentials. The gateways create an access key for each, for one bucket or for all.
+  users: [] # - {name: app, accessKeyId: app, secretAccessKey: ..., rights: "read,list,write", bucket: uploads}
+  usersSecret: "" # replaces `users`: a Secret whose key `credentials` is a file for `dfs s3 --credentials`
   tlsSecret: "" # a Secret of type kubernetes.io/tls; if empty, the gateway serves plain HTTP
   extraArgs: [] # options of `dfs s3`, such as --domain=s3.example.com
   drainSeconds: 10 # how long a terminating gateway keeps serving, until load balancers have dropped it
   service:
     type: ClusterIP
     port: 9000
+    annotations: {}
+  ingress:
+    host: "" # if empty, there is no Ingress
+    className: ""
+    tlsSecret: ""
     annotations: {}
   antiAffinity: preferred
   resources:
@@ -98,16 +112,24 @@ s3:
   priorityClassName: ""
   podAnnotations: {}
   podLabels: {}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 # The dashboard keeps its sessions in memory, so it has one pod.
 web:
   enabled: true
-  url: "" # the address that browsers use; default: that of `kubectl port-forward`
+  url: "" # the address that browsers use; default: that of the Ingress, or of `kubectl port-forward`
   tlsSecret: ""
   extraArgs: [] # options of `dfs web`
   service:
     type: ClusterIP
     port: 7480
+    annotations: {}
+  ingress:
+    host: "" # if empty, there is no Ingress
+    className: ""
+    tlsSecret: ""
     annotations: {}
   resources:
     requests: {cpu: 100m, memory: 256Mi}
@@ -118,6 +140,9 @@ web:
   priorityClassName: ""
   podAnnotations: {}
   podLabels: {}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 # Exports of the metadata, in addition to the hourly backups that the masters store on the chunk servers.
 exports:
@@ -132,6 +157,15 @@ exports:
   priorityClassName: ""
   podAnnotations: {}
   podLabels: {}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
+
+# Lets the Prometheus Operator scrape the masters, chunk servers and gateways.
+serviceMonitor:
+  enabled: false
+  interval: "" # default: that of Prometheus
+  labels: {} # by which Prometheus selects it
 
 # These defaults meet the "restricted" Pod Security Standard.
 podSecurityContext:

@@ -22,8 +22,15 @@ class Release:
         self.values: dict[str, dict] = {name: {"resources": {"requests": {"cpu": "10m"}}} for name in WORKLOADS}
         self.values["masters"]["antiAffinity"] = self.values["chunkServers"]["antiAffinity"] = "preferred"
         self.values["image"] = dict(zip(("repository", "tag"), IMAGE.split(":"), strict=True))
-        credentials = {"accessKeyId": load.ACCESS_KEY_ID, "secretAccessKey": load.SECRET_ACCESS_KEY}
-        self.values["s3"] |= {"credentials": credentials, "buckets": [load.BUCKET]}
+        user = {"name": "load", "accessKeyId": load.ACCESS_KEY_ID, "secretAccessKey": load.SECRET_ACCESS_KEY}
+        self.values["s3"] |= {
+            "credentials": {"accessKeyId": "administrator", "secretAccessKey": "an-unused-secret"},
+            "users": [user | {"rights": "read,list,write", "bucket": load.BUCKET}],
+            "buckets": [load.BUCKET],
+            "ingress": {"host": "s3.example.com"},  # the API server validates it, but there is no controller
+            "extraVolumes": [{"name": "extra", "emptyDir": {}}],
+            "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],
+        }
 
     def install(self) -> None:
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}

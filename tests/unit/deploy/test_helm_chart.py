@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 import shutil
@@ -16,13 +17,14 @@ import dfs
 from dfs.cli.group import MainGroup
 from dfs.config import parse_config
 from dfs.net.security.secret_file import secret_mode_for
+from dfs.s3.credentials import parse_credentials
 
 pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed; run `make programs`")
 
 CHART = Path(__file__).parents[3] / "deploy/helm/dfs"
 EVERY_OPTION = {
     "clusterSecret": {"existingSecret": "own"},
-    "config": {"chunk_size": "16 MiB", "balance": False},
+    "config": {"chunk_size": "16 MiB", "balance": False, "disk_reserve": 10 << 30, "repair_rate": 2 << 20},
     "network": {"bindAddress": "[::]", "clusterDomain": "k8s.example"},
     "paused": ["dfs-master-4"],
     "masters": {"replicas": 5, "antiAffinity": "preferred", "podLabels": {"app.kubernetes.io/name": "other"}},
@@ -33,9 +35,24 @@ EVERY_OPTION = {
         "credentials": {"accessKeyId": "admin", "secretAccessKey": "a \"b\": 'c' $(d)"},
         "tlsSecret": "s3-tls",
         "extraArgs": ["--domain=s3.example.com"],
+        "users": [
+            {
+                "name": "app",
+                "accessKeyId": "app",
+                "secretAccessKey": "a#b;c=d'e",
+                "rights": "read,write",
+                "bucket": "a.b",
+            },
+            {"name": "viewer", "accessKeyId": "viewer", "secretAccessKey": "12345678", "rights": "read"},
+        ],
+        "ingress": {"host": "files.example.com", "className": "nginx", "tlsSecret": "public-tls"},
+        "extraEnv": [{"name": "TZ", "value": "UTC"}],
+        "extraVolumes": [{"name": "extra", "emptyDir": {}}],
+        "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],
     },
     "web": {"url": "https://dfs.example.com", "tlsSecret": "web-tls"},
     "exports": {"existingClaim": "exports"},
+    "serviceMonitor": {"enabled": True, "interval": "30s", "labels": {"release": "prometheus"}},
 }
 
 
@@ -123,7 +140,8 @@ def test_cluster_ini_is_valid_and_names_the_pods(default, custom):
                 addresses[pod] = f"{pod}.{spec['serviceName']}.storage.svc.{domain}:{ports['rpc']}"
                 assert config.nodes[pod].metrics_address.endswith(f":{ports['metrics']}")
         assert {name: node.address for name, node in config.nodes.items()} == addresses
-    assert (config.chunk_size, config.balance) == (16 << 20, False)
+    assert (config.chunk_size, config.balance, config.disk_reserve) == (16 << 20, False, 10 << 30)
+    assert config.repair_rate == 2 << 20
 
 
 def test_dfs_accepts_the_commands_of_the_containers(default, custom, tmp_path):
@@ -208,3 +226,49 @@ def test_invalid_values_are_refused(values, message):
 )
 def test_only_a_new_installation_waits_for_its_chunk_servers_by_default(values, waits):
     assert config_of(render(values)).wait_for_chunk_servers is waits
+
+
+def test_users_become_a_credentials_file_of_the_gateways_and_the_dashboard(custom):
+    choices = parse_credentials(base64.b64decode(custom["Secret/dfs-s3-users"]["data"]["credentials"]), "file")
+    assert [(it.key, it.secret, it.path) for it in choices] == [
+        ("app", "a#b;c=d'e", "/it's: a `dir`/a.b"),
+        ("viewer", "12345678", ""),
+    ]
+    for component in ("s3", "web"):
+        (container,) = pods_of(custom)[component]["spec"]["containers"]
+        assert "--credentials=/etc/dfs/users/credentials" in container["args"]
+        assert {"name": "users", "mountPath": "/etc/dfs/users", "readOnly": True} in container["volumeMounts"]
+
+
+def test_extra_volumes_and_variables_reach_only_their_pods(custom):
+    for component, pod in pods_of(custom).items():
+        (container,) = pod["spec"]["containers"]
+        lists = pod["spec"]["volumes"], container["volumeMounts"], container["env"]
+        assert [any(it["name"] in ("extra", "TZ") for it in one) for one in lists] == [component == "s3"] * 3
+
+
+def test_ingress_and_service_monitor_are_optional_and_name_existing_services(default, custom):
+    assert not [name for name in default if name.startswith(("Ingress/", "ServiceMonitor/"))]
+    (rule,) = custom["Ingress/dfs-s3"]["spec"]["rules"]
+    assert rule["http"]["paths"][0]["backend"]["service"] == {"name": "dfs-s3", "port": {"number": 9000}}
+    assert f"--server-name={rule['host']}" in pods_of(custom)["s3"]["spec"]["containers"][0]["args"]
+    web = pods_of(render({"web": {"ingress": {"host": "dfs.example.com", "tlsSecret": "tls"}}}))["web"]
+    assert "--url=https://dfs.example.com" in web["spec"]["containers"][0]["args"]
+    monitor = custom["ServiceMonitor/dfs-metrics"]
+    scraped = [
+        name
+        for name, it in custom.items()
+        if it["kind"] == "Service"
+        and monitor["spec"]["selector"]["matchLabels"].items() <= it["metadata"]["labels"].items()
+        and any(port["name"] == monitor["spec"]["endpoints"][0]["port"] for port in it["spec"]["ports"])
+    ]
+    assert sorted(scraped) == ["Service/dfs-chunk", "Service/dfs-master", "Service/dfs-s3-metrics"]
+    assert monitor["metadata"]["labels"]["release"] == "prometheus"
+
+
+def test_values_of_the_first_chart_render_the_same_objects(default):
+    """`helm upgrade --reuse-values` gives the templates none of the newer defaults."""
+    missing = dict.fromkeys(("extraEnv", "extraVolumes", "extraVolumeMounts"))
+    values = dict.fromkeys(("masters", "chunkServers", "exports"), missing) | {"serviceMonitor": None}
+    values |= {"s3": missing | dict.fromkeys(("users", "usersSecret", "ingress")), "web": missing | {"ingress": None}}
+    assert pods_of(render(values)) == pods_of(default)

@@ -16,6 +16,11 @@ wait_for_chunk_servers = yes
 {{- end }}
 {{- end }}
 {{- range $key, $value := .Values.config }}
+{{- /* Helm would print a large number with an exponent. A size or a rate is in bytes, and needs its unit. */}}
+{{- if has (kindOf $value) (list "float64" "int64" "int") }}
+{{- $unit := ternary " B" "" (regexMatch "_(size|reserve|gain)$" $key) }}
+{{- $value = printf "%d%s" (int64 $value) (ternary " B/s" $unit (and (hasSuffix "_rate" $key) (ne (int64 $value) 0))) }}
+{{- end }}
 {{ $key }} = {{ $value }}
 {{- end }}
 {{- end -}}
@@ -59,6 +64,25 @@ data_dirs = /data/chunk
 {{- end -}}
 {{- end -}}
 
+{{/* The name of the Secret with the file for `--credentials`, or nothing. */}}
+{{- define "dfs.usersSecret" -}}
+{{- if and .Values.s3.enabled (or .Values.s3.users .Values.s3.usersSecret) -}}
+{{ .Values.s3.usersSecret | default (printf "%s-s3-users" (include "dfs.fullname" .)) }}
+{{- end -}}
+{{- end -}}
+
+{{- define "dfs.usersFile" -}}
+{{- range .Values.s3.users }}
+[{{ .name }}]
+access_key_id = {{ .accessKeyId }}
+secret_access_key = {{ .secretAccessKey }}
+rights = {{ .rights }}
+{{- with .bucket }}
+path = {{ trimSuffix "/" $.Values.s3.root }}/{{ . }}
+{{- end }}
+{{ end -}}
+{{- end -}}
+
 {{- define "dfs.credentialsChecksum" -}}
-checksum/credentials: {{ toJson .Values.s3.credentials | sha256sum | quote }}
+checksum/credentials: {{ print (toJson .Values.s3.credentials) (include "dfs.usersFile" .) | sha256sum | quote }}
 {{- end -}}

@@ -35,5 +35,12 @@ labels:
 {{- end -}}
 
 {{- define "dfs.webUrl" -}}
-{{ .Values.web.url | default (printf "%s://localhost:7480" (ternary "https" "http" (ne .Values.web.tlsSecret ""))) }}
+{{- $ingress := .Values.web.ingress | default dict -}}
+{{- if .Values.web.url -}}
+{{ .Values.web.url }}
+{{- else if $ingress.host -}}
+{{ empty $ingress.tlsSecret | ternary "http" "https" }}://{{ $ingress.host }}
+{{- else -}}
+{{ ternary "https" "http" (ne .Values.web.tlsSecret "") }}://localhost:7480
+{{- end -}}
 {{- end -}}

@@ -1,4 +1,6 @@
-{{/* The parts that all pods share. Each template takes (dict "root" $ "component" NAME "values" ITS_VALUES). */}}
+{{/* The parts that all pods share. Each template takes (dict "root" $ "component" NAME "values" ITS_VALUES).
+"usersSecret" names a Secret with the credentials file. A value that is newer than the first chart may be missing,
+because `helm upgrade --reuse-values` adds no defaults. */}}
 
 {{/* Pods have no version labels, so that a new chart version alone restarts nothing. */}}
 {{- define "dfs.podMetadata" -}}
@@ -64,6 +66,16 @@ volumes:
       secretName: {{ quote . }}
       defaultMode: 288
   {{- end }}
+  {{- with .usersSecret }}
+  - name: users
+    secret:
+      secretName: {{ quote . }}
+      items: [{key: credentials, path: credentials}]
+      defaultMode: 288
+  {{- end }}
+  {{- range .values.extraVolumes }}
+  - {{ toJson . }}
+  {{- end }}
 {{- end -}}
 
 {{/* Takes "mounts" too, a list of further volume mounts. Ends with the list of variables, which the caller may continue. */}}
@@ -84,12 +96,18 @@ volumeMounts:
   {{- if .values.tlsSecret }}
   - {name: tls, mountPath: /etc/dfs/tls, readOnly: true}
   {{- end }}
-  {{- range .mounts }}
+  {{- if .usersSecret }}
+  - {name: users, mountPath: /etc/dfs/users, readOnly: true}
+  {{- end }}
+  {{- range concat (.mounts | default list) (.values.extraVolumeMounts | default list) }}
   - {{ toJson . }}
   {{- end }}
 env:
   - {name: DFS_CONFIG, value: /etc/dfs/config/cluster.ini}
   - {name: HOME, value: /tmp}
+  {{- range .values.extraEnv }}
+  - {{ toJson . }}
+  {{- end }}
 {{- end -}}
 
 {{/* Liveness never depends on other pods, so a lost quorum restarts nothing. Takes (dict "port" NAME "tls" BOOL). */}}
@@ -116,11 +134,15 @@ livenessProbe:
 {{- else }}
 - --plain
 {{- end }}
+{{- if .usersSecret }}
+- --credentials=/etc/dfs/users/credentials
+{{- end }}
 {{- range .values.extraArgs }}
 - {{ quote . }}
 {{- end }}
 {{- end -}}
 
+{{/* The Service of an HTTP server, and its Ingress if that has a host. */}}
 {{- define "dfs.httpService" -}}
 apiVersion: v1
 kind: Service
@@ -138,6 +160,34 @@ spec:
     - name: {{ ternary "https" "http" (ne .values.tlsSecret "") }}
       port: {{ .values.service.port }}
       targetPort: {{ .component }}
+{{- $ingress := .values.ingress | default dict }}
+{{- if $ingress.host }}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  {{- include "dfs.metadata" . | nindent 2 }}
+  {{- with $ingress.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  {{- with $ingress.className }}
+  ingressClassName: {{ quote . }}
+  {{- end }}
+  {{- with $ingress.tlsSecret }}
+  tls:
+    - {hosts: [{{ quote $ingress.host }}], secretName: {{ quote . }}}
+  {{- end }}
+  rules:
+    - host: {{ quote $ingress.host }}
+      http:
+        paths:
+          - path: /
+            pathType: Prefix
+            backend:
+              service: {name: {{ include "dfs.name" . }}, port: {number: {{ .values.service.port }}}}
+{{- end }}
 {{- end -}}
 
 {{- define "dfs.disruptionBudget" -}}

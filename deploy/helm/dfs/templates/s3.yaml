@@ -1,5 +1,5 @@
 {{- if .Values.s3.enabled -}}
-{{- $s3 := dict "root" . "component" "s3" "values" .Values.s3 -}}
+{{- $s3 := dict "root" . "component" "s3" "values" .Values.s3 "usersSecret" (include "dfs.usersSecret" .) -}}
 {{- $name := include "dfs.name" $s3 -}}
 {{- $credentials := .Values.s3.credentials -}}
 {{- if ne (empty $credentials.accessKeyId) (empty $credentials.secretAccessKey) -}}
@@ -16,6 +16,18 @@ metadata:
 data:
   {{ quote $credentials.accessKeyIdKey }}: {{ b64enc $credentials.accessKeyId | quote }}
   {{ quote $credentials.secretAccessKeyKey }}: {{ b64enc $credentials.secretAccessKey | quote }}
+---
+{{ end -}}
+{{ if .Values.s3.users -}}
+{{- if .Values.s3.usersSecret -}}
+{{- fail "set either s3.usersSecret or s3.users, not both" -}}
+{{- end -}}
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "dfs.metadata" (dict "root" . "component" "s3-users") | nindent 2 }}
+data:
+  credentials: {{ include "dfs.usersFile" . | b64enc | quote }}
 ---
 {{ end -}}
 {{ include "dfs.httpService" $s3 }}
@@ -71,6 +83,9 @@ spec:
             - --server-name={{ $name }}.{{ .Release.Namespace }}
             - --server-name={{ $name }}.{{ .Release.Namespace }}.svc
             - --server-name={{ $name }}.{{ .Release.Namespace }}.svc.{{ .Values.network.clusterDomain }}
+            {{- with dig "ingress" "host" "" .Values.s3 }}
+            - --server-name={{ . }}
+            {{- end }}
             {{- include "dfs.listenArgs" (set $s3 "port" 9000) | nindent 12 }}
           {{- include "dfs.container" $s3 | nindent 10 }}
             {{- include "dfs.credentialsEnv" . | nindent 12 }}

@@ -1,5 +1,5 @@
 {{- if .Values.web.enabled -}}
-{{- $web := dict "root" . "component" "web" "values" .Values.web "port" 7480 -}}
+{{- $web := dict "root" . "component" "web" "values" .Values.web "port" 7480 "usersSecret" (include "dfs.usersSecret" .) -}}
 {{ include "dfs.httpService" $web }}
 ---
 apiVersion: apps/v1

@@ -1,0 +1,34 @@
+{{- $monitor := .Values.serviceMonitor | default dict -}}
+{{- if $monitor.enabled -}}
+{{- if .Values.s3.enabled -}}
+# A Service of its own, because that of the gateways may be reachable from outside.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "dfs.metadata" (dict "root" . "component" "s3-metrics") | nindent 2 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "dfs.selectorLabels" (dict "root" . "component" "s3") | nindent 4 }}
+  ports:
+    - {name: metrics, port: 7431}
+---
+{{ end -}}
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  {{- $metadata := include "dfs.metadata" (dict "root" . "component" "metrics") | fromYaml }}
+  {{- set $metadata "labels" (merge $metadata.labels ($monitor.labels | default dict)) | toYaml | nindent 2 }}
+spec:
+  jobLabel: app.kubernetes.io/name
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: dfs
+      app.kubernetes.io/instance: {{ .Release.Name | quote }}
+  endpoints:
+    - port: metrics
+      {{- with $monitor.interval }}
+      interval: {{ quote . }}
+      {{- end }}
+{{- end }}
