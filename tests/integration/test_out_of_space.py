@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from dfs import errors
+from dfs.clock import Deadline
+from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.mount.fuse.error_numbers import error_number
+from dfs.mount.remote import full_cluster
 from dfs.net import messages as m
 from dfs.net.parts import DiskReport
 from dfs.s3.protocol import errors as s3_errors
@@ -70,3 +75,30 @@ def test_no_space_is_reported_only_if_freeing_space_would_help(
         assert "other-team" not in str(error)
     assert s3_errors.from_dfs(refusal).status == web_errors.from_dfs(refusal).status == status
     assert error_number(refusals["record"]) == (errno.ENOSPC if number == errno.ENOSPC else errno.ETIMEDOUT)
+
+
+def test_a_write_is_not_repeated_once_the_leader_says_that_no_space_will_be_freed(tmp_path: Path) -> None:
+    refusal = errors.NotEnoughServers("full", servers_full="yes", space=errors.SPACE_EXHAUSTED)
+    with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
+        client.touch("/log")
+        with patch.object(ChunkLocator, "allocate", side_effect=refusal) as allocate:
+            with pytest.raises(errors.NotEnoughServers):
+                client.put(bytes(100_000), "/f")
+            assert allocate.call_count == 1
+            with pytest.raises(errors.DeadlineExceeded) as raised:
+                client.append_record("/log", b"x")
+            assert (errors.is_out_of_space(raised.value), allocate.call_count) == (True, 2)
+
+
+@pytest.mark.parametrize(("space", "succeeds"), [(errors.SPACE_FREEING, True), (errors.SPACE_EXHAUSTED, False)])
+def test_a_mount_waits_beyond_its_timeout_only_for_space_that_is_being_freed(monkeypatch, space, succeeds) -> None:
+    monkeypatch.setattr(full_cluster, "CONFIRM_S", 0)
+    refusals = [errors.NotEnoughServers("full", servers_full="yes", space=space)] * 3
+
+    def ask(_message, _reply, deadline, *, is_patient):
+        if refusals:
+            raise refusals.pop()
+        return deadline.remaining_s() > 0
+
+    with contextlib.nullcontext() if succeeds else pytest.raises(errors.NotEnoughServers):
+        assert full_cluster.FullCluster().wrap_ask(ask)(m.Allocate(1), m.AllocateReply, Deadline.after(0))

@@ -108,7 +108,7 @@ class SpaceReclaimer:
             return ""
         parts, now_s, beat_s = self._state.parts, self._clock.monotonic(), self._config.heartbeat_interval_s
         self._full_since_s = min(self._full_since_s, now_s)
-        if self._trust.current().doubts:
+        if not self._trust.current().is_settled:
             return ""  # garbage may be kept, so the trash could expire in vain
         if self._is_freeing(shortage):
             self._freeing_s = now_s

@@ -6,6 +6,7 @@ import http.client
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 from contextlib import closing
@@ -13,10 +14,13 @@ from contextlib import closing
 import pytest
 from botocore.credentials import Credentials
 
+from dfs.local.ports import free_ports
 from dfs.local.process import ProcessIdentity
+from dfs.serve.layout import PORT_COUNT, first_config
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.frontends.s3 import error_code
 from tests.support.frontends.serve import CHOSEN, FREE_PORTS, running_serve
+from tests.support.frontends.web import Visitor
 
 DATA = random.Random(1).randbytes(3 * 2**20)
 
@@ -75,3 +79,62 @@ def test_objects_survive_a_crashed_master_a_stop_and_a_restore(tmp_path):
         children = [ProcessIdentity.of(pid) for pid in serve.children.values()]
         serve.stop(signal.SIGKILL)
         assert [child.wait_exited(WAIT_S) for child in children] == [True] * 4
+
+
+def test_listed_users_work_from_the_first_start_and_share_links_end_with_their_secret(tmp_path):
+    def start(secret):
+        (file := tmp_path / "users").write_text(
+            f"[app]\naccess_key_id = app\nsecret_access_key = {secret}\nrights = read,list,write\npath = /app\n"
+            "[viewer]\naccess_key_id = viewer\nsecret_access_key = viewer-secret\nrights = read,list\n"
+        )
+        return running_serve(tmp_path / "data", "--credentials", str(file), "--bucket", "other")
+
+    def share(serve, key_id, secret):
+        visitor = Visitor(serve.printed("dashboard"))
+        assert visitor.log_in(key_id=key_id, secret=secret).status == 200
+        return visitor.send("POST", "/api/share", path="/app/k", lifetime_s=3600).json["url"].removeprefix(visitor.url)
+
+    with start("first-secret") as serve:
+        with serve.gateway.boto3(Credentials("app", "first-secret")) as app:
+            app.put_object(Bucket="app", Key="k", Body=b"content")
+            assert error_code(app.put_object, Bucket="other", Key="k") == "AccessDenied"
+        ended, kept = share(serve, "app", "first-secret"), share(serve, "viewer", "viewer-secret")
+        assert Visitor(serve.printed("dashboard")).send("GET", ended).body == b"content"
+        serve.stop()
+    with start("second-secret") as serve:
+        links = (ended, re.sub(r"&login=\w+", "", ended), kept)
+        assert [Visitor(serve.printed("dashboard")).send("GET", link).status for link in links] == [403, 403, 200]
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    (disk := tmp_path / "disk").mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=96m,mode=700", "disk", disk], check=False).returncode:
+        pytest.skip("needs permission to mount")
+    (disk / "data").mkdir()
+    text = first_config(free_ports(PORT_COUNT)).replace(
+        "[cluster]", "[cluster]\nchunk_size = 4 MiB\ndisk_reserve = 4 MiB"
+    )
+    (disk / "data/cluster.ini").write_text(text)
+    (directory := tmp_path / "data").symlink_to(disk / "data")  # the log is next to this name
+    yield directory
+    subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+def test_deleted_objects_give_way_and_a_full_disk_still_serves_reads_and_deletes(small_disk):
+    with (
+        running_serve(small_disk, "--bucket", "data") as serve,
+        serve.gateway.boto3(CHOSEN, retries={"total_max_attempts": 3}) as s3,
+    ):
+        s3.put_object(Bucket="data", Key="kept", Body=DATA)
+        for _ in range(28):  # more than the disk holds
+            s3.put_object(Bucket="data", Key="export", Body=DATA)
+            s3.delete_object(Bucket="data", Key="export")
+        assert "expired early because the cluster was full" in serve.run_cli("status").stdout
+        serve.stop()
+    (small_disk / "m1/raft/log/next.tmp").unlink()  # as after a start of a segment on a full disk
+    subprocess.run("cat /dev/zero >../filler", shell=True, cwd=small_disk, check=False, stderr=subprocess.DEVNULL)
+    with running_serve(small_disk, "--bucket", "data") as serve, serve.gateway.boto3(CHOSEN) as s3:
+        assert s3.get_object(Bucket="data", Key="kept")["Body"].read() == DATA
+        s3.delete_object(Bucket="data", Key="kept")
+        assert s3.list_objects_v2(Bucket="data")["KeyCount"] == 0
