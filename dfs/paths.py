@@ -33,6 +33,7 @@ SNAPSHOTS = ".snapshot"  # the reserved name of a directory's snapshot directory
 SNAPSHOTS_MARK = "/.snapshot"  # a quick filter: every path into a snapshot contains this
 INODE_MARK = "/\0"  # starts a path that is relative to an inode; no stored path contains NUL
 _SHOWN_MAX = 200  # characters of a path in an error message
+_SAVED_SUFFIX = re.compile(r"\.(lost|rejected|superseded|uncertain-\d+)--?\d+--?\d+\Z")
 _SAVED_NAME_MAX = 48  # characters of a name in its `saved_path`, which must fit in `NAME_SIZE_MAX`
 _NO_NAMES = frozenset({"", ".", ".."})
 _AT_INODE = re.compile(r"/\0([1-9][0-9]{0,18})(/.+)?", re.DOTALL)
@@ -220,12 +221,14 @@ def split_snapshot(path: str) -> tuple[str, tuple[str, ...]] | None:
 def saved_path(path: str, label: str, inode: int, version: int) -> str:
     """Return the path under which the trash keeps data that could not be written to the file at `path`."""
     directory, _, name = path.rpartition("/")
-    return f"{directory}/{name[:_SAVED_NAME_MAX]}.{label}-{inode}-{version}"
+    saved = f"{directory}/{name[:_SAVED_NAME_MAX]}.{label}-{inode}-{version}"
+    assert is_saved_path(saved), "the label is missing from _SAVED_SUFFIX"
+    return saved
 
 
 def is_saved_path(path: str) -> bool:
     """Return whether a path has the form of a `saved_path`. No user has deleted such a trash entry."""
-    return re.search(r"\.(lost|rejected|uncertain-\d+)-\d+-\d+\Z", path) is not None
+    return _SAVED_SUFFIX.search(path) is not None
 
 
 def is_below(path: str, directory: str) -> bool:

@@ -9,6 +9,7 @@ from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.scenarios import simulated, wait_for_leader
 
+LABELS = ("lost", "rejected", "superseded", "uncertain-3")  # under which the data of failed writes is saved
 LONG_GRACE = {"garbage_grace_s": 600.0}
 
 
@@ -58,7 +59,7 @@ async def test_oldest_trash_of_the_writing_key_gives_way(cluster):
 async def test_write_without_own_trash_is_refused_at_once(cluster):
     app = await cluster.clients.create_key("app", "/")
     await fill_trash(cluster, b"", ["admin"])
-    await fill_trash(cluster, app, saved := [paths.saved_path("/file", "rejected", 7, 1)[1:]])
+    await fill_trash(cluster, app, saved := [paths.saved_path("/file", label, 7, 1)[1:] for label in LABELS])
     await fill_disks(cluster)
     error, waited_s = await refusal_of(cluster, app)
     assert (error.details[errors.SPACE], waited_s < 3) == (errors.SPACE_EXHAUSTED, True)
@@ -112,3 +113,24 @@ async def test_trash_stays_while_a_server_with_room_restarts(cluster):
     await cluster.step(5)
     error, _ = await refusal_of(cluster, app)
     assert (errors.SPACE in error.details, trash_of(cluster)) == (False, ["0", "1"])
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_trash_that_is_too_small_to_make_room_stays(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    await cluster.put("/small", [1000])
+    await cluster.clients.delete_as(app, "/small")
+    await fill_disks(cluster)
+    error, _ = await refusal_of(cluster, app)
+    assert (error.details[errors.SPACE], trash_of(cluster)) == (errors.SPACE_EXHAUSTED, ["small"])
+
+
+@simulated("abc", disk_reserve=20 * MIB, **LONG_GRACE)
+async def test_one_step_reveals_disks_that_are_far_below_their_reserve(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    await fill_trash(cluster, app, "012345")
+    for server in cluster.servers:
+        server.capacity = 0
+    await cluster.step(3)
+    error, _ = await refusal_of(cluster, app)
+    assert (error.details[errors.SPACE], trash_of(cluster)) == (errors.SPACE_EXHAUSTED, [*"2345"])

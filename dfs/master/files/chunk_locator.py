@@ -450,7 +450,7 @@ class ChunkLocator:
             seen is None or not seen.has_heartbeat or room_of(seen) >= self._config.chunk_size
             for seen in map(self._view.get, late)
         )
-        full, missing_count = self._full_servers(), self._needed(replication or self._config.replication) - usable
+        full, missing_count = self._full_servers(), self._needed(replication) - usable
         is_short = 0 < missing_count <= len(full) and not self._awaits_first_heartbeats()
         return Shortage(full, missing_count) if is_short else None
 

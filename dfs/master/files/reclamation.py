@@ -1,7 +1,8 @@
 """What the leader does for a write that finds the chunk servers full.
 
 If deleted data is about to free enough space, the write waits. Otherwise the oldest trash entries of the writer's own
-access key expire, a step at a time. If there are none, the refusal says that waiting is pointless.
+access key expire, a step at a time. If they cannot free enough, they stay, and the refusal says that waiting is
+pointless.
 """
 
 from __future__ import annotations
@@ -73,6 +74,8 @@ class SpaceReclaimer:
         self._trust, self._leadership, self._clock = trust, leadership, leadership.clock
         self._config, self._lock = leadership.config, asyncio.Lock()
         self._full_since_s = math.inf  # the first refusal since the last allocation, or the last step
+        self._refused_replication = 0  # only an allocation with as many replicas ends the shortage
+        self._has_stepped_blindly = False  # the last step began with no room at all
         self._freeing_s = -math.inf  # when enough space was last seen being freed
         self._lease_end_ms = 0  # by the mounts' lease clock: until then, the entries of the last step are kept
         self._counted: tuple[float, Counter[ServerId]] = -math.inf, Counter()
@@ -86,19 +89,19 @@ class SpaceReclaimer:
         )
 
     def _reset(self) -> None:
-        self._full_since_s = math.inf
+        self._full_since_s, self._refused_replication, self._has_stepped_blindly = math.inf, 0, False
 
     async def _serve(self, message: m.Allocate | m.OpenTail, context: RequestContext, serve: Handler) -> m.Message:
+        replication = (message.replication if isinstance(message, m.Allocate) else 0) or self._config.replication
         try:
             reply = await serve(message, context)
         except errors.NotEnoughServers as error:
             if errors.is_out_of_space(error):
-                replication = message.replication if isinstance(message, m.Allocate) else 0
                 async with self._lock:
                     if outlook := await self._outlook(replication, context.caller.key_id):
                         error.details[errors.SPACE] = outlook
             raise
-        if isinstance(message, m.Allocate):  # an open tail needs no room
+        if isinstance(message, m.Allocate) and replication >= self._refused_replication:  # an open tail needs no room
             self._reset()
         return reply
 
@@ -107,17 +110,18 @@ class SpaceReclaimer:
         if (shortage := self._locator.shortage(replication)) is None:
             return ""
         parts, now_s, beat_s = self._state.parts, self._clock.monotonic(), self._config.heartbeat_interval_s
-        self._full_since_s = min(self._full_since_s, now_s)
+        self._full_since_s, self._refused_replication = min(self._full_since_s, now_s), replication
         if not self._trust.current().is_settled:
             return ""  # garbage may be kept, so the trash could expire in vain
         if self._is_freeing(shortage):
             self._freeing_s = now_s
         if now_s < self._freeing_s + SETTLE_BEATS * beat_s:
             return errors.SPACE_FREEING if now_s < self._full_since_s + errors.SPACE_WAIT_S else ""
-        has_trash = parts.level >= LEVEL_YIELDING_TRASH and bool(oldest_entries(parts.trash, key_id, 1))
+        has_trash = parts.level >= LEVEL_YIELDING_TRASH and self._can_suffice(key_id, shortage)
         if now_s < self._full_since_s + beat_s:  # the next heartbeats may report room
             return errors.SPACE_FREEING if has_trash else ""
         if has_trash:
+            self._has_stepped_blindly = not any(map(room_of, shortage.full))
             await self._expire(key_id, self._step_size(shortage))
             return errors.SPACE_FREEING
         return "" if self._may_free(shortage) else errors.SPACE_EXHAUSTED
@@ -133,6 +137,23 @@ class SpaceReclaimer:
                 self._counted[1].update(dict.fromkeys(servers, size))
         rooms = (room_of(seen) + self._counted[1][seen.server_id] for seen in shortage.full)
         return sum(room >= self._config.chunk_size for room in rooms) >= shortage.missing_count
+
+    def _can_suffice(self, key_id: bytes, shortage: Shortage) -> bool:
+        """Whether a key's trash is large enough to make room, if it is spread evenly over the servers.
+
+        A server without any room may be below `disk_reserve`, and does not report by how much. If one step has not
+        changed that, the trash must cover the whole reserve.
+        """
+        trash, config, server_count = self._state.parts.trash, self._config, len(self._state.parts.servers.all())
+        rooms = sorted((room_of(seen) + self._counted[1][seen.server_id] for seen in shortage.full), reverse=True)
+        missing_size = config.chunk_size - rooms[shortage.missing_count - 1]
+        if self._has_stepped_blindly and not any(map(room_of, shortage.full)):
+            missing_size += config.disk_reserve
+        needed_size = missing_size * server_count // min(config.replication, server_count)
+        if trash.of_keys.size_of(key_id) < needed_size:
+            return False
+        entries = oldest_entries(trash, key_id, needed_size)
+        return len(entries) == STEP_MAX or sum(entry.node.size for entry in entries.values()) >= needed_size
 
     def _deleted_chunks(self) -> Iterator[tuple[int, tuple[ServerId, ...]]]:
         """Yield the size and the servers of the newest garbage, and of the chunks of abandoned uploads."""
