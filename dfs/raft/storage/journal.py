@@ -584,12 +584,16 @@ class Journal:
                 (self.directory / _SPARE).unlink()
 
     def _fill_spare(self, *, may_be_short: bool = False) -> None:
-        """Preallocate the next segment. A short one leaves some space for the other files of a starting master."""
+        """Preallocate the next segment. A short one leaves some space for the other files of a starting master.
+
+        It has an eighth more than it will use, so that a master that a full disk has stopped can free it and start again.
+        """
+        size = self._segment_size + self._segment_size // 8
         fd = os.open(self.directory / _SPARE, os.O_CREAT | os.O_RDWR | os.O_TRUNC, 0o600)
         try:
-            for offset in range(0, self._segment_size, _FILL_SIZE):
+            for offset in range(0, size, _FILL_SIZE):
                 try:
-                    write_all(fd, bytes(min(_FILL_SIZE, self._segment_size - offset)), offset)
+                    write_all(fd, bytes(min(_FILL_SIZE, size - offset)), offset)
                 except OSError as error:
                     if not may_be_short or error.errno not in _DISK_FULL:
                         raise

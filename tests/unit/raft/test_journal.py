@@ -527,3 +527,30 @@ def test_last_inline_batch_gets_a_mark_and_the_writer_rolls_segments(
     again = open_journal(directory)
     assert again.last_index == 59
     again.close()
+
+
+def test_journal_that_a_full_disk_has_stopped_starts_again(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    size, real = 4 * 2**20, os.pwrite
+
+    def used() -> int:
+        return sum(path.stat().st_size for path in directory.iterdir())
+
+    def limited(fd: int, data: bytes, offset: int) -> int:
+        if used() + max(0, offset + len(data) - os.fstat(fd).st_size) > capacity:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return real(fd, data, offset)
+
+    monkeypatch.setattr(Journal, "_prepare", lambda _: None)  # the disk had no room for a spare
+    journal = open_journal(directory, segment_size=size)
+    inbox, capacity = Inbox(journal), used()
+    monkeypatch.setattr(os, "pwrite", limited)
+    while not inbox.failures:
+        journal.append(bytes(50_000), journal.last_index + 1, 0)
+        journal.flush()
+        inbox.run_until(lambda: bool(inbox.failures) or journal.durable_index == journal.last_index)
+    journal.close()
+    restarted = open_journal(directory, segment_size=size)
+    assert restarted.last_index == journal.durable_index > 80
+    restarted.append(b"delete", restarted.last_index + 1, 0)
+    Inbox(restarted).sync()
+    restarted.close()
