@@ -15,7 +15,6 @@ from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.errors import DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
-from dfs.health.checks.buckets import why_inactive
 from dfs.health.observation import BucketSetting
 from dfs.log import get_logger
 from dfs.net.parts import BUCKET_XATTRS, FileStatus
@@ -57,8 +56,8 @@ def survey_settings(node: DfsClient) -> list[BucketSetting]:
 
 
 def settings_of_key(node: DfsClient, key_id: bytes) -> list[BucketSetting]:
-    """Return the settings that are in effect and act as a key, and so end with it."""
-    return [it for it in survey_settings(node) if it.key and it.key.key_id == key_id and not why_inactive(it)]
+    """Return the settings that act as an access key, and so end with it."""
+    return [it for it in survey_settings(node) if it.key and it.key.key_id == key_id]
 
 
 def _allows_writes(policy: Setting, bucket: str) -> bool:

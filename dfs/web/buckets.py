@@ -83,11 +83,13 @@ class Buckets:
                     marks[entry.path] = _mark([*around, self._effects(path, entry)], path, entry)
                 if not names:
                     break
-        key = call.session.key
+        key, is_owned = call.session.key, False
+        if paths.parent(status.path) in roots and (key is None or may_configure(key, status.path)):
+            is_owned = _is_bucket(bucket_status(self._node, status.path), roots)
         return {
             "self": _mark(around, status.path, status),
             "entries": {name: mark for name, mark in marks.items() if mark},
-            "is_configurable": _is_bucket(status, roots) and (key is None or may_configure(key, status.path)),
+            "is_configurable": is_owned,
         }
 
     def _buckets_around(self, path: str, roots: Sequence[str]) -> Iterator[Effects]:
@@ -201,8 +203,8 @@ class Buckets:
         if content is None:
             settings.delete(name, kind, status.inode)
         else:
-            if old and change.removed_id:  # removing one rule must not put the others of an invalid key into effect
-                key_id = old.key_id
+            if old and change.removed_id and kind == "lifecycle":
+                key_id = old.key_id  # removing one rule must not put the others of an invalid key into effect
             else:
                 key_id = call.session.key_id or (b"" if kind == "cors" else self._chosen_key(change, status.path))
             settings.store(name, kind, Setting(key_id, status.inode, content))
@@ -224,8 +226,10 @@ class Buckets:
 
 
 def _is_bucket(status: FileStatus, roots: Sequence[str]) -> bool:
+    """The default root is not recorded, so it counts only if no other is, or for a directory that has settings."""
     is_live = paths.SNAPSHOTS not in status.path.split("/") and status.path != paths.ROOT
-    return status.kind is Kind.DIRECTORY and is_live and paths.parent(status.path) in roots
+    served = roots if len(roots) == 1 or settings_of(status) else [root for root in roots if root != paths.ROOT]
+    return status.kind is Kind.DIRECTORY and is_live and paths.parent(status.path) in served
 
 
 def _mark(buckets: Sequence[Effects], path: str, status: FileStatus) -> Json | None:

@@ -197,16 +197,13 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
 @pass_cli
 def key_revoke(cli: Cli, name: str, as_json: bool) -> None:
     """Invalidate the key NAME permanently, close its connections and release its locks. Its files are kept."""
-    from dfs.s3.setting_survey import survey_settings
+    from dfs.s3.setting_survey import settings_of_key
 
     key = cli.client.keys.revoke(name)
     with contextlib.suppress(DfsError):  # the key is revoked in any case
-        for setting in survey_settings(cli.client):
-            if setting.key and setting.key.key_id == key.key_id:
-                what = "public access to" if setting.kind == "policy" else "the expiry of objects in"
-                click.echo(
-                    f"dfs: key revoke: {what} {output.display(setting.bucket)} has ended with this key", err=True
-                )
+        for setting in settings_of_key(cli.client, key.key_id):
+            what = "public access to" if setting.kind == "policy" else "the expiry of objects in"
+            click.echo(f"dfs: key revoke: {what} {output.display(setting.bucket)} depended on this key", err=True)
     if as_json:
         output.print_json(key_json(key))
     else:

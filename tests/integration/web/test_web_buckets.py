@@ -8,6 +8,7 @@ import json
 import pytest
 
 from dfs.testing.cluster import WAIT_S, wait_until
+from dfs.web.bucket_presets import policy_content
 from tests.support.frontends.s3 import new_credentials, running_gateway
 from tests.support.frontends.web import Visitor
 
@@ -125,3 +126,12 @@ def test_a_change_needs_the_rights_the_current_version_and_a_fitting_key(client,
     assert change(operator, key=owner, version="stale") == 409
     assert change(operator, key=owner, prefix="*") == change(operator, f"/{bucket}/pub", key=owner) == 400
     assert not s3.get_bucket_policy_status(Bucket=bucket)["PolicyStatus"]["IsPublic"]
+
+
+def test_a_policy_always_acts_as_the_key_that_saves_it(client, dashboard, operator, s3, bucket):
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy_content("read", bucket, "").decode())
+    key, user = client.keys.create(f"{bucket}-second", f"/{bucket}", "read,list,write"), Visitor(dashboard.url)
+    user.log_in(key_file=client.keys.key_file(key).to_text())
+    body = {"version": user.get("bucket", path=f"/{bucket}").json["version"], "access": "public", "removed_id": "x"}
+    assert user.send("POST", "/api/bucket/access", json.dumps(body), path=f"/{bucket}").status == 200
+    assert operator.get("bucket", path=f"/{bucket}").json["policy"]["key"] == key.key_id.hex()
