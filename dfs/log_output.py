@@ -25,6 +25,7 @@ WAIT_SHARE: Final = 0.05  # of the time, which callers may spend waiting
 WAIT_BURST_S: Final = 1.0
 LINGER_S: Final = 0.05  # for which the thread collects lines that nobody waits for
 FLUSH_S: Final = 2.0
+REPORT_EVERY_S: Final = 10.0  # between the counts of dropped lines, while the queue never empties
 
 
 def write_all(fd: int, data: bytes) -> None:
@@ -55,8 +56,10 @@ class RotatedFile:
         return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
 
     def write(self, data: bytes) -> None:
-        if (size := os.fstat(self._fd).st_size) and size + len(data) > self._size_max:
-            rotate(self._path, self._count)
+        if (status := os.fstat(self._fd)).st_size and status.st_size + len(data) > self._size_max:
+            with contextlib.suppress(FileNotFoundError):
+                if os.path.samestat(status, self._path.stat()):  # else only the open is left, or another process did it
+                    rotate(self._path, self._count)
             self._fd, old = self._open(), self._fd
             os.close(old)
         write_all(self._fd, data)
@@ -129,6 +132,7 @@ class LineQueue:
         return b"".join(lines), len(lines)
 
     def _run(self) -> None:
+        report_s = time.monotonic() + REPORT_EVERY_S
         while True:
             with self._changed:
                 if not self._lines:
@@ -137,12 +141,13 @@ class LineQueue:
                     self._is_running = False
                     return
                 (data, count), self._write_began_s = self._take(), time.monotonic()
-                reported = 0 if self._lines else self._dropped
+                reported = self._dropped if not self._lines or self._write_began_s >= report_s else 0
             is_written = False
             with contextlib.suppress(OSError):
                 self._write(data)
                 is_written = True
                 if reported:
+                    report_s = time.monotonic() + REPORT_EVERY_S
                     self._write(self._describe_loss(reported))
             with self._changed:
                 self._dropped += -reported if is_written else count

@@ -29,6 +29,7 @@ _CHECKS: Final = (  # in the order of their findings: causes before their effect
     nodes.check_reachability,
     state.check_metadata,
     masters.check_masters,
+    masters.check_audit_log,
     state.check_empty_masters,
     servers.check_servers,
     erasure.check_erasure,

@@ -204,6 +204,7 @@ class Master:
             self.erasure,
             history,
             self.reclaimer,
+            audit := AuditLog(audit_file, clock),
         )
         self.administration = ServerAdministration(
             state, view, self.monitor, reports, pins, leadership, self.cluster_status.depends_on
@@ -241,7 +242,7 @@ class Master:
             clock,
             grants=KeyGrants(key, clock, config.token_lifetime_s),
             limits=self.key_limits,
-            audit=AuditLog(audit_file, clock),
+            audit=audit,
             check_state=self.write_guard.check_key_request,
             dispatch=self.dispatcher.dispatch,
         )

@@ -175,3 +175,10 @@ def check_master_space(name: str, free: int, capacity: int, checkpoint_size: int
         summary = f"masters: the disk of {name} has only {size_text(free)} free"
         return problem(Code.MASTER_DISK_LOW, where, what, why, todo, summary=summary, node=name)
     return ok("disk", where, what)
+
+
+def check_audit_log(seen: Observation) -> Iterator[Finding]:
+    if seen.cluster is not None and seen.cluster.is_audit_backlogged:
+        what, why = "the leader cannot write its audit log", "it refuses changes, except for deletes and revocations"
+        todo = "free space on the disk of its data_dir, or fix the cause that it has logged as audit_log_not_written"
+        yield problem(Code.AUDIT_LOG_BLOCKED, "cluster", what, why, todo, summary=what)

@@ -41,6 +41,7 @@ TEXT_MAX: Final = 4096  # characters of a path or reason
 
 DENIALS: Final = frozenset(error.code for error in (AccessDenied, AuthenticationFailed, TokenInvalid))
 _RETRIED: Final = frozenset(error.code for error in (NotLeader, NoQuorum, Overloaded, SessionExpired))  # no effect
+_REMEDIES: Final = (m.Delete, m.DeleteMany, m.EmptyTrash, m.RemoveSnapshot, m.RevokeKey)  # get twice the backlog
 _ENCODER: Final = msgspec.json.Encoder()
 
 log = get_logger(__name__)
@@ -59,8 +60,8 @@ class AuditFile:
         self._is_failing = False
 
     @property
-    def is_backlogged(self) -> bool:
-        return self._queued_size >= QUEUED_SIZE_MAX
+    def queued_size(self) -> int:
+        return self._queued_size
 
     def write(self, line: bytes) -> None:
         with self._lock:
@@ -75,6 +76,8 @@ class AuditFile:
         self._stop.set()
         if self._thread is not None:
             self._thread.join()
+        if self._lines:
+            log.error("audit_lines_lost", path=self.path, count=len(self._lines))
 
     def _run(self) -> None:
         while not self._stop.wait(FLUSH_EVERY_S):
@@ -128,9 +131,14 @@ class AuditLog:
         self._denials: Counter[tuple[Caller, str | None]] = Counter()  # in the current second, by key and key name
         self._minute = self._unauthenticated = self._unauthenticated_omitted = 0  # lines of the current minute
 
-    def backlog_error(self) -> Overloaded | None:
+    @property
+    def is_backlogged(self) -> bool:
+        return self._file is not None and self._file.queued_size >= QUEUED_SIZE_MAX
+
+    def backlog_error(self, request: m.Message) -> Overloaded | None:
         """Return the refusal of a change if too many lines wait for the disk. No change may happen without its line."""
-        if self._file is None or not self._file.is_backlogged:
+        limit = 2 * QUEUED_SIZE_MAX if isinstance(request, _REMEDIES) else QUEUED_SIZE_MAX
+        if self._file is None or self._file.queued_size < limit:
             return None
         return Overloaded(f"the leader cannot write its audit log {FILE_NAME}; check its data_dir and its log")
 
@@ -199,7 +207,7 @@ class AuditLog:
     def _admit_denial(self, caller: Caller, name: str | None) -> bool:
         """Count a denial, and return whether it gets a line."""
         self.flush_denials()
-        if self.backlog_error():  # a denial cannot be refused, so it is only counted
+        if self.is_backlogged:  # a denial cannot be refused, so it is only counted
             self._denials[caller, name] = max(self._denials[caller, name], DENIALS_PER_SECOND_MAX)
         self._denials[caller, name] += 1
         return self._denials[caller, name] <= DENIALS_PER_SECOND_MAX

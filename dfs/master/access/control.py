@@ -176,7 +176,7 @@ class AccessControl:
             if not _is_audited(request):
                 return self._dispatch(request, context)
             # An administrator must still be able to move the leadership.
-            if isinstance(request, m.Mutation) and (backlog := self._audit.backlog_error()):
+            if isinstance(request, m.Mutation) and (backlog := self._audit.backlog_error(request)):
                 return _answered(m.ErrorReply.of(backlog))
             self._expect(request)
             answer = self._dispatch(request, context)
@@ -221,7 +221,7 @@ class AccessControl:
         if not isinstance(request, m.Mutation) or request.call.sequence > 1:  # a first call creates its session
             check_request(key, request)
         self._check_state(request)
-        if (backlog := self._audit.backlog_error()) and _is_audited(request):
+        if (backlog := self._audit.backlog_error(request)) and _is_audited(request):
             raise backlog
         request = self._grants.admit(caller, request)
         self._limits.admit(key, request)

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from dfs.feature_level import LEVEL
 from dfs.ids import ServerId
+from dfs.master.access.audit import AuditLog
 from dfs.master.access.replies import cluster_status
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.compaction.compactor import Compactor
@@ -46,7 +47,9 @@ class ClusterStatusReporter:
         erasure: ErasureCoordinator,
         history: RollbackGuard,
         reclaimer: SpaceReclaimer,
+        audit: AuditLog,
     ) -> None:
+        self._audit = audit
         self._state, self._view, self._reports, self._monitor = state, view, reports, monitor
         self._backups, self._compactor, self._tails, self._erasure = backups, compactor, tails, erasure
         self._history, self._reclaimer, self._config, self._clock = history, reclaimer, monitor.config, monitor.clock
@@ -98,6 +101,7 @@ class ClusterStatusReporter:
             is_start_accepted=bool(state.parts.history.floor_ms),
             orphan_count=self._reports.orphan_count,
             is_unconfirmed=self._history.is_unconfirmed,
+            is_audit_backlogged=self._audit.is_backlogged,
             expired_trash=self._reclaimer.expired_trash(),
             protection=protection_status(
                 state.parts, self._monitor.server_set(), replicated, groups, self._config.replication

@@ -81,6 +81,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     orphan_count: int = 0  # the part of `stray_count` that this state has deleted or abandoned while a server was away
     is_unconfirmed: bool = False  # changes wait until the chunk servers have ruled out a rollback of the masters
     expired_trash: tuple[ExpiredTrash, ...] = ()  # within the last `trash_keep`
+    is_audit_backlogged: bool = False  # the leader refuses changes, because it cannot write its audit log
 
     @property
     def is_state_missing(self) -> bool:

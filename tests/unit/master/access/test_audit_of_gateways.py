@@ -26,7 +26,7 @@ REQUEST = Request("PUT", "/", "", {}, iter(()), peer=ORIGIN.client, id=ORIGIN.re
 class Lines(list):
     """Stands in for the audit file."""
 
-    write, is_backlogged = list.append, False
+    write, queued_size = list.append, 0
 
     def take(self, *fields):
         found = [tuple(json.loads(line).get(field) for field in fields) for line in self]
@@ -148,10 +148,12 @@ def test_an_unauthenticated_flood_is_counted_and_hides_no_revoked_key(world, use
 def test_no_change_happens_while_its_line_could_not_be_kept(world, user, lines):
     user.do(m.MakeDirectory, "/data/first")
     lines.clear()
-    lines.is_backlogged = True
+    lines.queued_size = audit.QUEUED_SIZE_MAX
     for client in (user, world.admin):
         assert client.send(m.MakeDirectory, "/data/new").code == "overloaded"
     assert user.send(m.Stat, "/data/new").code == "not_found"
-    lines.is_backlogged = False
+    assert world.admin.do(m.GetClusterStatus).is_audit_backlogged
+    user.do(m.Delete, "/data/first", recursive=True)
+    lines.queued_size = 0
     user.do(m.MakeDirectory, "/data/new")
-    assert lines.take("request", "outcome") == [("MakeDirectory", "ok")]
+    assert lines.take("request", "outcome") == [("Delete", "ok"), ("MakeDirectory", "ok")]
