@@ -17,7 +17,7 @@ PYTEST = $(BIN)/python -m pytest -q --dist loadscope --no-loadscope-reorder \
 	$(addprefix --ignore=,$(STATIC_TESTS)) $(if $(ARGS),,--junitxml=$(JUNIT)/$@.xml)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long durations programs flaky sim sim-raft chaos swarm deployment container kubernetes tools fuzz report check format docs bench performance newest clean
+.PHONY: help demo test test-long durations programs compat flaky sim sim-raft chaos swarm deployment container kubernetes tools fuzz report check format docs bench performance newest clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-11s %s\n' "$$word" "$$text"; done
@@ -41,6 +41,9 @@ programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm and the AWS SDK for Jav
 			minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41 s5cmd=2.3.0 kubernetes-helm=4.2.0; fi
 	@if ! command -v npm >/dev/null; then echo 'npm is not installed: skipping the AWS SDK for JavaScript'; else \
 		cp tests/support/s3_clients/package*.json $(VENV) && npm ci --loglevel=error --no-audit --no-fund --ignore-scripts --prefix $(VENV); fi
+
+compat: $(VENV)/.dev ## run the public-interface tests of all earlier releases, or of RELEASE=79159725, against this code
+	@$(BIN)/python -m tests.compat.release_tests.run $(if $(RELEASE),--release $(RELEASE)) --jobs $(or $(JOBS),3) -- $(ARGS)
 
 flaky: $(VENV)/.dev ## run the test modules changed since BASE=main, or ARGS, N=3 times while pausing their daemons; SEED=7
 	@$(BIN)/python -m tests.support.flaky --base $(or $(BASE),main) --count $(or $(N),3) --jobs $(or $(JOBS),4) \
