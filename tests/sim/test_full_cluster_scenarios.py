@@ -7,6 +7,7 @@ import pytest
 from dfs import errors, paths
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
+from tests.support.sim.cluster.network import FromKey
 from tests.support.sim.cluster.scenarios import simulated, wait_for_leader
 
 LABELS = ("lost", "rejected", "superseded", "uncertain-3")  # under which the data of failed writes is saved
@@ -134,3 +135,26 @@ async def test_one_step_reveals_disks_that_are_far_below_their_reserve(cluster):
     await cluster.step(3)
     error, _ = await refusal_of(cluster, app)
     assert (error.details[errors.SPACE], trash_of(cluster)) == (errors.SPACE_EXHAUSTED, [*"2345"])
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_entries_that_a_snapshot_keeps_stay(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    await cluster.put("/kept", [MIB])
+    await cluster.change(m.CreateSnapshot, "/", "daily")
+    await cluster.clients.delete_as(app, "/kept")
+    await fill_trash(cluster, app, "012")
+    await fill_disks(cluster)
+    await cluster.clients.wait_for_room(app)
+    assert trash_of(cluster) == ["kept", "2"]
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_file_that_can_never_fit_is_refused_before_its_upload(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    await fill_trash(cluster, app, "0123")
+    await fill_disks(cluster)
+    await cluster.ask(FromKey(app, m.CheckPut("/fits", 0, 4 * MIB)))
+    with pytest.raises(errors.NotEnoughServers) as raised:
+        await cluster.ask(FromKey(app, m.CheckPut("/huge", 0, 20 * MIB)))
+    assert (raised.value.details[errors.SPACE], trash_of(cluster)) == (errors.SPACE_EXHAUSTED, [*"0123"])

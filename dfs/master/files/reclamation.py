@@ -11,11 +11,12 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Iterator
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Final
 
 from dfs import errors
 from dfs.feature_level import LEVEL_YIELDING_TRASH
+from dfs.formatting import size_text
 from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.master.component import Component, Handler, Interceptor
@@ -28,31 +29,50 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import room_of
 from dfs.master.state.commands import ExpireKeyTrash
+from dfs.master.state.content import extents
+from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.key_trash import STEP_MAX
-from dfs.master.state.tree.trash import Trash, Trashed
+from dfs.master.state.tree.nodes import File
+from dfs.master.state.tree.trash import Trashed
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.paths import is_saved_path
+from dfs.paths import ROOT, is_saved_path, join
 
-STEP_CHUNKS: Final = 16  # the most space that one step frees on each server; a step delays writes by some seconds
+STEP_CHUNKS: Final = 4  # the most space that one step frees on each server; a step delays writes by some seconds
 STEP_COMMANDS_MAX: Final = 20  # each expires a bounded number of entries
+SKIPPED_MAX: Final = 5_000  # entries that would free nothing; further ones expire, so that every scan is short
 SETTLE_BEATS: Final = 3  # heartbeats until a server reports the space of deleted replicas
 RECOUNT_S: Final = 0.25  # between two counts of the garbage, however many writes are refused
 
 log = get_logger(__name__)
 
 
-def oldest_entries(trash: Trash, key_id: bytes, wanted_size: int) -> dict[int, Trashed]:
+def may_free_space(parts: StateParts, entry: Trashed) -> bool:
+    """Return False for a file that the masters store, or that a snapshot of one of its directories seems to keep."""
+    if not isinstance(file := entry.node, File) or extents.is_paged(file.extents):
+        return True
+    directories = accumulate(entry.path.split("/")[1:-1], join, initial=ROOT)
+    has_snapshots = any(map(parts.snapshots.snapshot_dir, directories))
+    chunks = filter(None, map(parts.chunks.view, extents.handles(file.extents)))
+    return any((it.servers or it.group) and (it.reference_count == 1 or not has_snapshots) for it in chunks)
+
+
+def oldest_entries(parts: StateParts, key_id: bytes, wanted_size: int) -> dict[int, Trashed]:
     """Return, by ID, the oldest entries of a key until they have `wanted_size` bytes, but at most `STEP_MAX`.
 
     The data of failed writes is left out, because it is the only copy and nobody has deleted it.
     """
     found: dict[int, Trashed] = {}
+    trash, skipped_count = parts.trash, 0
     wanted_size = min(wanted_size, trash.of_keys.size_of(key_id))
     for charge in trash.of_keys.charges_of(key_id):
         if wanted_size <= 0 or len(found) == STEP_MAX:
             break
-        if (entry := trash.get(charge.trash_id)) is not None and not is_saved_path(entry.path):
+        if (entry := trash.get(charge.trash_id)) is None or is_saved_path(entry.path):
+            continue
+        if skipped_count < SKIPPED_MAX and not may_free_space(parts, entry):
+            skipped_count += 1
+        else:
             found[charge.trash_id] = entry
             wanted_size -= charge.size
     return found
@@ -83,7 +103,10 @@ class SpaceReclaimer:
 
     def component(self) -> Component:
         return Component(
-            interceptors=[Interceptor((m.Allocate, m.OpenTail), lambda _: True, self._serve)],
+            interceptors=[
+                Interceptor((m.Allocate, m.OpenTail), lambda _: True, self._serve),
+                Interceptor((m.CheckPut,), lambda query: query.size > self._config.chunk_size, self._check_put),
+            ],
             on_applied=self._record,
             on_leadership=self._reset,
         )
@@ -103,6 +126,25 @@ class SpaceReclaimer:
             raise
         if isinstance(message, m.Allocate) and replication >= self._refused_replication:  # an open tail needs no room
             self._reset()
+        return reply
+
+    async def _check_put(self, query: m.CheckPut, context: RequestContext, serve: Handler) -> m.Message:
+        """Refuse a file that cannot fit, before its upload makes the key's trash expire in vain."""
+        reply, parts = await serve(query, context), self._state.parts
+        trash_size = parts.trash.of_keys.size_of(context.caller.key_id)
+        if not trash_size or parts.level < LEVEL_YIELDING_TRASH or parts.erasure_policies or parts.released:
+            return reply
+        replication = query.replication or self._config.replication
+        if (missing_size := self._locator.missing_size(query.size, replication)) > 0:
+            trims, servers = self._monitor.healing.trims, parts.servers.all()
+            missing_size -= (trash_size + parts.unlinked.totals.size) * max(replication, self._config.replication)
+            missing_size -= parts.chunks.garbage_stored_size + sum(trims.size_on(it.server_id) for it in servers)
+            if missing_size > self._reports.unclaimed.space(parts.chunks.__contains__)[1]:
+                raise errors.NotEnoughServers(
+                    f"the chunk servers have no room for {size_text(query.size)}, even without the trash of this "
+                    "access key. Add chunk servers or free space",
+                    **{errors.SERVERS_FULL: "yes", errors.SPACE: errors.SPACE_EXHAUSTED},
+                )
         return reply
 
     async def _outlook(self, replication: int, key_id: bytes) -> str:
@@ -152,7 +194,7 @@ class SpaceReclaimer:
         needed_size = missing_size * server_count // min(config.replication, server_count)
         if trash.of_keys.size_of(key_id) < needed_size:
             return False
-        entries = oldest_entries(trash, key_id, needed_size)
+        entries = oldest_entries(self._state.parts, key_id, needed_size)
         return len(entries) == STEP_MAX or sum(entry.node.size for entry in entries.values()) >= needed_size
 
     def _deleted_chunks(self) -> Iterator[tuple[int, tuple[ServerId, ...]]]:
@@ -177,7 +219,7 @@ class SpaceReclaimer:
 
     async def _expire(self, key_id: bytes, wanted_size: int) -> None:
         for _ in range(STEP_COMMANDS_MAX):
-            if not (entries := oldest_entries(self._state.parts.trash, key_id, wanted_size)):
+            if not (entries := oldest_entries(self._state.parts, key_id, wanted_size)):
                 break
             ids, size = tuple(entries), sum(entry.node.size for entry in entries.values())
             await self._leadership.propose_or_raise(ExpireKeyTrash(key_id, ids, size))

@@ -586,7 +586,7 @@ class Journal:
     def _fill_spare(self, *, may_be_short: bool = False) -> None:
         """Preallocate the next segment. A short one leaves some space for the other files of a starting master.
 
-        It has an eighth more than it will use, so that a master that a full disk has stopped can free it and start again.
+        It has an eighth more than it will use, so that a master that a full disk has stopped can free it to start.
         """
         size = self._segment_size + self._segment_size // 8
         fd = os.open(self.directory / _SPARE, os.O_CREAT | os.O_RDWR | os.O_TRUNC, 0o600)
