@@ -7,10 +7,13 @@ Lines that cannot be written or queued are dropped, and a later line has their n
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import math
 import os
 import select
 import signal
+import stat
+import sys
 import threading
 import time
 from collections import deque
@@ -29,10 +32,16 @@ REPORT_EVERY_S: Final = 10.0  # between the counts of dropped lines, while the q
 
 
 def write_all(fd: int, data: bytes) -> None:
-    """Write to a descriptor, which another process may have made non-blocking."""
+    """Write to a descriptor, which another process may have made non-blocking.
+
+    On Linux, `pwrite` also appends. Unlike `write`, it does not lock the file position while the disk hangs, which
+    would keep a new process with the same stderr from starting.
+    """
+    appends = sys.platform == "linux" and fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
+    appends = appends and stat.S_ISREG(os.fstat(fd).st_mode)
     while data:
         try:
-            data = data[os.write(fd, data) :]
+            data = data[os.pwrite(fd, data, 0) if appends else os.write(fd, data) :]
         except BlockingIOError:
             select.select([], [fd], [])
 

@@ -23,6 +23,7 @@ RESTART_DELAY_MAX_S: Final = 30.0
 STABLE_AFTER_S: Final = 10.0  # a child that has run this long is restarted with the shortest delay again
 POLL_EVERY_S: Final = 0.25
 _STOP_POLL_S: Final = 0.02
+_KILL_WAIT_S: Final = 5.0
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 _prctl = ctypes.CDLL(None).prctl
 
@@ -101,8 +102,11 @@ class Supervisor:
             if process.poll() is None:
                 log.warning("child_killed", child=name, why=f"still running {grace_s:g} s after SIGTERM")
                 os.killpg(process.pid, signal.SIGKILL)
-            with process:  # closes the pipe and waits
-                del self._children[name]
+            with contextlib.suppress(subprocess.TimeoutExpired):  # a process in a hanging disk cannot exit
+                process.wait(_KILL_WAIT_S)
+            if process.stdout:
+                process.stdout.close()
+            del self._children[name]
 
     def _spawn(self, name: str, child: _Child) -> None:
         child.process = subprocess.Popen(  # noqa: S603 - runs dfs itself

@@ -57,3 +57,10 @@ def test_a_file_is_rotated_at_its_size(tmp_path):
     for number in range(7):
         file.write(b"%d\n" % number)
     assert [path.read_text() for path in sorted(tmp_path.iterdir())] == ["6\n", "4\n5\n", "2\n3\n"]
+
+
+def test_two_writers_append_to_one_file(tmp_path):
+    first, second = (RotatedFile(tmp_path / "log", 100, 1) for _ in range(2))
+    for writer, line in ((first, b"1\n"), (second, b"2\n"), (first, b"3\n")):
+        writer.write(line)
+    assert (tmp_path / "log").read_text() == "1\n2\n3\n"
