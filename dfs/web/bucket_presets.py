@@ -27,8 +27,10 @@ ACCESS: Final = {  # the actions on objects and on the bucket; all but the first
 
 def policy_content(access: str, bucket: str, prefix: str) -> bytes:
     """Return the policy that allows everyone one kind of `ACCESS` to the keys that begin with `prefix`."""
-    if access not in ACCESS or not set("*?").isdisjoint(prefix):
-        raise S3Error("InvalidArgument", f"The access must be one of {', '.join(ACCESS)}, and a prefix has no * or ?.")
+    if access not in ACCESS:
+        raise S3Error("InvalidArgument", f"The access must be one of {', '.join(ACCESS)}.")
+    if not set("*?").isdisjoint(prefix):
+        raise S3Error("InvalidArgument", "The prefix must not contain * or ?.")
     (on_objects, on_bucket), arn = ACCESS[access], actions.ARN + bucket
 
     def allow(names: Sequence[str], resource: str, **more: object) -> Json:

@@ -33,7 +33,8 @@ export function markNotice(mark) {
     mark?.write && `Everyone can upload or delete ${filesOf(mark.write)} here through S3, without credentials.`,
     mark?.expiring && `${mark.expiring === "some" ? "Some files" : "Files"} here expire and are deleted ${after}${mark.has_other_rules ? "; further rules apply to some" : ""}.`,
   ].filter(Boolean);
-  return h(`p.notice.banner.${mark?.write ? "bad" : "warn"}`, { id: "bucket-notice", hidden: !sentences.length }, sentences.join(" "));
+  if (!sentences.length) return h("div", { id: "bucket-notice", hidden: true }); // keeps the positions of the following elements
+  return h(`div.notice.banner.${mark.write ? "bad" : "warn"}`, { id: "bucket-notice", hidden: false }, sentences.join(" "));
 }
 
 const failure = (title) => (error) => void contentDialog({ title, content: h("p.notice.bad", { role: "alert" }, prose(error.message)) });

@@ -183,9 +183,12 @@ async function loadPage(state) {
   }
 }
 
+// A key without the right `list` still learns whether its uploads are public.
+const loadMarks = async (path) => (isVersionList(path) ? null : get("marks", { path }).then((marks) => ({ marks }), () => null));
+
 export const files = {
   title: "Files",
-  load: (state) => (may(state, "list") ? loadPage(state) : get("marks", { path: directoryOf(state) }).then((marks) => ({ marks }), () => null)),
+  load: (state) => (may(state, "list") ? loadPage(state) : loadMarks(directoryOf(state))),
   dropTarget: (state) => may(state, "append") && state.data?.self?.type !== "file" && !splitSnapshot(directoryOf(state)) && directoryOf(state),
   render(state) {
     files.isLoadedOnce = Boolean(state.data?.isCostly);

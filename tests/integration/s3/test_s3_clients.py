@@ -272,6 +272,8 @@ def test_mc_admin_shows_a_refusal_even_if_a_bucket_is_named_minio(s3, mc):
     assert "dfs key create" in mc("admin", "user", "add", "dfs", "app", "a-made-up-secret", exit_code=1)
     s3.put_object(Bucket="minio", Key="admin/v3/notes")
     assert [it["Key"] for it in s3.list_objects_v2(Bucket="minio")["Contents"]] == ["admin/v3/notes"]
+    s3.delete_object(Bucket="minio", Key="admin/v3/notes")
+    s3.delete_bucket(Bucket="minio")  # the test of the minio library uses this name
 
 
 def test_mc_adds_edits_and_removes_lifecycle_rules(s3, mc):
