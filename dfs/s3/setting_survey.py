@@ -55,9 +55,9 @@ def survey_settings(node: DfsClient) -> list[BucketSetting]:
     ]
 
 
-def settings_of_key(node: DfsClient, key_id: bytes) -> list[BucketSetting]:
-    """Return the settings that act as an access key, and so end with it."""
-    return [it for it in survey_settings(node) if it.key and it.key.key_id == key_id]
+def settings_of_keys(node: DfsClient, key_ids: set[bytes]) -> list[BucketSetting]:
+    """Return the settings that act as one of these access keys, and so end with it."""
+    return [it for it in survey_settings(node) if it.key and it.key.key_id in key_ids]
 
 
 def _allows_writes(policy: Setting, bucket: str) -> bool:

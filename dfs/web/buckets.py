@@ -29,7 +29,7 @@ from dfs.s3.protocol import cors, lifecycle
 from dfs.s3.protocol.bucket_policy import Policy, stored_policy
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.metadata import etag_of, metadata_of, stored_headers
-from dfs.s3.setting_survey import ENTRIES_MAX, gateway_roots, settings_of_key
+from dfs.s3.setting_survey import ENTRIES_MAX, gateway_roots, settings_of_keys
 from dfs.web import bucket_presets as presets
 from dfs.web.bucket_marks import Effects
 from dfs.web.calls import Call, Routes, for_operator
@@ -221,7 +221,7 @@ class Buckets:
 
     def _settings_of_key(self, call: Call) -> Json:
         """Return the settings that would stop working without the key `id`."""
-        found = settings_of_key(self._node, call.key_id)
+        found = settings_of_keys(self._node, {call.key_id})
         return {"entries": [{"path": it.bucket, "kind": it.kind} for it in found]}
 
 

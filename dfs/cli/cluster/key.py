@@ -183,6 +183,8 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
                 keys.append(cli.client.keys.enable(name))
         if keys:
             cli.client.keys.wait_for_servers()
+            for setting in _bucket_settings(cli, {key.key_id for key in keys}):
+                click.echo(f"dfs: key enable: {setting} is in effect again", err=True)
     finally:  # an error does not undo the keys that are already enabled
         if not as_json:
             output.lines(f"enabled access key {key.name}" for key in keys)
@@ -191,19 +193,25 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
     failures.finish()
 
 
+def _bucket_settings(cli: Cli, key_ids: set[bytes]) -> list[str]:
+    """Describe the bucket settings that act as these keys. An error is ignored, because the keys have changed."""
+    from dfs.s3.setting_survey import settings_of_keys
+
+    subjects = {"policy": "public access to", "lifecycle": "the expiry of objects in"}
+    with contextlib.suppress(DfsError):
+        return [f"{subjects[it.kind]} {output.display(it.bucket)}" for it in settings_of_keys(cli.client, key_ids)]
+    return []
+
+
 @key_command.command("revoke", cls=Command)
 @click.argument("name")
 @json_option
 @pass_cli
 def key_revoke(cli: Cli, name: str, as_json: bool) -> None:
     """Invalidate the key NAME permanently, close its connections and release its locks. Its files are kept."""
-    from dfs.s3.setting_survey import settings_of_key
-
     key = cli.client.keys.revoke(name)
-    with contextlib.suppress(DfsError):  # the key is revoked in any case
-        for setting in settings_of_key(cli.client, key.key_id):
-            what = "public access to" if setting.kind == "policy" else "the expiry of objects in"
-            click.echo(f"dfs: key revoke: {what} {output.display(setting.bucket)} depended on this key", err=True)
+    for setting in _bucket_settings(cli, {key.key_id}):
+        click.echo(f"dfs: key revoke: {setting} depended on this key", err=True)
     if as_json:
         output.print_json(key_json(key))
     else:

@@ -53,7 +53,8 @@ class S3Error(Exception):
 def from_dfs(error: errors.DfsError, *, is_anonymous: bool = False) -> S3Error:
     """Translate a library error. One without a specific code is treated as temporary, and S3 clients retry it."""
     if is_anonymous:  # the library's message names paths, access keys and servers
-        return S3Error(from_dfs(error).code, "The cluster has refused the request, or is unavailable.")
+        reason = "is full" if errors.is_out_of_space(error) else "has refused the request, or is unavailable"
+        return S3Error(from_dfs(error).code, f"The cluster {reason}.")
     if isinstance(error, errors.NotFound) and errors.MISSING_ROOT in error.details:
         return S3Error("NoSuchBucket", "The bucket does not exist.")
     if errors.is_out_of_space(error) and error.details.get(errors.SPACE) != errors.SPACE_FREEING:

@@ -117,7 +117,7 @@ def test_snapshots_and_unfinished_uploads_are_never_public(gateway, s3, client, 
         assert (status, b".snapshot" in listing, b".s3-uploads" in listing) == (200, False, False)
 
 
-def test_revoking_the_key_ends_anonymous_access(gateway, s3, client, bucket):
+def test_revoking_the_key_ends_anonymous_access(cluster, gateway, s3, client, bucket):
     def is_public():
         return s3.get_bucket_policy_status(Bucket=bucket)["PolicyStatus"]["IsPublic"]
 
@@ -125,7 +125,8 @@ def test_revoking_the_key_ends_anonymous_access(gateway, s3, client, bucket):
         publisher.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
     assert gateway.send("GET", f"/{bucket}/pub/a")[0] == 200
     assert is_public()
-    client.keys.revoke(bucket)
+    notice = cluster.run_cli("key", "revoke", bucket).stderr.decode()
+    assert f"public access to /{bucket} depended on this key" in notice
     status, _, answer = gateway.send("GET", f"/{bucket}/pub/a")  # at once, because the masters refuse the key
     assert (status, b"revoked" in answer, bucket.encode() in answer) == (403, False, False)
     wait_until(lambda: not is_public(), 30, "the gateway to notice the revocation")
