@@ -80,7 +80,7 @@ async def test_trash_stays_if_garbage_makes_room(cluster):
 
 
 @simulated("abc", **LONG_GRACE)
-async def test_steps_continue_past_entries_that_a_copy_keeps(cluster):
+async def test_entries_that_a_copy_keeps_stay(cluster):
     app = await cluster.clients.create_key("app", "/")
     for name in "0123":
         await cluster.put(f"/{name}", [MIB])
@@ -89,7 +89,7 @@ async def test_steps_continue_past_entries_that_a_copy_keeps(cluster):
     await fill_trash(cluster, app, "456")
     await fill_disks(cluster)
     await cluster.clients.wait_for_room(app)
-    assert trash_of(cluster) == ["6"]
+    assert trash_of(cluster) == [*"01236"]
 
 
 @simulated("abc", **LONG_GRACE)
@@ -141,12 +141,14 @@ async def test_one_step_reveals_disks_that_are_far_below_their_reserve(cluster):
 async def test_entries_that_a_snapshot_keeps_stay(cluster):
     app = await cluster.clients.create_key("app", "/")
     await cluster.put("/kept", [MIB])
+    await cluster.put("/tree/kept", [MIB])
     await cluster.change(m.CreateSnapshot, "/", "daily")
+    await cluster.clients.delete_as(app, "/tree")
     await cluster.clients.delete_as(app, "/kept")
     await fill_trash(cluster, app, "012")
     await fill_disks(cluster)
     await cluster.clients.wait_for_room(app)
-    assert trash_of(cluster) == ["kept", "2"]
+    assert trash_of(cluster) == ["tree", "kept", "2"]
 
 
 @simulated("abc", **LONG_GRACE)
@@ -156,5 +158,19 @@ async def test_file_that_can_never_fit_is_refused_before_its_upload(cluster):
     await fill_disks(cluster)
     await cluster.ask(FromKey(app, m.CheckPut("/fits", 0, 4 * MIB)))
     with pytest.raises(errors.NotEnoughServers) as raised:
-        await cluster.ask(FromKey(app, m.CheckPut("/huge", 0, 20 * MIB)))
+        await cluster.ask(FromKey(app, m.CheckPut("/huge", 0, 6 * MIB)))
     assert (raised.value.details[errors.SPACE], trash_of(cluster)) == (errors.SPACE_EXHAUSTED, [*"0123"])
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_entries_that_share_a_chunk_expire_together(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    await cluster.change(m.CreateSnapshot, "/", "empty")
+    for name in "012":
+        await cluster.put(f"/{name}", [MIB])
+        await cluster.change(m.Copy, f"/{name}", f"/copy{name}")
+    for name in (*"012", "copy0", "copy1", "copy2"):
+        await cluster.clients.delete_as(app, f"/{name}")
+    await fill_disks(cluster)
+    await cluster.clients.wait_for_room(app)
+    assert trash_of(cluster) == ["2", "copy2"]

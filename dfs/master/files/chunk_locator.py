@@ -454,15 +454,15 @@ class ChunkLocator:
         is_short = 0 < missing_count <= len(full) and not self._awaits_first_heartbeats()
         return Shortage(full, missing_count) if is_short else None
 
-    def missing_size(self, size: int, replication: int) -> int:
-        """Return the bytes that all servers together lack for the fewest replicas of a file, or 0 if unknown."""
-        free, now_s = 0, self._clock.monotonic()
+    def logical_room(self, replication: int, freeing_size: int) -> float:
+        """Return the most data that fits once `freeing_size` stored bytes are freed, or infinity if unknown."""
+        free, now_s = freeing_size, self._clock.monotonic()
         for server in self._state.parts.servers.all():
             if (seen := self._view.get(server.server_id)) is not None and seen.has_heartbeat:
                 free += seen.free
             elif self._view.liveness(server.server_id, now_s) is not Liveness.DEAD:
-                return 0
-        return max(0, size * self._needed(replication) - free)
+                return float("inf")
+        return free / max(1, self._needed(replication))
 
     def _trash_hint(self) -> str:
         """Return a hint that deleted files still use space. Access keys see it too, so it names no file."""

@@ -11,7 +11,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Iterator
-from itertools import accumulate, islice
+from itertools import islice
 from typing import Final
 
 from dfs import errors
@@ -23,59 +23,23 @@ from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.deletion.garbage import SCAN_MAX, shortfall
 from dfs.master.files.chunk_locator import ChunkLocator, Shortage
+from dfs.master.files.trash_selection import oldest_entries
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import room_of
 from dfs.master.state.commands import ExpireKeyTrash
-from dfs.master.state.content import extents
-from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.key_trash import STEP_MAX
-from dfs.master.state.tree.nodes import File
-from dfs.master.state.tree.trash import Trashed
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.paths import ROOT, is_saved_path, join
 
 STEP_CHUNKS: Final = 4  # the most space that one step frees on each server; a step delays writes by some seconds
 STEP_COMMANDS_MAX: Final = 20  # each expires a bounded number of entries
-SKIPPED_MAX: Final = 5_000  # entries that would free nothing; further ones expire, so that every scan is short
 SETTLE_BEATS: Final = 3  # heartbeats until a server reports the space of deleted replicas
 RECOUNT_S: Final = 0.25  # between two counts of the garbage, however many writes are refused
 
 log = get_logger(__name__)
-
-
-def may_free_space(parts: StateParts, entry: Trashed) -> bool:
-    """Return False for a file that the masters store, or that a snapshot of one of its directories seems to keep."""
-    if not isinstance(file := entry.node, File) or extents.is_paged(file.extents):
-        return True
-    directories = accumulate(entry.path.split("/")[1:-1], join, initial=ROOT)
-    has_snapshots = any(map(parts.snapshots.snapshot_dir, directories))
-    chunks = filter(None, map(parts.chunks.view, extents.handles(file.extents)))
-    return any((it.servers or it.group) and (it.reference_count == 1 or not has_snapshots) for it in chunks)
-
-
-def oldest_entries(parts: StateParts, key_id: bytes, wanted_size: int) -> dict[int, Trashed]:
-    """Return, by ID, the oldest entries of a key until they have `wanted_size` bytes, but at most `STEP_MAX`.
-
-    The data of failed writes is left out, because it is the only copy and nobody has deleted it.
-    """
-    found: dict[int, Trashed] = {}
-    trash, skipped_count = parts.trash, 0
-    wanted_size = min(wanted_size, trash.of_keys.size_of(key_id))
-    for charge in trash.of_keys.charges_of(key_id):
-        if wanted_size <= 0 or len(found) == STEP_MAX:
-            break
-        if (entry := trash.get(charge.trash_id)) is None or is_saved_path(entry.path):
-            continue
-        if skipped_count < SKIPPED_MAX and not may_free_space(parts, entry):
-            skipped_count += 1
-        else:
-            found[charge.trash_id] = entry
-            wanted_size -= charge.size
-    return found
 
 
 class SpaceReclaimer:
@@ -134,17 +98,16 @@ class SpaceReclaimer:
         trash_size = parts.trash.of_keys.size_of(context.caller.key_id)
         if not trash_size or parts.level < LEVEL_YIELDING_TRASH or parts.erasure_policies or parts.released:
             return reply
-        replication = query.replication or self._config.replication
-        if (missing_size := self._locator.missing_size(query.size, replication)) > 0:
-            trims, servers = self._monitor.healing.trims, parts.servers.all()
-            missing_size -= (trash_size + parts.unlinked.totals.size) * max(replication, self._config.replication)
-            missing_size -= parts.chunks.garbage_stored_size + sum(trims.size_on(it.server_id) for it in servers)
-            if missing_size > self._reports.unclaimed.space(parts.chunks.__contains__)[1]:
-                raise errors.NotEnoughServers(
-                    f"the chunk servers have no room for {size_text(query.size)}, even without the trash of this "
-                    "access key. Add chunk servers or free space",
-                    **{errors.SERVERS_FULL: "yes", errors.SPACE: errors.SPACE_EXHAUSTED},
-                )
+        trims, servers = self._monitor.healing.trims, parts.servers.all()
+        freeing_size = parts.chunks.garbage_stored_size + sum(trims.size_on(it.server_id) for it in servers)
+        freeing_size += self._reports.unclaimed.space(parts.chunks.__contains__)[1]
+        room = self._locator.logical_room(query.replication or self._config.replication, freeing_size)
+        if query.size > room + trash_size + parts.unlinked.totals.size:
+            raise errors.NotEnoughServers(
+                f"the chunk servers have no room for {size_text(query.size)}, even without the trash of this access "
+                "key. Add chunk servers or free space",
+                **{errors.SERVERS_FULL: "yes", errors.SPACE: errors.SPACE_EXHAUSTED},
+            )
         return reply
 
     async def _outlook(self, replication: int, key_id: bytes) -> str:

@@ -72,7 +72,7 @@ class Clients:
             await asyncio.sleep(0.5)
 
     async def delete_as(self, key_id: bytes, path: str) -> None:
-        await self._cluster.ask(FromKey(key_id, m.Delete(CallId(new_session_id(), 1, 1), path)))
+        await self._cluster.ask(FromKey(key_id, m.Delete(CallId(new_session_id(), 1, 1), path, recursive=True)))
 
     async def append(self, path: str, size: int) -> ChunkHandle | None:
         """Append a record, and return its tail. An appender needs no master for as long as its tail works."""
