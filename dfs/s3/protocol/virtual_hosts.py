@@ -28,10 +28,6 @@ CACHE_SIZE: Final = 256
 LABELS_MAX: Final = 8  # of a bucket name in a host name; each costs a lookup
 _IPV4: Final = re.compile(r"[0-9]+(\.[0-9]+){3}")
 _BUCKET_PARAMETERS: Final = ("list-type", "delimiter", "marker", "max-keys", "encoding-type", "location", "uploads")
-_OBJECT_HEADERS: Final = (
-    *("content-type", "content-md5", "transfer-encoding", "x-amz-checksum-", "x-amz-sdk-checksum-", "x-amz-meta-"),
-    *("x-amz-copy-source", "x-amz-decoded-content-length"),
-)
 _OBJECT_PARAMETERS: Final = ("uploadId", "partNumber")
 
 
@@ -90,18 +86,9 @@ def bucket_in_host(
         is_candidate = (is_own or _may_be_gateway(rest)) and bucket != request.bucket and is_dns_compatible(bucket)
         if not (is_candidate and is_bucket(bucket)):
             continue
-        if is_own or server_names or not (_needs_no_bucket(request) or is_bucket(request.bucket)):
+        if is_own or server_names or (request.bucket and not is_bucket(request.bucket)):
             return bucket
     return ""
-
-
-def _needs_no_bucket(request: S3Request) -> bool:
-    """Whether a request looks like ListBuckets, HeadBucket or CreateBucket. SDKs describe even an empty object."""
-    if request.key or not request.bucket:
-        return not request.bucket
-    headers = request.headers
-    has_object = headers.get("content-length", "0") != "0" or any(name.startswith(_OBJECT_HEADERS) for name in headers)
-    return request.method == "HEAD" or (request.method == "PUT" and not has_object)
 
 
 def _may_be_gateway(name: str) -> bool:

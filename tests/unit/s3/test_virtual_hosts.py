@@ -66,15 +66,5 @@ def test_a_path_without_its_bucket_gets_an_error_that_names_the_cause(method, ta
     ("target", "bucket"), [("/backup/x", ""), ("/", ""), ("/cat.png", "photos"), ("/d/x", "photos")]
 )
 def test_a_gateway_without_names_guesses_at_a_foreign_name_only_if_the_path_has_no_bucket(target, bucket):
-    request = request_to("photos.s3.example.com", target, "GET")
-    assert bucket_in_host(request, frozenset(), "node1", BUCKETS.__contains__) == bucket
-
-
-@pytest.mark.parametrize(
-    ("method", "headers", "bucket"),
-    [("HEAD", {}, ""), ("PUT", {}, ""), ("PUT", {"content-md5": "x"}, "photos"), ("DELETE", {}, "photos")],
-)
-def test_a_new_bucket_can_be_checked_and_created_at_a_foreign_name(method, headers, bucket):
-    request = request_to("photos.s3.example.com", "/new", method)
-    request.headers |= {"content-length": "0", **headers}
+    request = request_to("photos.s3.example.com", target)
     assert bucket_in_host(request, frozenset(), "node1", BUCKETS.__contains__) == bucket
