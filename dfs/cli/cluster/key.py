@@ -182,9 +182,9 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
             with failures.catch():
                 keys.append(cli.client.keys.enable(name))
         if keys:
+            for setting in _bucket_settings(cli, {key.key_id for key in keys}, only_active=True):
+                click.echo(f"dfs: key enable: {setting} is in effect", err=True)
             cli.client.keys.wait_for_servers()
-            for setting in _bucket_settings(cli, {key.key_id for key in keys}):
-                click.echo(f"dfs: key enable: {setting} is in effect again", err=True)
     finally:  # an error does not undo the keys that are already enabled
         if not as_json:
             output.lines(f"enabled access key {key.name}" for key in keys)
@@ -193,13 +193,15 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
     failures.finish()
 
 
-def _bucket_settings(cli: Cli, key_ids: set[bytes]) -> list[str]:
+def _bucket_settings(cli: Cli, key_ids: set[bytes], *, only_active: bool = False) -> list[str]:
     """Describe the bucket settings that act as these keys. An error is ignored, because the keys have changed."""
+    from dfs.health.checks.buckets import why_inactive
     from dfs.s3.setting_survey import settings_of_keys
 
     subjects = {"policy": "public access to", "lifecycle": "the expiry of objects in"}
     with contextlib.suppress(DfsError):
-        return [f"{subjects[it.kind]} {output.display(it.bucket)}" for it in settings_of_keys(cli.client, key_ids)]
+        found = [it for it in settings_of_keys(cli.client, key_ids) if not (only_active and why_inactive(it))]
+        return [f"{subjects[it.kind]} {output.display(it.bucket)}" for it in found]
     return []
 
 
