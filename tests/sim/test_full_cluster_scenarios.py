@@ -8,7 +8,7 @@ from dfs import errors, paths
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.network import FromKey
-from tests.support.sim.cluster.scenarios import simulated, wait_for_leader
+from tests.support.sim.cluster.scenarios import convert, simulated, wait_for_leader
 
 LABELS = ("lost", "rejected", "superseded", "uncertain-3")  # under which the data of failed writes is saved
 LONG_GRACE = {"garbage_grace_s": 600.0}
@@ -157,6 +157,7 @@ async def test_file_that_can_never_fit_is_refused_before_its_upload(cluster):
     await fill_trash(cluster, app, "0123")
     await fill_disks(cluster)
     await cluster.ask(FromKey(app, m.CheckPut("/fits", 0, 4 * MIB)))
+    await cluster.ask(FromKey(app, m.CheckPut("/fits", 0, 6 * MIB, replication=1)))
     with pytest.raises(errors.NotEnoughServers) as raised:
         await cluster.ask(FromKey(app, m.CheckPut("/huge", 0, 6 * MIB)))
     assert (raised.value.details[errors.SPACE], trash_of(cluster)) == (errors.SPACE_EXHAUSTED, [*"0123"])
@@ -174,3 +175,30 @@ async def test_entries_that_share_a_chunk_expire_together(cluster):
     await fill_disks(cluster)
     await cluster.clients.wait_for_room(app)
     assert trash_of(cluster) == ["2", "copy2"]
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_entries_count_with_the_size_of_their_chunks(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    await cluster.put("/tree/file", [MIB])
+    await cluster.change(m.Copy, "/tree/file", "/copy")
+    await cluster.put("/sparse", [100_000])
+    await cluster.change(m.Truncate, "/sparse", 10 * MIB)
+    for name in ("tree", "sparse"):
+        await cluster.clients.delete_as(app, f"/{name}")
+    await fill_disks(cluster)
+    error, _ = await refusal_of(cluster, app)
+    assert (error.details[errors.SPACE], trash_of(cluster)) == (errors.SPACE_EXHAUSTED, ["tree", "sparse"])
+
+
+@simulated("abcdef")
+async def test_coded_files_give_way_as_a_whole_group(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    await convert(cluster)
+    await cluster.clients.delete_as(app, "/cold/0")
+    await fill_disks(cluster)
+    await refusal_of(cluster, app)
+    assert trash_of(cluster) == ["cold/0"]
+    await cluster.clients.delete_as(app, "/cold/1")
+    await cluster.clients.wait_for_room(app)
+    assert trash_of(cluster) == []

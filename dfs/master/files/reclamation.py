@@ -101,8 +101,9 @@ class SpaceReclaimer:
         trims, servers = self._monitor.healing.trims, parts.servers.all()
         freeing_size = parts.chunks.garbage_stored_size + sum(trims.size_on(it.server_id) for it in servers)
         freeing_size += self._reports.unclaimed.space(parts.chunks.__contains__)[1]
-        room = self._locator.logical_room(query.replication or self._config.replication, freeing_size)
-        if query.size > room + trash_size + parts.unlinked.totals.size:
+        replication = query.replication or self._config.replication
+        deleted_size = (trash_size + parts.unlinked.totals.size) * max(1, self._config.replication / replication)
+        if query.size > self._locator.logical_room(replication, freeing_size) + deleted_size:
             raise errors.NotEnoughServers(
                 f"the chunk servers have no room for {size_text(query.size)}, even without the trash of this access "
                 "key. Add chunk servers or free space",
@@ -157,13 +158,16 @@ class SpaceReclaimer:
         needed_size = missing_size * server_count // min(config.replication, server_count)
         if trash.of_keys.size_of(key_id) < needed_size:
             return False
-        entries = oldest_entries(self._state.parts, key_id, needed_size)
-        return len(entries) == STEP_MAX or sum(entry.node.size for entry in entries.values()) >= needed_size
+        selection = oldest_entries(self._state.parts, key_id, needed_size)
+        return len(selection.entries) >= STEP_MAX or selection.freed_size >= needed_size
 
     def _deleted_chunks(self) -> Iterator[tuple[int, tuple[ServerId, ...]]]:
-        """Yield the size and the servers of the newest garbage, and of the chunks of abandoned uploads."""
+        """Yield the size and the servers of the newest garbage, of abandoned uploads and of unused erasure groups."""
         parts, unclaimed = self._state.parts, self._reports.unclaimed
         yield from ((it.length, it.servers) for it in islice(parts.chunks.garbage_since(0), SCAN_MAX))
+        for shape in parts.chunks.groups.shapes():
+            if not any(slot.replication for slot in shape.slots):
+                yield from zip(shape.sizes, (slot.servers for slot in shape.slots), strict=True)
         for handle in filter(parts.is_abandoned, next(unclaimed.slices(SCAN_MAX), ())):
             if servers := unclaimed.servers_of(handle):
                 yield unclaimed.stored_size(handle) // len(servers), servers
@@ -182,13 +186,15 @@ class SpaceReclaimer:
 
     async def _expire(self, key_id: bytes, wanted_size: int) -> None:
         for _ in range(STEP_COMMANDS_MAX):
-            if not (entries := oldest_entries(self._state.parts, key_id, wanted_size)):
+            selection = oldest_entries(self._state.parts, key_id, wanted_size)
+            if not (entries := selection.entries):
                 break
-            ids, size = tuple(entries), sum(entry.node.size for entry in entries.values())
+            ids = tuple(sorted(entries)[:STEP_MAX])
+            size = sum(entries[trash_id].node.size for trash_id in ids)
             await self._leadership.propose_or_raise(ExpireKeyTrash(key_id, ids, size))
             fields = {"entries": len(ids), "size": size, "last_id": ids[-1], "last_path": entries[ids[-1]].path}
             log.warning("trash_expired_early", key=self._name(key_id), **fields, reason="the cluster is full")
-            wanted_size -= size
+            wanted_size -= selection.freed_size if len(ids) == len(entries) else size
         self._full_since_s, self._counted = self._clock.monotonic(), (-math.inf, Counter())
         self._lease_end_ms = self._state.parts.unlinked.leased_until_ms
 

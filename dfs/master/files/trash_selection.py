@@ -3,66 +3,96 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from typing import Final
 
 from dfs.ids import ChunkHandle
 from dfs.master.state.content import extents
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.key_trash import STEP_MAX
-from dfs.master.state.tree.nodes import Directory
+from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.master.state.tree.trash import Trashed
 from dfs.paths import is_saved_path
 
-SCANNED_MAX: Final = 10_000  # entries and extents that one search for useful entries reads
+SCANNED_MAX: Final = 10_000  # files, directories and extents that one selection reads
 
 
-def oldest_entries(parts: StateParts, key_id: bytes, wanted_size: int) -> dict[int, Trashed]:
-    """Return, by ascending ID, a key's oldest entries that free `wanted_size` bytes, but at most `STEP_MAX`."""
-    found: dict[int, Trashed] = {}
-    for entries, size in _useful_sets(parts, _candidates(parts, key_id)):
-        if wanted_size <= 0 or len(found) >= STEP_MAX:
-            break
-        found |= entries
-        wanted_size -= size
-    return dict(sorted(found.items())[:STEP_MAX])
+@dataclass(slots=True)
+class Selection:
+    """Entries by ID, and the logical bytes that their expiry frees."""
+
+    entries: dict[int, Trashed] = field(default_factory=dict)
+    freed_size: int = 0
 
 
-def _candidates(parts: StateParts, key_id: bytes) -> Iterator[tuple[int, Trashed]]:
-    """Leave out the data of failed writes, because it is the only copy and nobody has deleted it."""
-    for charge in parts.trash.of_keys.charges_of(key_id):
-        if (entry := parts.trash.get(charge.trash_id)) is not None and not is_saved_path(entry.path):
-            yield charge.trash_id, entry
+def oldest_entries(parts: StateParts, key_id: bytes, wanted_size: int) -> Selection:
+    """Select a key's oldest entries that free `wanted_size` bytes. Stop early after about `STEP_MAX` entries.
 
-
-def _useful_sets(
-    parts: StateParts, candidates: Iterable[tuple[int, Trashed]]
-) -> Iterator[tuple[dict[int, Trashed], int]]:
-    """Yield the sets of entries that together hold all references to a chunk on the servers, each with its size.
-
-    The chunks of directories and paged files are too many to count, so they are assumed to be useful, except for a
-    directory that still shares its entries. So is everything after `SCANNED_MAX`.
+    The data of failed writes is left out, because it is the only copy and nobody has deleted it.
     """
-    holders: defaultdict[ChunkHandle, list[tuple[int, Trashed]]] = defaultdict(list)
-    scanned_count = 0
-    for trash_id, entry in candidates:
+    counter = _ReferenceCounter(parts)
+    for charge in parts.trash.of_keys.charges_of(key_id):
+        if counter.selection.freed_size >= wanted_size or len(counter.selection.entries) >= STEP_MAX:
+            break
+        if (entry := parts.trash.get(charge.trash_id)) is not None and not is_saved_path(entry.path):
+            counter.add(charge.trash_id, entry)
+    return counter.selection
+
+
+class _ReferenceCounter:
+    """Selects entries once they together hold all references to a chunk on the servers, or to an erasure group.
+
+    What is too large to count, or comes after `SCANNED_MAX`, is assumed to free its size.
+    """
+
+    def __init__(self, parts: StateParts) -> None:
+        self.selection = Selection()
+        self._chunks, self._budget = parts.chunks, SCANNED_MAX
+        self._holders: defaultdict[ChunkHandle, list[tuple[int, Trashed]]] = defaultdict(list)
+
+    def add(self, trash_id: int, entry: Trashed) -> None:
         node = entry.node
-        scanned_count += 1 + (0 if isinstance(node, Directory) else extents.weight(node.extents))
-        if scanned_count > SCANNED_MAX:
-            yield {trash_id: entry}, node.size
-        elif isinstance(node, Directory):
-            if node.size and node.entries.sharers == 1:
-                yield {trash_id: entry}, node.size
-        elif extents.is_paged(node.extents):
-            yield {trash_id: entry}, node.size
+        count = 1 + (node.file_count + node.directory_count if isinstance(node, Directory) else 0)
+        if isinstance(node, Directory) and node.entries.sharers > 1 and self._budget > 0:
+            self._budget -= 1  # a snapshot holds all of it
+        elif count > self._budget:
+            self._select([(trash_id, entry)], node.size)
         else:
-            freed: dict[int, Trashed] = {}
-            freed_size = 0
-            for handle in extents.handles(node.extents):
-                holders[handle].append((trash_id, entry))
-                chunk = parts.chunks.view(handle)
-                if chunk and (chunk.servers or chunk.group) and chunk.reference_count == len(holders[handle]):
-                    freed.update(holders[handle])
-                    freed_size += chunk.length
-            if freed:
-                yield freed, freed_size
+            self._budget -= count
+            for file in _unshared_files(node):
+                self._add_file(trash_id, entry, file)
+
+    def _add_file(self, trash_id: int, entry: Trashed, file: File) -> None:
+        if extents.is_paged(file.extents) or extents.count(file.extents) > self._budget:
+            self._select([(trash_id, entry)], file.size - file.hole_size)
+            return
+        self._budget -= extents.count(file.extents)
+        for handle in extents.handles(file.extents):
+            self._holders[handle].append((trash_id, entry))
+            chunk = self._chunks.view(handle)
+            if chunk is None or chunk.reference_count != len(self._holders[handle]):
+                continue
+            if chunk.group is None:
+                freed = {handle: chunk} if chunk.servers else {}
+            else:
+                freed = {key: it for key, it in self._chunks.member_views(chunk.group).items() if it.reference_count}
+            if all(it.reference_count == len(self._holders[key]) for key, it in freed.items()):
+                for key, it in freed.items():
+                    self._select(self._holders[key], it.length)
+
+    def _select(self, entries: list[tuple[int, Trashed]], freed_size: int) -> None:
+        self.selection.entries.update(entries)
+        self.selection.freed_size += freed_size
+
+
+def _unshared_files(root: Node) -> Iterator[File]:
+    """Yield the files of a subtree, without those that it shares with a snapshot."""
+    pending = [root]
+    while pending:
+        if not isinstance(node := pending.pop(), Directory):
+            yield node
+        elif (table := node.entries).sharers == 1:
+            pending += (
+                it for _, block in table.blocks() if not table.shares(block) for it in block if not table.shares(it)
+            )
