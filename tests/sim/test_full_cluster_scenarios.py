@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from dfs import errors, paths
+from dfs.master.files import reclamation, trash_selection
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.network import FromKey
@@ -173,7 +176,8 @@ async def test_entries_that_share_a_chunk_expire_together(cluster):
     for name in (*"012", "copy0", "copy1", "copy2"):
         await cluster.clients.delete_as(app, f"/{name}")
     await fill_disks(cluster)
-    await cluster.clients.wait_for_room(app)
+    with patch.object(reclamation, "STEP_MAX", 1):
+        await cluster.clients.wait_for_room(app)
     assert trash_of(cluster) == ["2", "copy2"]
 
 
@@ -202,3 +206,17 @@ async def test_coded_files_give_way_as_a_whole_group(cluster):
     await cluster.clients.delete_as(app, "/cold/1")
     await cluster.clients.wait_for_room(app)
     assert trash_of(cluster) == []
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_files_that_a_snapshot_shares_do_not_use_up_the_scan(cluster):
+    app = await cluster.clients.create_key("app", "/")
+    for name in "012345":
+        await cluster.put(f"/tree/{name}", [MIB])
+    await cluster.change(m.CreateSnapshot, "/", "daily")
+    await cluster.put("/tree/later", [1000])
+    await cluster.clients.delete_as(app, "/tree")
+    await fill_disks(cluster)
+    with patch.object(trash_selection, "SCANNED_MAX", 5):
+        await refusal_of(cluster, app)
+    assert trash_of(cluster) == ["tree"]

@@ -23,7 +23,7 @@ from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.deletion.garbage import SCAN_MAX, shortfall
 from dfs.master.files.chunk_locator import ChunkLocator, Shortage
-from dfs.master.files.trash_selection import oldest_entries
+from dfs.master.files.trash_selection import SELECTED_MAX, oldest_entries
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
 from dfs.master.leadership import Leadership
@@ -35,7 +35,6 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
 STEP_CHUNKS: Final = 4  # the most space that one step frees on each server; a step delays writes by some seconds
-STEP_COMMANDS_MAX: Final = 20  # each expires a bounded number of entries
 SETTLE_BEATS: Final = 3  # heartbeats until a server reports the space of deleted replicas
 RECOUNT_S: Final = 0.25  # between two counts of the garbage, however many writes are refused
 
@@ -159,7 +158,7 @@ class SpaceReclaimer:
         if trash.of_keys.size_of(key_id) < needed_size:
             return False
         selection = oldest_entries(self._state.parts, key_id, needed_size)
-        return len(selection.entries) >= STEP_MAX or selection.freed_size >= needed_size
+        return len(selection.entries) >= SELECTED_MAX or selection.freed_size >= needed_size
 
     def _deleted_chunks(self) -> Iterator[tuple[int, tuple[ServerId, ...]]]:
         """Yield the size and the servers of the newest garbage, of abandoned uploads and of unused erasure groups."""
@@ -185,16 +184,13 @@ class SpaceReclaimer:
         return -(-stored_size // min(self._config.replication, len(shortage.full)))
 
     async def _expire(self, key_id: bytes, wanted_size: int) -> None:
-        for _ in range(STEP_COMMANDS_MAX):
-            selection = oldest_entries(self._state.parts, key_id, wanted_size)
-            if not (entries := selection.entries):
-                break
-            ids = tuple(sorted(entries)[:STEP_MAX])
+        entries = oldest_entries(self._state.parts, key_id, wanted_size).entries
+        pending = iter(sorted(entries))
+        while ids := tuple(islice(pending, STEP_MAX)):
             size = sum(entries[trash_id].node.size for trash_id in ids)
             await self._leadership.propose_or_raise(ExpireKeyTrash(key_id, ids, size))
             fields = {"entries": len(ids), "size": size, "last_id": ids[-1], "last_path": entries[ids[-1]].path}
             log.warning("trash_expired_early", key=self._name(key_id), **fields, reason="the cluster is full")
-            wanted_size -= selection.freed_size if len(ids) == len(entries) else size
         self._full_since_s, self._counted = self._clock.monotonic(), (-math.inf, Counter())
         self._lease_end_ms = self._state.parts.unlinked.leased_until_ms
 

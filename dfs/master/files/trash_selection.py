@@ -10,12 +10,12 @@ from typing import Final
 from dfs.ids import ChunkHandle
 from dfs.master.state.content import extents
 from dfs.master.state.parts import StateParts
-from dfs.master.state.tree.key_trash import STEP_MAX
-from dfs.master.state.tree.nodes import Directory, File, Node
+from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node
 from dfs.master.state.tree.trash import Trashed
 from dfs.paths import is_saved_path
 
 SCANNED_MAX: Final = 10_000  # files, directories and extents that one selection reads
+SELECTED_MAX: Final = 20_000  # entries
 
 
 @dataclass(slots=True)
@@ -27,13 +27,13 @@ class Selection:
 
 
 def oldest_entries(parts: StateParts, key_id: bytes, wanted_size: int) -> Selection:
-    """Select a key's oldest entries that free `wanted_size` bytes. Stop early after about `STEP_MAX` entries.
+    """Select a key's oldest entries that free `wanted_size` bytes. Stop early after about `SELECTED_MAX` entries.
 
     The data of failed writes is left out, because it is the only copy and nobody has deleted it.
     """
     counter = _ReferenceCounter(parts)
     for charge in parts.trash.of_keys.charges_of(key_id):
-        if counter.selection.freed_size >= wanted_size or len(counter.selection.entries) >= STEP_MAX:
+        if counter.selection.freed_size >= wanted_size or len(counter.selection.entries) >= SELECTED_MAX:
             break
         if (entry := parts.trash.get(charge.trash_id)) is not None and not is_saved_path(entry.path):
             counter.add(charge.trash_id, entry)
@@ -52,16 +52,13 @@ class _ReferenceCounter:
         self._holders: defaultdict[ChunkHandle, list[tuple[int, Trashed]]] = defaultdict(list)
 
     def add(self, trash_id: int, entry: Trashed) -> None:
-        node = entry.node
-        count = 1 + (node.file_count + node.directory_count if isinstance(node, Directory) else 0)
-        if isinstance(node, Directory) and node.entries.sharers > 1 and self._budget > 0:
-            self._budget -= 1  # a snapshot holds all of it
-        elif count > self._budget:
-            self._select([(trash_id, entry)], node.size)
-        else:
-            self._budget -= count
-            for file in _unshared_files(node):
-                self._add_file(trash_id, entry, file)
+        for node in _unshared_nodes(entry.node):
+            if self._budget <= 0:
+                self._select([(trash_id, entry)], entry.node.size)
+                return
+            self._budget -= 1
+            if isinstance(node, File):
+                self._add_file(trash_id, entry, node)
 
     def _add_file(self, trash_id: int, entry: Trashed, file: File) -> None:
         if extents.is_paged(file.extents) or extents.count(file.extents) > self._budget:
@@ -86,13 +83,18 @@ class _ReferenceCounter:
         self.selection.freed_size += freed_size
 
 
-def _unshared_files(root: Node) -> Iterator[File]:
-    """Yield the files of a subtree, without those that it shares with a snapshot."""
-    pending = [root]
+def _unshared_nodes(root: Node) -> Iterator[Node]:
+    """Yield the files and directories of a subtree, without those that it shares with a snapshot."""
+    pending: list[Iterator[Node]] = [iter([root])]
     while pending:
-        if not isinstance(node := pending.pop(), Directory):
+        if (node := next(pending[-1], None)) is None:
+            pending.pop()
+        elif not isinstance(node, Directory):
             yield node
-        elif (table := node.entries).sharers == 1:
-            pending += (
-                it for _, block in table.blocks() if not table.shares(block) for it in block if not table.shares(it)
-            )
+        elif node.entries.sharers == 1:
+            yield node
+            pending.append(_unshared_children(node.entries))
+
+
+def _unshared_children(table: EntryTable[Node]) -> Iterator[Node]:
+    return (node for _, block in table.blocks() if not table.shares(block) for node in block if not table.shares(node))
