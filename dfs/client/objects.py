@@ -324,7 +324,7 @@ def _is_entry(key: str, path: str, status: FileStatus) -> bool:
 def _is_object(key: str, path: str, status: FileStatus) -> bool:
     """Like `_is_entry`, for the keys that a listing has."""
     if not key.endswith("/"):
-        return status.path == path and S_ISREG(status.mode)
+        return _is_entry(key, path, status)
     is_empty = not status.file_count and not status.directory_count
     return _is_entry(key, path, status) and is_directory_key(status.xattrs, is_empty=is_empty)
 

@@ -23,7 +23,7 @@ from dfs.s3.protocol.bucket_policy import stored_policy
 
 ENTRIES_MAX: Final = 20_000  # that one survey lists, in all roots together
 _ROOT_PREFIX: Final = BUCKET_XATTRS + "root."  # one attribute for each root, so that concurrent gateways lose none
-_ACTING: Final = ("policy", "lifecycle")  # the settings that act as their key
+ACTING: Final = ("policy", "lifecycle")  # the settings that act as their key
 
 log = get_logger(__name__)
 
@@ -44,7 +44,7 @@ def survey_settings(node: DfsClient) -> list[BucketSetting]:
         (bucket, kind, setting)
         for bucket, status in islice(root_entries(node), ENTRIES_MAX)
         for kind, setting in settings_of(status).items()
-        if kind in _ACTING
+        if kind in ACTING
     ]
     if not found:
         return []

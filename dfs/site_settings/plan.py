@@ -286,7 +286,7 @@ def _deletions(rules: Collection[lifecycle.Rule]) -> Iterator[str]:
     for rule in rules:
         under = f" under {paths.shown(rule.prefix)}" if rule.prefix else ""
         if rule.days:
-            is_filtered = rule.tags or rule.size_above >= 0 or rule.size_below is not None
+            is_filtered = rule.tags or rule.has_size_filter
             files = f"the files{under} that match its filter" if is_filtered else f"all files{under}"
             when = f"from {utc_time(rule.date_ms)[:10]} on" if rule.date_ms else f"after {count_text(rule.days, 'day')}"
             yield f"DELETES {files} {when} (rule {rule.id!r})"

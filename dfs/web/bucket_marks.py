@@ -55,7 +55,7 @@ class Effects:
 
 
 def _selects_all(rule: Rule, prefix: str) -> bool:
-    return prefix.startswith(rule.prefix) and not rule.tags and rule.size_above < 0 and rule.size_below is None
+    return prefix.startswith(rule.prefix) and not rule.tags and not rule.has_size_filter
 
 
 def _extent(rule: Rule | None, prefix: str) -> Extent:

@@ -95,7 +95,7 @@ def describe_rules(content: bytes | None) -> list[Json]:
             "date_ms": rule.date_ms or None,
             "upload_days": rule.upload_days,
             "tags": dict(rule.tags),
-            "has_size_filter": rule.size_above >= 0 or rule.size_below is not None,
+            "has_size_filter": rule.has_size_filter,
         }
         for rule in (() if content is None else lifecycle.enabled_rules(content))
     ]

@@ -29,7 +29,7 @@ from dfs.s3.protocol import cors, lifecycle
 from dfs.s3.protocol.bucket_policy import Policy, stored_policy
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.metadata import etag_of, metadata_of, stored_headers
-from dfs.s3.setting_survey import ENTRIES_MAX, gateway_roots, settings_of_keys
+from dfs.s3.setting_survey import ACTING, ENTRIES_MAX, gateway_roots, settings_of_keys
 from dfs.web import bucket_presets as presets
 from dfs.web.bucket_marks import Effects
 from dfs.web.calls import Call, Routes, for_operator
@@ -102,7 +102,7 @@ class Buckets:
                         yield self._effects(bucket := paths.join(root, name), bucket_status(self._node, bucket))
 
     def _effects(self, path: str, status: FileStatus) -> Effects:
-        acting = {kind: it for kind, it in settings_of(status).items() if kind in ("policy", "lifecycle")}
+        acting = {kind: it for kind, it in settings_of(status).items() if kind in ACTING}
         active = {kind: it.content for kind, it in acting.items() if not self._why_inactive(path, kind, it)}
         policy = stored_policy(active["policy"], paths.basename(path)) if "policy" in active else Policy({})
         with suppress(KeyError, S3Error):  # a gateway applies no rules that it cannot parse

@@ -140,8 +140,12 @@ class SpaceReclaimer:
             self._counted = now_s, Counter()
             for size, servers in self._deleted_chunks():
                 self._counted[1].update(dict.fromkeys(servers, size))
-        rooms = (room_of(seen) + self._counted[1][seen.server_id] for seen in shortage.full)
-        return sum(room >= self._config.chunk_size for room in rooms) >= shortage.missing_count
+        return self._missing_size(shortage) <= 0
+
+    def _missing_size(self, shortage: Shortage) -> int:
+        """Return the room that the last of the needed servers lacks for a chunk, once the counted garbage is gone."""
+        rooms = sorted((room_of(seen) + self._counted[1][seen.server_id] for seen in shortage.full), reverse=True)
+        return self._config.chunk_size - rooms[shortage.missing_count - 1]
 
     def _can_suffice(self, key_id: bytes, shortage: Shortage) -> bool:
         """Whether a key's trash is large enough to make room, if it is spread evenly over the servers.
@@ -150,8 +154,7 @@ class SpaceReclaimer:
         changed that, the trash must cover the whole reserve.
         """
         trash, config, server_count = self._state.parts.trash, self._config, len(self._state.parts.servers.all())
-        rooms = sorted((room_of(seen) + self._counted[1][seen.server_id] for seen in shortage.full), reverse=True)
-        missing_size = config.chunk_size - rooms[shortage.missing_count - 1]
+        missing_size = self._missing_size(shortage)
         if self._has_stepped_blindly and not any(map(room_of, shortage.full)):
             missing_size += config.disk_reserve
         needed_size = missing_size * server_count // min(config.replication, server_count)

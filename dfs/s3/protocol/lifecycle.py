@@ -62,6 +62,10 @@ class Rule:
     date_ms: int = 0
     upload_days: int = 0
 
+    @property
+    def has_size_filter(self) -> bool:
+        return self.size_above >= 0 or self.size_below is not None
+
     def selects(self, key: str, status: FileStatus) -> bool:
         size = status.size if status.kind is Kind.FILE else 0
         return (
@@ -170,7 +174,7 @@ def _rule(source: Element) -> Rule:
     )
     if rule.size_below is not None and rule.size_below <= rule.size_above:
         raise S3Error("InvalidArgument", "ObjectSizeLessThan must be greater than ObjectSizeGreaterThan.")
-    if rule.upload_days and (rule.tags or rule.size_above >= 0 or rule.size_below is not None):
+    if rule.upload_days and (rule.tags or rule.has_size_filter):
         raise S3Error("InvalidRequest", "AbortIncompleteMultipartUpload can be filtered only by a prefix.")
     return rule
 
