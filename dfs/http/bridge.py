@@ -129,12 +129,17 @@ class _Exchange:
             self._sent_size, self._is_sent = self._sent_size + len(data), is_last
 
     async def _stream(self, pieces: Generator[bytes, None, None]) -> None:
-        """Send each piece while a thread produces the next. After an error, the server closes the connection."""
+        """Send each piece that a `DirectSender` leaves, while a thread produces the next.
+
+        After an error, the server closes the connection.
+        """
         loop, peer = asyncio.get_running_loop(), self.reception.peer
-        ahead = loop.run_in_executor(self._threads, next, pieces, None)
+        produce: Callable[[], bytes | memoryview | None] = partial(next, pieces, None)
+        direct = self.reception.lend_socket()
+        ahead = loop.run_in_executor(self._threads, produce if direct is None else partial(direct.send, pieces))
         try:
             while (piece := await ahead) is not None and not peer.is_lost:
-                ahead = loop.run_in_executor(self._threads, next, pieces, None)
+                ahead = loop.run_in_executor(self._threads, produce)
                 view = memoryview(piece)
                 for start in range(0, len(view), SEND_SIZE):
                     await self._write(view[start:][:SEND_SIZE], is_last=False)
@@ -143,6 +148,7 @@ class _Exchange:
             log.warning("response_incomplete", reason=str(error))
         finally:
             await asyncio.gather(ahead, return_exceptions=True)
+            self._sent_size += 0 if direct is None else direct.sent_size
             await loop.run_in_executor(self._threads, pieces.close)
 
 

@@ -17,6 +17,8 @@ from urllib.parse import urlsplit
 import httptools
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
+from dfs.http.direct import DirectSender
+
 PIPELINE_MAX: Final = 64  # requests that wait behind the running one; the connection is closed after the last
 RECEPTION: Final = "dfs.reception"  # the key of a request's `Reception` in the `state` of its ASGI scope
 DISCONNECTED: Final = "the client disconnected before the end of the request body"
@@ -38,6 +40,7 @@ class Reception:
     peer: PeerState
     expects_continue: bool
     drain: Callable[[], Awaitable[None]]  # waits until the connection's write buffer has room, or the peer is lost
+    lend_socket: Callable[[], DirectSender | None]
     has_ended: bool = False
     prefetching_since_s: float | None = None  # the event loop's time, while the body is awaited before any handler
     failure: str = DISCONNECTED  # the reason if it never ends
@@ -131,7 +134,8 @@ class StrictProtocol(HttpToolsProtocol):
         if not self.url.startswith(b"/") and (authority := urlsplit(self.url).netloc):  # RFC 9112, section 3.2.2
             self.headers[:] = [(b"host", authority), *(header for header in self.headers if header[0] != b"host")]
         self.expect_100_continue &= self.parser.get_http_version() == "1.1"
-        reception = self.scope["state"][RECEPTION] = Reception(self._peer, self.expect_100_continue, self.flow.drain)
+        reception = Reception(self._peer, self.expect_100_continue, self.flow.drain, self.lend_socket)
+        self.scope["state"][RECEPTION] = reception
         super().on_headers_complete()
         self._receiving = reception
         if len(self.pipeline) >= PIPELINE_MAX:
@@ -152,6 +156,21 @@ class StrictProtocol(HttpToolsProtocol):
         self._receiving.has_ended, self._receiving = True, None
         self._is_discarding = not self.cycle.keep_alive
         super().on_message_complete()
+
+    # --- sending ----------------------------------------------------------------------------------------
+
+    def lend_socket(self) -> DirectSender | None:
+        """Return a sender for the body of the response that has just started, or None if the transport must send it."""
+        cycle, transport = self._running, self.transport
+        if cycle is None or not cycle.expected_content_length or self.scheme != "http" or transport.is_closing():
+            return None
+        cycle.transport.write(b"")  # the head
+        if transport.is_closing() or transport.get_write_buffer_size():
+            return None
+        try:
+            return DirectSender(transport.get_extra_info("socket").dup(), cycle)
+        except OSError:  # no descriptor is free
+            return None
 
     # --- closing ----------------------------------------------------------------------------------------
 

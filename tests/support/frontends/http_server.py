@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import random
 import socket
 import threading
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -17,12 +18,15 @@ from dfs.http.server import ServerOptions, uvicorn_config
 
 WAIT_S = 30
 LARGE_SIZE = 32 * 2**20  # more than the socket buffers hold
+PIECE_COUNT = 16
+PATTERN = random.Random(0).randbytes(LARGE_SIZE // 2)
 
 
 class Application:
     def __init__(self):
         self.entered, self.released, self.stream_closed = threading.Semaphore(0), threading.Event(), threading.Event()
         self.incomplete = threading.Event()
+        self.producers = []  # the thread of each piece
         self.stored = []  # the requests that were read to their end, with their bodies
 
     def handle(self, request):
@@ -33,6 +37,8 @@ class Application:
             self.released.wait(WAIT_S)
         if request.path in ("/endless", "/failing"):
             return Response(200, {"Content-Length": str(2**40)}, self._stream(request.path))
+        if request.path.startswith("/pieces/"):  # the number of pieces, which may contradict the length
+            return Response(200, {"Content-Length": str(len(PATTERN))}, self._pieces(int(request.path[8:])))
         if request.path == "/large":
             return Response(body=bytes(LARGE_SIZE))
         if request.path == "/refuse":
@@ -55,6 +61,12 @@ class Application:
                     raise OSError("the cluster is gone")
         finally:
             self.stream_closed.set()
+
+    def _pieces(self, count):
+        size = len(PATTERN) // PIECE_COUNT
+        for number in range(count):
+            self.producers.append(threading.get_ident())
+            yield PATTERN[number % PIECE_COUNT * size :][:size]
 
     def overloaded(self, _request):
         return Response(503)
