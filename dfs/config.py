@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import codecs
 import configparser
-import difflib
 import errno
 import os.path
 import re
@@ -687,6 +686,8 @@ def _first_match(text: str, patterns: Mapping[str, str]) -> str:
 
 def _did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return a "did you mean" hint if `word` looks like a typo of a known word, otherwise ""."""
+    import difflib  # noqa: PLC0415 - every command loads this module, and only an error needs that one
+
     by_lower = {name.lower(): name for name in known}
     close = difflib.get_close_matches(word.lower(), list(by_lower), n=1, cutoff=TYPO_LIKENESS)
     return f"; did you mean {by_lower[close[0]]!r}?" if close else ""

@@ -16,6 +16,7 @@ from dfs.formatting import shell_quote
 
 if TYPE_CHECKING:
     from dfs.client import ClusterAccess, DfsClient
+    from dfs.client.namespace import NamespaceCalls
     from dfs.client.settings import Settings
     from dfs.config import ClusterConfig
 
@@ -59,6 +60,7 @@ class Cli:
         self.command = ""
         self._warnings: set[str] = set()
         self._client = client
+        self._namespace: NamespaceCalls | None = client
         self._is_own_client = client is None
 
     @cached_property
@@ -169,24 +171,36 @@ class Cli:
         return find_access(self.config, self.key_file, self.environ, self.settings, self.settings_path, self.warn_once)
 
     @property
-    def client(self) -> DfsClient:
-        """The client of this invocation, created on first use."""
-        if self._client is None:
-            from dfs.client.filesystem import DfsClient
+    def namespace(self) -> NamespaceCalls:
+        """The methods of `client` that need only the masters. It saves a command the import of all others."""
+        if self._namespace is None:
+            from dfs.client.core import Core
+            from dfs.client.namespace import NamespaceCalls
             from dfs.client.rpc.connections import read_rules
 
             access, timeout_s = self.access()
             settings = self.settings
-            self._client = DfsClient(
+            core = Core(
                 access,
                 timeout_s=self.timeout_s or settings.timeout_s or timeout_s,
                 replication=settings.replication,
                 stale_s=self.stale_s,
                 reads=read_rules(settings),
             )
+            self._namespace = NamespaceCalls(core)
+        return self._namespace
+
+    @property
+    def client(self) -> DfsClient:
+        """The client of this invocation, created on first use."""
+        if self._client is None:
+            from dfs.client.filesystem import client_of
+            from dfs.client.namespace import core_of
+
+            self._namespace = self._client = client_of(core_of(self.namespace))
         return self._client
 
     def close(self) -> None:
-        if self._client is not None and self._is_own_client:
-            self._client.close()
-            self._client = None
+        if self._namespace is not None and self._is_own_client:
+            self._namespace.close()
+            self._namespace = self._client = None

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import signal
 import sys
 from types import FrameType
 from typing import NoReturn
+
+STARTUP_OBJECTS = 100_000  # more than the imports of a short command create
 
 
 def _terminate(_signal: int, _frame: FrameType | None) -> NoReturn:
@@ -45,10 +49,24 @@ def _restart_in_utf8_mode() -> None:
     os.execv(sys.executable, [os.fsencode(sys.executable), b"-X", b"utf8", *arguments[1:]])  # noqa: S606
 
 
+def _postpone_garbage_collection() -> None:
+    """Skip the collections during the imports and at the exit, which find little and take a fifth of `dfs ls`."""
+    thresholds = gc.get_threshold()
+
+    def restore(_phase: str, _info: object) -> None:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(restore)
+
+    gc.callbacks.append(restore)
+    gc.set_threshold(STARTUP_OBJECTS)
+    atexit.register(gc.freeze)
+
+
 def main() -> NoReturn:
     """Run `dfs` with the arguments of this process."""
     _restart_in_utf8_mode()
     _open_standard_streams()
+    _postpone_garbage_collection()
     is_interruptible = signal.getsignal(signal.SIGINT) is not signal.SIG_IGN  # shells ignore SIGINT in background jobs
     if is_interruptible:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C during imports exits without a traceback

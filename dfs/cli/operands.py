@@ -78,7 +78,7 @@ def expand(cli: Cli, typed: str) -> list[Operand]:
 def _is_taken(cli: Cli, path: str) -> bool:
     """Return whether an entry has this name, even a dangling symbolic link."""
     try:
-        cli.client.lstat(path)
+        cli.namespace.lstat(path)
     except (NotFound, NotADirectory, LinkLoop):
         return False
     return True
@@ -92,11 +92,11 @@ def _step(cli: Cli, found: Iterable[Operand], part: str) -> Iterator[Operand]:
     for operand in found:
         if matches is None:
             child = operand.child(part)
-            if paths.is_below(cli.root, child.path) or cli.client.exists(child.path):  # a key cannot stat ancestors
+            if paths.is_below(cli.root, child.path) or cli.namespace.exists(child.path):  # a key cannot stat ancestors
                 yield child
             continue
         try:
-            for entry in cli.client.list(operand.path):
+            for entry in cli.namespace.list(operand.path):
                 if matches(entry.path) and (not entry.path.startswith(".") or part.startswith(".")):
                     yield operand.child(entry.path)
         except (NotADirectory, NotFound):
@@ -117,7 +117,7 @@ def statuses(cli: Cli, typed: Iterable[str], failures: Failures) -> Iterator[tup
     for operand in operands(cli, typed, failures):
         status: FileStatus | None = None
         with failures.catch():
-            status = cli.client.stat(operand.path)
+            status = cli.namespace.stat(operand.path)
         if status is not None:
             yield operand, status
 
@@ -179,7 +179,7 @@ class RemotePath(click.ParamType):  # type: ignore[type-arg]
 
         cli.timeout_s = min(cli.timeout_s or COMPLETION_TIMEOUT_S, COMPLETION_TIMEOUT_S)
         directory, slash, prefix = incomplete.rpartition("/")
-        for entry in cli.client.list(cli.resolve(directory + slash if slash else ".")):
+        for entry in cli.namespace.list(cli.resolve(directory + slash if slash else ".")):
             name, is_directory = entry.path, entry.kind is Kind.DIRECTORY
             is_hidden = (name.startswith(".") and not prefix) or (self._directories_only and not is_directory)
             if name.startswith(prefix) and not is_hidden and is_plain(name):

@@ -7,42 +7,43 @@ from __future__ import annotations
 
 import contextlib
 import math
+import threading
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from dfs.client.appender import Appender, finish_appending
 from dfs.client.calls.attributes import creator, with_creator
 from dfs.client.calls.locks import LockHolder
-from dfs.client.legacy.merging import InlineMerge, random_page
-from dfs.client.plan import ServerHealth
-from dfs.client.read.adoption import adopt
-from dfs.client.read.chunks import ReplicaReader
-from dfs.client.read.download import Download
-from dfs.client.read.local_replicas import LocalReplicas
-from dfs.client.read.open_file import DfsFile
 from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.connections import READ_RULES, ChannelPool, ClusterAccess, ForkGuard, ReadRules
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.rpc.master_addresses import address_file
 from dfs.client.rpc.masters import Caller, Calls, Masters
-from dfs.client.write.allocation import ChunkReserve
-from dfs.client.write.chunks import ChunkWriter
-from dfs.client.write.upload import Upload
 from dfs.clock import Deadline
-from dfs.errors import DfsError
+from dfs.errors import DfsError, InvalidArgument
 from dfs.feature_level import LEVEL_EXTENT_PAGES
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
 
 if TYPE_CHECKING:
+    from dfs.client.read.chunks import ReplicaReader
+    from dfs.client.read.download import Download
     from dfs.client.rpc.leader_channel import LeaderChannel
+    from dfs.client.transfers import Transfers
+    from dfs.client.write.upload import Upload
 
 PARALLEL = 4  # default number of chunks read concurrently
+PARALLEL_MAX = 32
+STALE_MAX_S = 86_400.0  # upper limit of `stale_s`
 T = TypeVar("T", bound=m.Message)
 
 
+def check_replication(replication: int, *, least: int = 0) -> None:
+    if not least <= replication <= m.REPLICATION_MAX:
+        raise InvalidArgument(f"replication must be 1 to {m.REPLICATION_MAX}, got {replication}")
+
+
 class Core(Caller):
-    """Thread-safe. The arguments are those of `DfsClient`, which validates them.
+    """Thread-safe. The arguments are those of `DfsClient`.
 
     All requests to the leader pass through `interceptors`, the first one first. That includes the requests of uploads,
     downloads and appenders, and of every `Caller` that is made from `masters` and `calls`.
@@ -60,24 +61,28 @@ class Core(Caller):
         interceptors: Sequence[Interceptor] = (),
         identity: ClusterIdentity | None = None,
     ) -> None:
+        if not timeout_s > 0:
+            raise InvalidArgument(f"the timeout must be positive, got {timeout_s} s")
+        if not 1 <= parallel <= PARALLEL_MAX:
+            raise InvalidArgument(f"the number of parallel transfers must be 1 to {PARALLEL_MAX}, got {parallel}")
+        if not 0 <= stale_s <= STALE_MAX_S:
+            raise InvalidArgument(f"the allowed staleness must be 0 to {STALE_MAX_S:.0f} s, got {stale_s} s")
+        check_replication(replication)
+        self.options: dict[str, Any] = {"timeout_s": timeout_s, "replication": replication, "parallel": parallel}
+        self.options |= {"stale_s": stale_s, "reads": reads}
         self.access, self.timeout_s, self.replication = access, timeout_s, replication
         self.stale_ms = math.ceil(stale_s * 1000)  # the maximum age of the metadata that `look` may return
         self.key = access.load_key()
         self._owner = ForkGuard()
         self.pool = ChannelPool(self.key, key_file=access.key_file)
-        self._local = LocalReplicas(self.key, is_used=reads.local and not access.uses_key, timeout_s=timeout_s)
         remembered = address_file(access.cluster, access.masters)
         self.masters = Masters(
             access.cluster, access.masters, self.pool, file=remembered, interceptors=interceptors, identity=identity
         )
         self.calls = Calls(self.masters, interceptors)
         super().__init__(self.masters, self.calls, timeout_s)
-        health = ServerHealth()
-        self.reader = ReplicaReader(self.pool, health, self._local, timeout_s, rack=reads.rack, is_hedged=reads.hedged)
-        writer, reserve = ChunkWriter(self.pool, health, timeout_s), ChunkReserve(self.masters, health)
-        self.upload = Upload(self.masters, self.calls, timeout_s, writer, reserve, parallel, not access.old_clients)
-        self.download = Download(self.masters, self.pool, self.reader, timeout_s, parallel, self.stale_ms)
-        self._merge = InlineMerge(self.download, self.upload)
+        self._lock = threading.Lock()
+        self._transfers: Transfers | None = None
         self._leader_channel: LeaderChannel | None = None
 
     ask = Caller._ask
@@ -85,6 +90,41 @@ class Core(Caller):
     has_feature_level = Caller._has_feature_level
     knows_feature_level = Caller._knows_feature_level
     require_attributes = Caller._require_attributes
+
+    @property
+    def transfers(self) -> Transfers:
+        """Created on first use, so that a command that needs only the masters does not import the data paths."""
+        return self._transfers or self._load_transfers()
+
+    def _load_transfers(self) -> Transfers:
+        from dfs.client.transfers import Transfers  # noqa: PLC0415
+
+        self._owner.check()
+        with self._lock:
+            self._transfers = self._transfers or Transfers(
+                self.access,
+                self.key,
+                self.pool,
+                self.masters,
+                self.calls,
+                timeout_s=self.timeout_s,
+                parallel=self.options["parallel"],
+                stale_ms=self.stale_ms,
+                reads=self.options["reads"],
+            )
+            return self._transfers
+
+    @property
+    def reader(self) -> ReplicaReader:
+        return (self._transfers or self._load_transfers()).reader
+
+    @property
+    def upload(self) -> Upload:
+        return (self._transfers or self._load_transfers()).upload
+
+    @property
+    def download(self) -> Download:
+        return (self._transfers or self._load_transfers()).download
 
     def look(self, message: m.Message, reply: type[T]) -> T:
         """Send a read request to the leader, or to any master if this client allows stale reads."""
@@ -111,31 +151,14 @@ class Core(Caller):
             self.require_attributes()
         return with_creator(attributes)
 
-    def appender(self, path: str, *, create: bool, identity: bytes | None, inode: int = 0, seen: int = 0) -> Appender:
-        """Return an appender of records. `inode` and `seen` are the preconditions of `OpenTail`."""
-        return Appender(
-            self.masters,
-            self.pool,
-            path,
-            timeout_s=self.timeout_s,
-            create=create,
-            identity=identity,
-            inode=inode,
-            seen=seen,
-        )
-
-    def adopt(self, file: DfsFile) -> DfsFile:
-        """Return a reader with this client's cluster secret for a sealed file that an access key has opened."""
-        return adopt(file, self.download, self.key)
-
     def merged(self, path: str, status: FileStatus) -> FileStatus:
         """Below feature level 3, merge some extents of a file that a write left fragmented. Return its status."""
-        if self._merge.is_due(status):
+        if (merge := self.transfers.merge).is_due(status):
             # The write has succeeded, so a compaction error must not make the caller retry it. On a conflict, return
             # the status of this write: a later version would include changes that the caller has not seen.
             with contextlib.suppress(DfsError):
                 if not self.has_feature_level(LEVEL_EXTENT_PAGES):
-                    return self._merge.merge(path, status, self.ask(random_page(path, status), m.LocateReply))
+                    return merge.merge(path, status, self.ask(merge.random_page(path, status), m.LocateReply))
         return status
 
     def close(self, locks: LockHolder) -> None:
@@ -143,11 +166,11 @@ class Core(Caller):
         if not self._owner.is_here:
             return  # after a fork, closing the shared connections would break them for the parent
         try:
-            finish_appending(self.pool)
+            if self._transfers is not None:
+                self._transfers.close()
             locks.close()
             self.masters.close()
         finally:
             self.pool.close()
-            self._local.close()
             if self._leader_channel is not None:
                 self._leader_channel.close()

@@ -21,7 +21,7 @@ from dfs.client.appender import Appender
 from dfs.client.batch_reads import ManyFetcher, ManyReader
 from dfs.client.calls.attributes import attributes_of, creator
 from dfs.client.calls.erasure import Erasure
-from dfs.client.core import PARALLEL, Core
+from dfs.client.core import PARALLEL, Core, check_replication
 from dfs.client.inspection import Inspection
 from dfs.client.keys import Keys
 from dfs.client.legacy.compaction import merge_extents
@@ -62,9 +62,7 @@ from dfs.paths import AnyPath
 WritingMode = Literal["wb", "xb", "ab"]
 
 TIMEOUT_S = 30.0  # default for every call
-PARALLEL_MAX = 32
 FOLLOW_PAUSE_S = 0.2  # polling interval of `follow` while the file has no open tail
-STALE_MAX_S = 86_400.0  # upper limit of `stale_s`
 TEXT_BUFFER_SIZE = 256 * 1024  # read buffer of a file opened in text mode, in bytes
 LOOKUPS_MAX = 100  # attempts of `read_file` to get the attributes and the content of the same version
 STAT_REUSE_S = 10.0  # how long `put` may reuse the last `stat` for its early check; the commit checks again
@@ -97,16 +95,9 @@ class DfsClient(NamespaceCalls):
             raise InvalidArgument(
                 f"{access!r} is not a ClusterAccess; use DfsClient.connect to connect with a cluster.ini"
             )
-        if not timeout_s > 0:
-            raise InvalidArgument(f"the timeout must be positive, got {timeout_s} s")
-        if not 1 <= parallel <= PARALLEL_MAX:
-            raise InvalidArgument(f"the number of parallel transfers must be 1 to {PARALLEL_MAX}, got {parallel}")
-        if not 0 <= stale_s <= STALE_MAX_S:
-            raise InvalidArgument(f"the allowed staleness must be 0 to {STALE_MAX_S:.0f} s, got {stale_s} s")
-        _check_replication(replication)
-        self._rules: dict[str, Any] = {"timeout_s": timeout_s, "replication": replication, "parallel": parallel}
-        self._rules |= {"stale_s": stale_s, "reads": reads}
-        self._attach(Core(access, **self._rules))
+        self._attach(
+            Core(access, timeout_s=timeout_s, replication=replication, parallel=parallel, stale_s=stale_s, reads=reads)
+        )
 
     def _attach(self, core: Core) -> None:
         super().__init__(core)
@@ -147,17 +138,13 @@ class DfsClient(NamespaceCalls):
 
     def __reduce__(self) -> tuple[Callable[..., DfsClient], tuple[object, ...]]:
         """Pickle the configuration only: unpickling creates a new client of the same cluster."""
-        return partial(type(self), **self._rules), (self.access,)
+        return partial(type(self), **self._core.options), (self.access,)
 
     def __enter__(self) -> DfsClient:
         return self
 
     def __exit__(self, *_error: object) -> None:
         self.close()
-
-    def close(self) -> None:
-        """Flush open appenders, release all locks and close all connections. Later calls fail."""
-        self._core.close(self._locks)
 
     @property
     def read_counts(self) -> ReadCounts:
@@ -171,7 +158,7 @@ class DfsClient(NamespaceCalls):
 
         A tree of more than 25,000 entries is changed in steps. After an error, call this again to finish it.
         """
-        _check_replication(replication, least=1)
+        check_replication(replication, least=1)
         return self._set_replication(paths.normalise(path), replication, recursive=recursive)
 
     # --- content ----------------------------------------------------------------------------------------
@@ -201,7 +188,7 @@ class DfsClient(NamespaceCalls):
 
         If `path` has other hard links, they keep the old content; with `version`, the file is updated under all names.
         """
-        _check_replication(replication or 0)
+        check_replication(replication or 0)
         self._require_condition(version)
         overwrite = overwrite or version > 0
         path, replication = paths.normalise(path), replication or self._replication
@@ -227,7 +214,7 @@ class DfsClient(NamespaceCalls):
 
     def appender(self, path: AnyPath, *, create: bool = True, identity: bytes | None = None) -> Appender:
         """Return an `Appender` for a file; the caller must close it. `identity` resumes an earlier appender."""
-        return self._core.appender(paths.normalise(path), create=create, identity=identity)
+        return self._core.transfers.appender(paths.normalise(path), create=create, identity=identity)
 
     def append_record(self, path: AnyPath, data: Buffer) -> int:
         """Append one record exactly once and return its offset. For many records, `appender` is faster."""
@@ -339,7 +326,7 @@ class DfsClient(NamespaceCalls):
                 return file
             buffered = io.BufferedReader(file, TEXT_BUFFER_SIZE)
             return io.TextIOWrapper(buffered, encoding or "utf-8", errors, newline)
-        _check_replication(replication or 0)
+        check_replication(replication or 0)
         start = self._check_writable(path, action, parents=parents)
         replication = replication or self._replication
         change = (
@@ -483,7 +470,7 @@ class DfsClient(NamespaceCalls):
         those files are stored too, and the first error is raised after all other files are stored. An error that
         affects the whole cluster, such as a timeout, is raised immediately.
         """
-        _check_replication(replication or 0)
+        check_replication(replication or 0)
         if isinstance(items, Mapping):
             items = (pack_item(source, paths.normalise(path)) for path, source in items.items())
         errors = Failures()
@@ -617,7 +604,9 @@ class DfsClient(NamespaceCalls):
     def as_key(self, key: m.KeyRecord) -> DfsClient:
         """Return a new client with the same settings that acts as an access key. This needs the cluster secret."""
         file = self.keys.key_file(key)
-        return type(self)(ClusterAccess(self.access.cluster, file.masters, key=file.key, root=key.root), **self._rules)
+        return type(self)(
+            ClusterAccess(self.access.cluster, file.masters, key=file.key, root=key.root), **self._core.options
+        )
 
     @property
     def admin(self) -> ClusterAdmin:
@@ -640,6 +629,8 @@ class DfsClient(NamespaceCalls):
         return Inspection(self._masters, self._calls, self._timeout_s, self._core.pool)
 
 
-def _check_replication(replication: int, *, least: int = 0) -> None:
-    if not least <= replication <= m.REPLICATION_MAX:
-        raise InvalidArgument(f"replication must be 1 to {m.REPLICATION_MAX}, got {replication}")
+def client_of(core: Core) -> DfsClient:
+    """Return a client that uses an existing core. It is not part of the public API."""
+    client = DfsClient.__new__(DfsClient)
+    client._attach(core)
+    return client

@@ -31,6 +31,10 @@ class NamespaceCalls(LockCalls, TreeCalls):
         self._core, self._look, self._stale_ms = core, core.look, core.stale_ms
         self._last_stat: tuple[str, Kind | None, float] = "", None, 0.0  # path, kind and time of the last `stat`
 
+    def close(self) -> None:
+        """Flush open appenders, release all locks and close all connections. Later calls fail."""
+        self._core.close(self._locks)
+
     def _has_feature_level(self, level: int) -> bool:
         return self._core.has_feature_level(level)  # one cache for all interfaces of the client
 

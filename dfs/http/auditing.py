@@ -84,9 +84,8 @@ class ForwardingClient(DfsClient):
         if key is not None:
             with node.as_key(key) as plain:
                 access = plain.access
-        self._rules = node._rules
         forward = ForwardHttpOrigin(node._core.key, b"" if key is None else key.key_id)
-        self._attach(Core(access, interceptors=[forward], **self._rules))
+        self._attach(Core(access, interceptors=[forward], **node._core.options))
 
 
 class DenialReporter:

@@ -45,7 +45,7 @@ def cd_command(cli: Cli, path: str | None) -> None:
         if len(found) > 1:
             raise LocalError(f"the pattern {path!r} matches {len(found)} paths; specify one directory")
         target = found[0].path
-    if target != "/" and cli.client.stat(target).kind is not Kind.DIRECTORY:
+    if target != "/" and cli.namespace.stat(target).kind is not Kind.DIRECTORY:
         raise NotADirectory(f"{target!r} is a file, not a directory")
     settings.previous_cwd, settings.cwd = cli.cwd, target
     cli.save_settings()
@@ -63,7 +63,7 @@ def mkdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, verbose: bool
     failures = cli.failures()
     for typed in paths:
         with failures.catch():
-            status = cli.client.make_directory(cli.resolve(typed), parents=parents)
+            status = cli.namespace.make_directory(cli.resolve(typed), parents=parents)
             if verbose:
                 output.line(f"made {output.display(status.path)}")
     failures.finish()
@@ -80,9 +80,9 @@ def rmdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, tolerant: boo
     for operand in operands(cli, paths, failures):
         with failures.catch():
             try:
-                cli.client.remove_directory(operand.path)
+                cli.namespace.remove_directory(operand.path)
                 for typed in _named_parents(operand.typed) if parents else ():
-                    cli.client.remove_directory(cli.resolve(typed))
+                    cli.namespace.remove_directory(cli.resolve(typed))
             except DirectoryNotEmpty:
                 if not tolerant:
                     raise

@@ -134,7 +134,7 @@ def _groups(
     """Yield each directory with its sorted entries; if recursive, subdirectories follow their parent."""
 
     def listed(operand: Operand) -> Iterator[Entry]:
-        entries = ((operand.child(status.path), status) for status in cli.client.list(operand.path))
+        entries = ((operand.child(status.path), status) for status in cli.namespace.list(operand.path))
         is_in_order = not (style.recursive or style.by_time or style.by_size or style.is_reversed)
         yield from entries if is_in_order else _ordered(entries, style)
 
@@ -216,7 +216,7 @@ def tree_command(cli: Cli, /, paths: tuple[str, ...], as_json: bool, **options: 
         sys.setrecursionlimit(max(sys.getrecursionlimit(), 10 * PATH_DEPTH_MAX))  # the JSON nests as deeply as the tree
     for operand in operands(cli, paths or (".",), failures):
         with failures.catch():
-            status = cli.client.stat(operand.path)
+            status = cli.namespace.stat(operand.path)
             if as_json:
                 found.append(tree.as_json(operand, status, 0))
             else:
@@ -234,7 +234,7 @@ class _Tree:
     """One traversal of `tree`, with counts of the entries printed."""
 
     def __init__(self, cli: Cli, level: int | None, directories_only: bool, with_sizes: bool, human: bool) -> None:
-        self._client = cli.client
+        self._client = cli.namespace
         self._level = level
         self.directories_only = directories_only
         self._with_sizes = with_sizes or human

@@ -62,9 +62,9 @@ class InlineMerge:
         commit = m.WriteRange(NO_CALL, path, run[0].offset, (), (), status.version, is_same_content=True)
         return self._upload.store(io.BytesIO(data), commit, status.replication)
 
-
-def random_page(path: str, status: FileStatus) -> m.Locate:
-    """Return the request for a random full page of the extents of a version."""
-    first = int(random_fraction() * (status.extent_count + m.LOCATE_EXTENTS_MAX)) - m.LOCATE_EXTENTS_MAX
-    first = max(0, min(first, status.extent_count - m.LOCATE_EXTENTS_MAX))
-    return m.Locate(path, first, status.version, takes_inline=True, knows_holes=True)
+    @staticmethod
+    def random_page(path: str, status: FileStatus) -> m.Locate:
+        """Return the request for a random full page of the extents of a version."""
+        first = int(random_fraction() * (status.extent_count + m.LOCATE_EXTENTS_MAX)) - m.LOCATE_EXTENTS_MAX
+        first = max(0, min(first, status.extent_count - m.LOCATE_EXTENTS_MAX))
+        return m.Locate(path, first, status.version, takes_inline=True, knows_holes=True)

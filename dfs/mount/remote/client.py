@@ -138,6 +138,7 @@ class MountClient:
             VersionRequests(self.versions.observe),
         )
         core = self.core = Core(access, timeout_s=timeout_s, interceptors=in_order, identity=identity)
+        self._transfers = core.transfers  # import them now: an upgrade may replace the files of a running daemon
         self.lock_holder = LockHolder(core.masters, core.calls, timeout_s)
         self.delegations: DelegationCalls = DelegationCalls(
             core.masters, core.calls, timeout_s, self.lock_holder, journal
@@ -302,4 +303,4 @@ class MountClient:
 
     def appender_to(self, path: str, inode: int, seen: int, identity: bytes | None = None) -> Appender:
         """Return an appender of records to an existing file. `identity` continues an earlier appender."""
-        return self.core.appender(path, create=False, identity=identity, inode=inode, seen=seen)
+        return self._transfers.appender(path, create=False, identity=identity, inode=inode, seen=seen)

@@ -89,7 +89,7 @@ def _download(account: Account, file: DfsFile, response: Response, selected: ran
     Reads at an offset start no readahead, so the file holds nothing that must be closed.
     """
     if len(selected) >= REOPEN_SIZE:
-        file = core_of(account.node).adopt(file)
+        file = core_of(account.node).transfers.adopt(file)
     first = file.read_at(selected.start, min(len(selected), PIECE_SIZE))
     response.body = first if len(first) == len(selected) else _pieces(account, file, first, selected[len(first) :])
     return response

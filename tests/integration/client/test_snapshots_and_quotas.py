@@ -112,7 +112,7 @@ def test_overwrite_of_a_stale_version_changes_nothing(client: DfsClient) -> None
 def inline_merge(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the client merge after each write, as in a cluster that is not upgraded."""
     monkeypatch.setattr("dfs.client.core.LEVEL_EXTENT_PAGES", LEVEL + 1)
-    monkeypatch.setattr(client._core._merge, "_skips", 0)
+    monkeypatch.setattr(client._core.transfers.merge, "_skips", 0)
     for name in ("MERGE_AT_COUNT", "MERGE_COUNT_MIN", "SEARCH_INTERVAL"):
         monkeypatch.setattr(merging, name, 1)
 
@@ -143,7 +143,7 @@ def test_append_succeeds_when_the_following_compaction_fails(
     def fail(*_: object) -> None:
         raise ConnectionFailed("no chunk server answers")
 
-    monkeypatch.setattr(client._core._merge, "merge", fail)
+    monkeypatch.setattr(client._core.transfers.merge, "merge", fail)
     put(client, "/range/sure", b"one")
     assert client.append(b"two", "/range/sure").size == 6
     with client.open("/range/sure", "ab") as file:
@@ -158,14 +158,14 @@ def test_status_after_compaction_excludes_concurrent_changes(
 ) -> None:
     """Otherwise, a caller that relies on the returned version could overwrite data that it never saw."""
     put(client, "/range/told", b"one")
-    merge = client._core._merge.merge
+    merge = client._core.transfers.merge.merge
 
     def change_then_merge(*arguments: Any) -> FileStatus:
         with cluster.client() as other:
             other.truncate("/range/told", 11)
         return merge(*arguments)
 
-    monkeypatch.setattr(client._core._merge, "merge", change_then_merge)
+    monkeypatch.setattr(client._core.transfers.merge, "merge", change_then_merge)
     status = client.append(b"two", "/range/told")
     assert status.size == 6
     with pytest.raises(Conflict, match="changed"):

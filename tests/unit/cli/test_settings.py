@@ -152,7 +152,8 @@ def test_replication_and_timeout_of_the_settings_reach_the_client(
         seen.update(options)
         return MemoryClient()
 
-    monkeypatch.setattr("dfs.client.filesystem.DfsClient", make)
+    monkeypatch.setattr("dfs.client.core.Core", make)
+    monkeypatch.setattr("dfs.client.namespace.NamespaceCalls", lambda core: core)
     run("config", "config", write_config(tmp_path / "1", "x"))
     run("config", "replication", "2")
     assert run("ls", "/", connected=False).exit_code == 0

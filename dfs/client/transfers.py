@@ -1,0 +1,68 @@
+"""The objects through which one client reads and writes file content. `Core` loads this module on first use."""
+
+from __future__ import annotations
+
+from dfs.client.appender import Appender, finish_appending
+from dfs.client.legacy.merging import InlineMerge
+from dfs.client.plan import ServerHealth
+from dfs.client.read.adoption import adopt
+from dfs.client.read.chunks import ReplicaReader
+from dfs.client.read.download import Download
+from dfs.client.read.local_replicas import LocalReplicas
+from dfs.client.read.open_file import DfsFile
+from dfs.client.rpc.connections import ChannelPool, ClusterAccess, ReadRules
+from dfs.client.rpc.masters import Calls, Masters
+from dfs.client.write.allocation import ChunkReserve
+from dfs.client.write.chunks import ChunkWriter
+from dfs.client.write.upload import Upload
+from dfs.net.security.auth import ClusterKey
+
+
+class Transfers:
+    """Thread-safe. The arguments are those of `Core`, and its connections."""
+
+    def __init__(
+        self,
+        access: ClusterAccess,
+        key: ClusterKey,
+        pool: ChannelPool,
+        masters: Masters,
+        calls: Calls,
+        *,
+        timeout_s: float,
+        parallel: int,
+        stale_ms: int,
+        reads: ReadRules,
+    ) -> None:
+        self._key, self._pool, self._masters, self._timeout_s = key, pool, masters, timeout_s
+        self._local = LocalReplicas(key, is_used=reads.local and not access.uses_key, timeout_s=timeout_s)
+        health = ServerHealth()
+        self.reader = ReplicaReader(pool, health, self._local, timeout_s, rack=reads.rack, is_hedged=reads.hedged)
+        writer, reserve = ChunkWriter(pool, health, timeout_s), ChunkReserve(masters, health)
+        self.upload = Upload(masters, calls, timeout_s, writer, reserve, parallel, not access.old_clients)
+        self.download = Download(masters, pool, self.reader, timeout_s, parallel, stale_ms)
+        self.merge = InlineMerge(self.download, self.upload)
+
+    def appender(self, path: str, *, create: bool, identity: bytes | None, inode: int = 0, seen: int = 0) -> Appender:
+        """Return an appender of records. `inode` and `seen` are the preconditions of `OpenTail`."""
+        return Appender(
+            self._masters,
+            self._pool,
+            path,
+            timeout_s=self._timeout_s,
+            create=create,
+            identity=identity,
+            inode=inode,
+            seen=seen,
+        )
+
+    def adopt(self, file: DfsFile) -> DfsFile:
+        """Return a reader with this client's cluster secret for a sealed file that an access key has opened."""
+        return adopt(file, self.download, self._key)
+
+    def close(self) -> None:
+        """Flush open appenders, and close the local replica files."""
+        try:
+            finish_appending(self._pool)
+        finally:
+            self._local.close()
