@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -77,6 +78,7 @@ class Router(Interceptor):
     ) -> None:
         self.sender, self._nodes, self._journal, self._credentials = sender, nodes, journal, credentials
         self._memory_size = memory_size
+        self._direct_ended = threading.Condition(sender.lock)  # `sender.changed` would wake the sending thread too
         self.is_enabled, self.file_size_max = True, min(MOUNT_PACKED_SIZE_MAX, sender.batches.pack_size)
         sender.resume()
 
@@ -167,12 +169,13 @@ class Router(Interceptor):
         with self.sender.lock:
             self._direct_count += 1
         try:
-            self.sender.flush(deadline)
+            if self.sender.queue.changes:
+                self.sender.flush(deadline)
             yield
         finally:
             with self.sender.lock:
                 self._direct_count -= 1
-                self.sender.changed.notify_all()
+                self._direct_ended.notify_all()
 
     def _displaces_subtree(self, message: m.Mutation) -> bool:
         """Return whether a mutation seems to move or remove a delegated directory. The masters would recall it."""
@@ -198,7 +201,7 @@ class Router(Interceptor):
             except _Full:
                 with self._exclusively(deadline), self.sender.lock:
                     if (delegate := self.sender.delegate) is not None and len(delegate.view) >= VIEW_ENTRIES_MAX:
-                        delegate.view.clear()
+                        delegate.view.shrink()
         return None
 
     def _enqueue(self, delegate: Delegate, message: m.Mutation, data: bytes) -> m.Message:
@@ -254,7 +257,7 @@ class Router(Interceptor):
         for _ in range(LOADS_MAX):
             with sender.lock:
                 if self._direct_count and is_change and sender.delegate is not None and not sender.delegate.is_ending:
-                    sender.changed.wait_for(lambda: not self._direct_count, DIRECT_WAIT_S)
+                    self._direct_ended.wait_for(lambda: not self._direct_count, DIRECT_WAIT_S)
                 if (delegate := sender.delegate) is None or not delegate.is_valid or self._direct_count:
                     return None
                 try:

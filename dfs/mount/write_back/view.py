@@ -3,18 +3,25 @@
 No other client can change these entries, so they stay valid for as long as the delegation. They are loaded on demand.
 What the masters report never replaces what is known, because it may lack an unsent change. For the same reason, entries
 are forgotten only while no change is unsent.
+
+To create an entry, the view must know that its name is free. For a large directory, a `NameFilter` tells that without
+the memory for all of its entries.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable
+from typing import Final
 
 from msgspec.structs import replace
 
 from dfs import paths
+from dfs.mount.write_back.name_filter import NameFilter
 from dfs.net import messages as m
 from dfs.net.parts import SYSTEM_XATTRS, FileStatus, Kind
+
+MISSES_PER_PAGE: Final = 8  # lookups of free names that cost as much as listing one more page of their directory
 
 
 class Undecided(Exception):
@@ -44,15 +51,25 @@ def as_replied(status: FileStatus) -> FileStatus:
 
 
 class _Directory:
-    """`names` includes all entries that are known, and with `is_complete` all that exist. `absent` has paths."""
+    """`names` includes all entries that are known, and with `is_complete` all that exist. `absent` has paths.
 
-    __slots__ = ("absent", "inode", "is_complete", "is_listed", "names", "root")
+    Any other entry is in the view's filter, or follows the name `unread`.
+    """
+
+    __slots__ = ("absent", "inode", "is_complete", "is_listed", "miss_count", "names", "root", "unread")
 
     def __init__(self, inode: int, root: int) -> None:
         self.inode, self.root = inode, root
         self.names: set[str] = set()
         self.absent: set[str] = set()
         self.is_listed = self.is_complete = False
+        self.unread: str | None = ""  # None once the listing has reached its end
+        self.miss_count = 0  # free names that the masters were asked about since the last page
+
+    @property
+    def is_large(self) -> bool:
+        """Whether it would take several requests to list it again."""
+        return self.is_listed and (not self.is_complete or len(self.names) > m.LIST_LIMIT_MAX)
 
 
 class View:
@@ -74,6 +91,26 @@ class View:
         self._statuses: dict[str, FileStatus | None] = {}  # None: there is no such entry
         self._paths = dict(self.roots)  # by inode
         self._directories = {path: _Directory(inode, inode) for inode, path in self.roots.items()}
+        self._filter = NameFilter()
+
+    def shrink(self) -> None:
+        """Forget all entries, but not which names are free in the large directories."""
+        directories, name_filter = self._directories, self._filter
+        self.clear()
+        self._filter = name_filter
+        for path, old in directories.items():
+            if old.is_large:
+                name_filter.add(old.inode, old.names)
+                new = self._restore(path, directories)
+                new.is_listed, new.unread = True, old.unread
+
+    def _restore(self, path: str, old: dict[str, _Directory]) -> _Directory:
+        """Add a directory without its entries. Add its ancestors too, so that `forget` notices their changes."""
+        if path not in self._directories:
+            above, name = _split(path)
+            self._restore(above, old).names.add(name)
+            self._directories[path], self._paths[old[path].inode] = _Directory(old[path].inode, old[path].root), path
+        return self._directories[path]
 
     def set_roots(self, roots: dict[int, str]) -> None:
         self.roots = roots
@@ -98,8 +135,11 @@ class View:
         above, name = _split(path)
         if name and (directory := self._directories.get(above)) is not None:
             if not directory.is_listed:
-                raise Unloaded(_first_page(above))
-            if directory.is_complete and name not in directory.names:
+                raise Unloaded(_page(above))
+            if directory.unread is not None and directory.miss_count >= MISSES_PER_PAGE:
+                raise Unloaded(_page(above, directory.unread))
+            is_covered = directory.unread is None and name not in directory.names
+            if is_covered and (directory.is_complete or not self._filter.may_have(directory.inode, name)):
                 return None
         raise Unloaded(m.Stat(path, is_itself=True, with_xattrs=True))
 
@@ -113,7 +153,7 @@ class View:
         if (directory := self._directories.get(path)) is None:
             raise Undecided
         if not directory.is_listed:
-            raise Unloaded(_first_page(path))
+            raise Unloaded(_page(path))
         return directory
 
     def names(self, path: str) -> set[str]:
@@ -143,13 +183,20 @@ class View:
         if isinstance(request, m.Stat):
             if request.path not in self._statuses:
                 self.put(request.path, found.status if isinstance(found, m.StatReply) else None)
+                if found is None and (parent := self._directories.get(_split(request.path)[0])) is not None:
+                    parent.miss_count += 1
             return
         directory = self._directories.get(request.path)
-        if directory is not None and not directory.is_listed and isinstance(found, m.ListDirectoryReply):
-            directory.is_listed, directory.is_complete = True, not found.has_more
-            for status in found.entries:
-                if (path := paths.join(request.path, status.path)) not in self._statuses:
-                    self.put(path, replace(status, path=path))
+        if directory is None or directory.unread != request.after or not isinstance(found, m.ListDirectoryReply):
+            return
+        directory.unread, directory.miss_count = found.entries[-1].path if found.has_more else None, 0
+        if request.after:
+            self._filter.add(directory.inode, (status.path for status in found.entries))
+            return
+        directory.is_listed, directory.is_complete = True, not found.has_more
+        for status in found.entries:
+            if (path := paths.join(request.path, status.path)) not in self._statuses:
+                self.put(path, replace(status, path=path))
 
     def put(self, path: str, status: FileStatus | None, *, is_new: bool = False) -> None:
         """Record an entry, or that there is none. A directory that `is_new` is empty."""
@@ -173,7 +220,8 @@ class View:
         self._paths[status.inode] = path
         if status.kind is Kind.DIRECTORY and path not in self._directories:
             directory = self._directories[path] = _Directory(status.inode, parent.root)
-            directory.is_listed = directory.is_complete = is_new
+            if is_new:
+                directory.is_listed, directory.is_complete, directory.unread = True, True, None
 
     def forget(self, request_paths: Iterable[str]) -> None:
         """Forget what a mutation with these paths may have changed on the masters."""
@@ -200,5 +248,5 @@ def _split(path: str) -> tuple[str, str]:
     return above or paths.ROOT, name
 
 
-def _first_page(path: str) -> m.ListDirectory:
-    return m.ListDirectory(path, "", m.LIST_LIMIT_MAX, with_xattrs=True)
+def _page(path: str, after: str = "") -> m.ListDirectory:
+    return m.ListDirectory(path, after, m.LIST_LIMIT_MAX, with_xattrs=True)

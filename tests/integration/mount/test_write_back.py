@@ -142,6 +142,24 @@ def test_many_files_take_one_entry_when_another_client_recalls_them(cluster, her
     assert here.sent == {"AcquireDirectory": 1, "WriteBack": 1, "ReturnDirectories": 1}
 
 
+@pytest.mark.parametrize("old_count", [0, 60], ids=["new", "large"])
+def test_creates_need_no_lookups_in_a_directory_of_any_size(here, other, monkeypatch, old_count):
+    monkeypatch.setattr("dfs.mount.write_back.router.VIEW_ENTRIES_MAX", 100)
+    monkeypatch.setattr(m, "LIST_LIMIT_MAX", 20)
+    other.put_many({f"/old{number}": b"" for number in range(old_count)})
+    asked, ask = Counter(), here.client.tap.ask
+    for number in range(400):
+        if number == 50:
+            here.client.tap.ask = lambda message, *more, **options: (
+                asked.update([type(message).__name__]) or ask(message, *more, **options)
+            )
+        here.put(f"new{number}", b"")
+    assert asked["Stat"] + asked["ListDirectory"] <= 8, "at most two each time that the view is full"
+    for name in "new0", "new399", *["old0", "old59"] * bool(old_count):
+        assert errno_of(here, k.Create(name, os.O_WRONLY | os.O_EXCL, 0o100644, 0)) == errno.EEXIST
+    assert len(list(other.list("/"))) == old_count + 400
+
+
 def lock_and_unlock(here, handle):
     for kind in k.EXCLUSIVE, k.UNLOCKED:
         here.ask(k.SetLock(handle, 7, 0, LOCK_END - 1, kind, 1, True, is_waiting=False), here.node("open"))

@@ -66,6 +66,8 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.mount", "RETURN_AFTER_S"): (0.05, 3.0),
     ("dfs.mount", "QUEUED_CHANGES_MAX"): (2, 8),
     ("dfs.mount", "VIEW_ENTRIES_MAX"): (4, 20),
+    ("dfs.mount", "MISSES_PER_PAGE"): (1,),
+    ("dfs.http", "PATIENCE_S"): (0.0005,),  # the event loop takes a download over at any byte
     ("dfs.net", "WRITE_BACK_CHANGES_MAX"): (2, 8),
     ("dfs.net", "DELEGATED_DIRECTORIES_MAX"): (1, 2),
     ("dfs.master", "CONTESTED_S"): (0.1, 0.3),
