@@ -162,8 +162,14 @@ class Server:
                 self._filesystem.interrupt(body.unique)
                 self._interrupted[body.unique] = time.monotonic()
                 self._tick.set()
+            elif header.unique & k.RESENT:
+                with self._filesystem.recording(header, body) as crash_count:
+                    self._handle_resent(header, body, crash_count)
+            elif isinstance(body, k.GetXattr) and body.name == RESTART:
+                self._restart_for(header)
             else:
-                self._answer(header, body)
+                with self._filesystem.recording(header, body):
+                    self._dispatch(header, body)
         except Exception as error:
             if isinstance(error, ProtocolError):
                 log.error("mount_request_not_understood", reason=error.message)
@@ -171,15 +177,6 @@ class Server:
                 log.exception("mount_request_crashed")
             if len(data) >= k.HEADER_SIZE and int.from_bytes(data[4:8], sys.byteorder) not in k.NO_REPLY:
                 self._send(k.failure(int.from_bytes(data[8:16], sys.byteorder), errno.EIO))
-
-    def _answer(self, header: k.Header, body: k.Body) -> None:
-        with self._filesystem.recording(header, body) as crash_count:
-            if header.unique & k.RESENT:
-                self._handle_resent(header, body, crash_count)
-            elif isinstance(body, k.GetXattr) and body.name == RESTART:
-                self._restart_for(header)
-            else:
-                self._dispatch(header, body)
 
     def _handle_resent(self, header: k.Header, body: k.Body, crash_count: int) -> None:
         """Handle a resent request, which an earlier daemon may have executed."""

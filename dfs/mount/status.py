@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import stat
+from collections.abc import Callable
+from operator import attrgetter
 from typing import Final, TypeAlias
 
 from msgspec.structs import astuple, replace
@@ -20,10 +23,8 @@ NO_VERSION: Final[Version] = (0, 0)
 DIRTY_VERSION: Final[Version] = (-1, 0)  # content that exists only on this mount
 SET_BACK_MIN_US: Final = 1_000_000  # a reset of the cluster time moves it back by several seconds at least
 
-
-def version_of(status: FileStatus) -> Version:
-    """Return the content version of a file. Later content has a greater one."""
-    return status.version, status.size
+# Returns the content version of a file. Later content has a greater one.
+version_of: Final[Callable[[FileStatus], Version]] = attrgetter("version", "size")
 
 
 def is_set_back(ctime_us: int, known_us: int) -> bool:
@@ -50,14 +51,21 @@ def with_mtime(new: NewAttributes, mtime_ns: int | None) -> NewAttributes:
     return replace(new, mtime_us=None, mtime_rest_ns=0) if mtime_ns is None else attributes.with_mtime(new, mtime_ns)
 
 
-def attributes_of(status: FileStatus, inode: int) -> Attributes:
-    """Return what stat(2) reports. The cluster stores no access time, so the mtime takes its place."""
+def keeps_access(status: FileStatus, new: NewAttributes) -> bool:
+    """Return whether `new` leaves a file's owner as it is, and changes its mode only by adding permissions."""
+    mode = stat.S_IMODE(status.mode)
+    is_same_owner = new.uid in (None, status.uid) and new.gid in (None, status.gid)
+    return is_same_owner and (new.mode is None or new.mode == mode | new.mode & 0o777)
+
+
+def attributes_of(status: FileStatus, inode: int, atime_ns: int | None = None) -> Attributes:
+    """Return what stat(2) reports. The cluster stores no access time, so by default the mtime takes its place."""
     size = 0 if status.kind is Kind.DIRECTORY else status.size
     mtime_ns = status.mtime_us * 1000 + status.mtime_rest_ns
     device = _device(dict(status.xattrs).get(DEVICE_XATTR, b"")) if status.xattrs else 0
-    times = mtime_ns, mtime_ns, status.ctime_us * 1000
-    owner = status.uid, status.gid
-    return Attributes(inode, size, *times, status.mode, status.link_count, *owner, device, status.hole_size)
+    times = mtime_ns if atime_ns is None else atime_ns, mtime_ns, status.ctime_us * 1000
+    fields = inode, size, *times, status.mode, status.link_count, status.uid, status.gid, device, status.hole_size
+    return tuple.__new__(Attributes, fields)  # faster than the generated constructor
 
 
 def _device(name: bytes) -> int:

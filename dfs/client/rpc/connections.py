@@ -370,7 +370,7 @@ class ForkGuard:
 
     def check(self) -> None:
         """Raise `InvalidArgument` unless this process created the object."""
-        if not self.is_here:
+        if self._forks != _forks or os.getpid() != self._process:  # as `is_here`; every request checks several times
             raise InvalidArgument(
                 f"this client was created by process {self._process}, before a fork; create a new one in each process"
             )

@@ -273,12 +273,12 @@ class Masters:
 
         An `ErrorReply` is returned, not raised.
         """
-        self._owner.check()
         if time.monotonic() >= self._refresh_at_s:
             self.refresh()
         asked = self._ask_leader(message, deadline)
         if isinstance(asked, m.Message):
             return asked, False
+        self._owner.check()  # on the fast path, the pool checks
         history = _CallAttempts(asked)
         while True:
             final = self._ask_round(message, deadline, history, is_patient=is_patient)
@@ -606,6 +606,7 @@ class Calls:
         self._owner = ForkGuard()
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
+        self._waiter_count = 0
         self._session = ClientSession(new_session_id())
 
     @property
@@ -623,6 +624,8 @@ class Calls:
     def _call(self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
         self._owner.check()
         answer, session, was_resent = self._call_once(build, deadline)
+        if not isinstance(answer, m.ErrorReply):
+            return expect(answer, reply)
         if _is_expired(answer) and not was_resent:
             # Nothing was applied: the idle session expired, or its first call never arrived.
             self._renew(session)
@@ -656,12 +659,17 @@ class Calls:
                 session.unfinished.discard(call_id.sequence)
                 if not session.is_open:
                     session.is_open = answer is not None and not _is_expired(answer)
-                self._changed.notify_all()
+                if self._waiter_count:
+                    self._changed.notify_all()
 
     def _begin(self, deadline: Deadline) -> tuple[ClientSession, CallId]:
         with self._lock:
             while not self._session.may_begin():
-                self._changed.wait(deadline.check("waiting for earlier calls of this client"))
+                self._waiter_count += 1
+                try:
+                    self._changed.wait(deadline.check("waiting for earlier calls of this client"))
+                finally:
+                    self._waiter_count -= 1
             return self._session, self._session.begin()
 
     def _renew(self, expired: ClientSession) -> None:

@@ -13,8 +13,7 @@ a write, the reply to SETATTR, O_TRUNC, and the updates of `dfs.mount.data.page_
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import Final
 
 RACE_S: Final = 2.0  # how long after a change or a refusal an invalidation or a retry may still be under way
@@ -65,15 +64,17 @@ class KernelSize:
 
     def include(self, size: int) -> None:
         """Record a size that the kernel may adopt."""
-        self.may_shrink_to(size)
-        self.high = max(self.high, size)
+        self.low, self._pending_low, self.high = min(self.low, size), min(self._pending_low, size), max(self.high, size)
 
     def may_shrink_to(self, size: int) -> None:
         """Record a size that the kernel may adopt if it is smaller than its own, as after a short read."""
         self.low, self._pending_low = min(self.low, size), min(self._pending_low, size)
 
     def written(self, start: int, end: int, thread: int) -> None:
-        """Record a write. If it leaves a gap, the kernel hides the gap until the thread has processed the reply."""
+        """Record a request after which the kernel extends the size by itself, such as a write.
+
+        If it leaves a gap, the kernel hides the gap until the thread has processed the reply.
+        """
         if start <= self.low < end:
             self.low = end
         self._pending_low, self.high = max(self._pending_low, end), max(self.high, end)
@@ -104,18 +105,18 @@ class KernelSize:
         """Record that the kernel may have any size."""
         self._set(0, math.inf)
 
-    @contextmanager
-    def replacing(self) -> Iterator[None]:
+    def replacing(self) -> AbstractContextManager[None]:
         """Restart from the sizes that the block records. The kernel must adopt one, and discard all earlier replies."""
+        return self
+
+    def __enter__(self) -> None:
         self._replacing_count += 1
         self._set(math.inf, 0)
-        try:
-            yield
-        except BaseException:
+
+    def __exit__(self, kind: object, *_error: object) -> None:
+        if kind is not None:
             self.forget()
-            raise
-        finally:
-            self._replacing_count -= 1
+        self._replacing_count -= 1
 
     # --- decisions ------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ import math
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -115,6 +115,7 @@ class Node:
         "lookup_name",
         "lookup_run",
         "lookup_s",
+        "may_be_locked",
         "name",
         "no_xattrs_s",
         "orphan",
@@ -162,6 +163,7 @@ class Node:
         self.is_uncached = False  # the kernel requests its attributes on each use, and gets no invalidations
         # Regular files
         self.is_open = False
+        self.may_be_locked = False  # a process on this mount has requested a lock, or may have under an earlier daemon
         self.committed_version = NO_VERSION  # of the last local commit
         self.kernel_version = NO_VERSION  # of the attributes that the kernel has
         self.kernel_size = KernelSize()
@@ -196,14 +198,12 @@ class Node:
         known = self.aliases if self.parent is None else (*self.aliases, (self.parent, self.name))
         return [(parent, name) for parent, name in known if parent.children.get(name) is self]
 
-    def lineage(self) -> Iterator[Node]:
-        """Yield this node and its last known ancestors. The depth is bounded, because stale names can form a cycle."""
-        node: Node | None = self
-        for _ in range(paths.PATH_DEPTH_MAX + 1):
-            if node is None:
-                return
-            yield node
-            node = node.parent
+    def lineage(self) -> list[Node]:
+        """Return this node and its last known ancestors. The depth is bounded, because stale names can form a cycle."""
+        nodes = [self]
+        while (parent := nodes[-1].parent) is not None and len(nodes) <= paths.PATH_DEPTH_MAX:
+            nodes.append(parent)
+        return nodes
 
     def cached_path(self) -> str:
         """Return the cluster path according to the last known names, or "" if they do not lead to the root."""
@@ -273,7 +273,7 @@ class Nodes:
             node = self._nodes[record.key] = Node(record.key, None, note.name, note.kind, note.inode)
             node.slot, node.references, node.salt, node.has_pages = record.slot, record.extra, note.salt, True
             node.seen = note.seen or ((note.place, (note.inode,)) if note.place else None)
-            node.copy_inode, node.orphan = note.copy_inode, note.orphan
+            node.copy_inode, node.orphan, node.may_be_locked = note.copy_inode, note.orphan, True
             node.kernel_size.forget()
             node.is_in_snapshot = bool(note.salt) or note.name == paths.SNAPSHOTS or self.root.is_in_snapshot
         for record, note in found:  # oldest first, so the latest claim to a name wins

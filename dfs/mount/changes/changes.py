@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.truncation import Layout
@@ -24,6 +24,9 @@ class History(NamedTuple):
     is_guarded: bool = False
 
 
+NO_HISTORY: Final = History()
+
+
 class Changes(NamedTuple):
     """Dirty `ranges` and queued `attributes` on top of the version `base`. `mtime_ns` is the time of the last write.
 
@@ -34,5 +37,5 @@ class Changes(NamedTuple):
     ranges: DirtyRanges
     attributes: NewAttributes
     mtime_ns: int
-    history: History = History()
+    history: History = NO_HISTORY
     yields: bool = False

@@ -73,7 +73,8 @@ class DirtyRanges:
             self._starts.insert(index, offset)
             self._runs.insert(index, bytearray(data))
             self.written += len(data)
-        self._drop_overwritten(index + 1, end)
+        if index + 1 < len(self._runs):
+            self._drop_overwritten(index + 1, end)
 
     def _drop_overwritten(self, first: int, end: int) -> None:
         """Remove the overwritten bytes below `end` from the runs from index `first` on."""

@@ -29,16 +29,13 @@ class AppendBuffer:
         self.sending_size = 0  # leading bytes whose call is in flight, or has an unknown outcome and must be replayed
         self.record: tuple[bytes, int] | None = None  # appender identity and sequence of the record in flight
         self._write_ended = threading.Condition(lock)
-        self._thread: int | None = None  # of the unfinished write
+        self.thread: int | None = None  # of the unfinished write
         self._write_size = 0  # its bytes so far
         self._until_s = 0.0  # when it ends without another request
 
-    def __len__(self) -> int:
-        return len(self.data)
-
     def is_continued_by(self, thread: int) -> bool:
         """Return whether a request of this thread must be committed together with the buffered data."""
-        return self._thread in (thread, ANY_THREAD) and self._write_size < WHOLE_SIZE_MAX
+        return self.thread in (thread, ANY_THREAD) and self._write_size < WHOLE_SIZE_MAX
 
     def has_room(self, size: int) -> bool:
         return len(self.data) + size <= APPENDED_SIZE_MAX
@@ -52,26 +49,22 @@ class AppendBuffer:
         """Record that the last request had `size` bytes. An unaligned buffer fills the first page only partly."""
         earlier = self._write_size if self.is_continued_by(thread) else 0
         if size > WRITE_SIZE_MAX - mmap.PAGESIZE:
-            self._thread, self._write_size, self._until_s = thread, earlier + size, time.monotonic() + PART_WAIT_S
-        elif self._thread is not None:
+            self.thread, self._write_size, self._until_s = thread, earlier + size, time.monotonic() + PART_WAIT_S
+        elif self.thread is not None:
             self._end_write()
-
-    @property
-    def is_unfinished(self) -> bool:
-        return self._thread is not None
 
     def end_write(self, thread: int) -> None:
         """Record that a thread is no longer in the write that it may have begun."""
-        if self._thread == thread:
+        if self.thread == thread:
             self._end_write()
 
     def _end_write(self) -> None:
-        self._thread, self._write_size = None, 0
+        self.thread, self._write_size = None, 0
         self._write_ended.notify_all()
 
     def await_whole(self) -> None:
         """Wait until the data ends with a complete write. The lock is released meanwhile."""
-        while self._thread is not None:
+        while self.thread is not None:
             if (left_s := self._until_s - time.monotonic()) > 0:
                 self._write_ended.wait(left_s)
             else:
@@ -83,4 +76,5 @@ class AppendBuffer:
 
     def clear(self) -> None:
         self.data, self.sending_size, self.record = bytearray(), 0, None
-        self._end_write()
+        if self.thread is not None:
+            self._end_write()

@@ -37,7 +37,7 @@ from dfs.errors import (
 )
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.changes.changes import Changes, History
+from dfs.mount.changes.changes import NO_HISTORY, Changes, History
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.changes.truncation import Layout
@@ -99,11 +99,12 @@ class Commit:
         scope: Scope,
         update: Callable[[FileStatus], object],
     ) -> None:
-        """`update` takes in a status that may have the changes of other clients."""
+        """`update` takes in a status that may have the changes of other clients. The caller holds the layers' lock."""
         self._update = update
         self._services, self._client, self._calls = services, services.client, services.handover.calls
         self._node, self._layers, self._reader, self.scope = node, layers, reader, scope
-        self._journal = layers.journal
+        self._journal = services.handover.file(node.id, self.record)
+        layers.prepare_changes(self._journal)
         self.lock = threading.RLock()
         self.count = 0  # successful commits of all earlier changes
         self.is_first = True  # no commit has started
@@ -112,7 +113,7 @@ class Commit:
         self._is_over_quota = False  # that is why the last attempt failed
         self._member: Member | None = None  # of the pack that commits the frozen ranges
         self.state = State.NORMAL
-        self.history = History()
+        self.history = NO_HISTORY
         self._tail_serial = 0  # of the tail that has received the last record
         self._uncertain: Version | None = None  # as in `FileState`
         self._is_outdated = False  # the inherited changes may be committed already; see `HandoverState`
@@ -225,7 +226,7 @@ class Commit:
         if (member := self._member) is not None:
             self._member = None
             member.pack.leave(member.position)
-        self.history, self._uncertain = History(), None
+        self.history, self._uncertain = NO_HISTORY, None
         self._layers.clear()
         self._mark_succeeded()
 
@@ -259,7 +260,8 @@ class Commit:
         self._commit_frozen()
         if layers.appended.sending_size:  # a replay
             self._send_appended()
-        self._send_appended()
+        if layers.appended.data:
+            self._send_appended()
         self._send_queued()
         self._mark_succeeded()
         self.count += 1
@@ -268,7 +270,7 @@ class Commit:
         """Fail without uploading the data again. The chunks of refused commits count against an access key's quota."""
         layers = self._layers
         with layers.lock:
-            sizes = layers.dirty.size if layers.has_ranges else 0, len(layers.appended)
+            sizes = layers.dirty.size if layers.has_ranges else 0, len(layers.appended.data)
             base, yields = layers.base, self.yields and layers.has_ranges
         try:
             self._client.committer.check_room(self._node.path, base, *sizes, yields=yields)
@@ -373,7 +375,7 @@ class Commit:
             for layer in (layers.frozen or DirtyRanges(0), layers.dirty):
                 for offset, run in layer.runs():
                     ranges.write(offset, memoryview(run))
-            if layers.appended:
+            if layers.appended.data:
                 ranges.write(ranges.size, memoryview(bytes(layers.appended.data)))
         return self._store_in_trash("lost", ranges) if ranges.written else None
 
@@ -448,9 +450,9 @@ class Commit:
             if done.is_alone:
                 layers.keep_ctime(done.status)
             layers.frozen, self._member = None, None
-            self.history = History()
+            self.history = NO_HISTORY
             self._mark_succeeded()
-            has_more = layers.dirty.is_dirty or layers.appended  # their commit would overwrite the mtime
+            has_more = layers.dirty.is_dirty or layers.appended.data  # their commit would overwrite the mtime
             left = NewAttributes(mtime_us=new.mtime_us, mtime_rest_ns=new.mtime_rest_ns) if has_more else NOTHING_NEW
             layers.new = left if layers.new is new and not is_replay else layers.new
             if layers.new != NOTHING_NEW:
@@ -505,10 +507,10 @@ class Commit:
         with self._layers.lock:
             if not appended.sending_size:
                 appended.await_whole()
-                if not appended:
+                if not appended.data:
                     return
                 self._journal.begin_commit()
-                appended.sending_size = len(appended)
+                appended.sending_size = len(appended.data)
             data = bytes(appended.data[: appended.sending_size])
         if self._uncertain is not None:
             self._settle_append(data, self._uncertain)

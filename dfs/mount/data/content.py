@@ -1,7 +1,8 @@
 """The content of an open file. All handles of an inode share one `Content`, so each reads what the others wrote.
 
-It joins the file's layers (dfs.mount.data.layers), its reader and its commits. Names do not appear here: a renamed or
-deleted file is read and committed like any other. The invariants:
+It joins the file's layers (dfs.mount.data.layers), its reader and its commits. A file that is only read has no
+`Commit` and no journal. Names do not appear here: a renamed or deleted file is read and committed like any other. The
+invariants:
 
 1. The base follows the versions of other clients, also under dirty data, unless a commit is in flight or a truncation
    is waiting. It is read only while `dfs.mount.cache.freshness` allows that. Writes do not depend on it.
@@ -35,12 +36,12 @@ from dfs.mount.data.append_buffer import ANY_THREAD
 from dfs.mount.data.commit import Commit, Services, State, send_attributes
 from dfs.mount.data.layers import NOTHING_NEW, Layers
 from dfs.mount.data.reader import Reader
-from dfs.mount.handover.state import APPENDED, FileState, Orphan, RecoveredFile
+from dfs.mount.handover.state import APPENDED, Orphan, RecoveredFile
 from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
-from dfs.mount.remote.lost_versions import is_distant
-from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
+from dfs.mount.remote.lost_versions import is_distant, lost_error
+from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, keeps_access, version_of
 from dfs.net.attributes import CAPABILITY
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
 
@@ -58,26 +59,31 @@ class Content:
         self.node = node
         self._services, self._client, self._nodes = services, services.client, services.nodes
         self.writers = Sessions()  # of the processes that have changed it or opened it for writing
-        self.scope = Scope(node.inode, self.writers)  # decides on which locks the commits depend
-        self._layers = Layers(status, services.memory, services.handover.file(node.id, self._state))
+        self._layers = Layers(status, services.memory)
         self._lock = self._layers.lock
         self._reader = Reader(self._locate, services.memory, file)
-        self._commit = Commit(services, node, self._layers, self._reader, scope=self.scope, update=self.update)
+        self._commit: Commit | None = None  # until `_prepare_changes`
         self._asked_s = asked_s  # of the last reply whose version is the one that reads return
         self._located_s = time.monotonic()
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
         # Maintained by `OpenFiles`
         self.user_count = 0
         self.is_writable = False  # it was opened for writing; a mapping can write after the close
-        self.is_created = False  # the last open has created it for writing
+        self.creator: int | None = None  # the thread of the last open, if that has created it for writing
         self.is_appended = False  # it was opened with O_APPEND
         self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
         # For dfs.mount.data.object_metadata
         self.described: FileStatus | None = None  # the status with S3 metadata that the open writers have started from
         self.written_size = 0  # since that status
 
-    def _state(self) -> FileState:
-        return self._commit.record()
+    def _prepare_changes(self) -> Commit:
+        """Create the objects that changes need, unless they exist. The caller must not hold the lock."""
+        with self._lock:
+            if self._commit is None:
+                self._commit = Commit(
+                    self._services, self.node, self._layers, self._reader, scope=self.scope, update=self.update
+                )
+            return self._commit
 
     def resume(self, found: RecoveredFile, packs: dict[int, Pack]) -> None:
         """Continue from the state of the previous daemon. Call this before any other method.
@@ -85,17 +91,17 @@ class Content:
         `packs` collects the packs of all recovered files by key.
         """
         state, layers = found.state, self._layers
-        self._commit.resume(state, packs)
+        self._prepare_changes().resume(state, packs)
         self.resume_writers(state.writers)
         layers.base, layers.new, layers.frozen, layers.dirty = state.status, state.new, found.frozen, found.dirty
         layers.mtime_ns = state.mtime_us * 1000 + state.mtime_rest_ns
         appended, last = layers.appended, found.records[-1]
         appended.data, appended.record = bytearray(found.appended), state.record
         appended.sending_size = found.replayed_size
-        if appended and last.kind == APPENDED:
+        if appended.data and last.kind == APPENDED:
             appended.expect_rest(len(last.body), ANY_THREAD)
         layers.dirty_since_s = time.monotonic() if layers.is_dirty else 0.0
-        if layers.has_ranges or appended:
+        if layers.has_ranges or appended.data:
             layers.mtime_ns = layers.mtime_ns or time.time_ns()  # the time of a write is not always recorded
         layers.journal.resume(found.records)
         if state.is_deleted and not self.node.copy_inode:
@@ -109,10 +115,15 @@ class Content:
 
     def add_writer(self, session: int) -> None:
         """Record that a process of this session changes the file, or has opened it for writing."""
-        if session not in self.writers.ids:
+        if session not in self.writers:
             with self._lock:
                 self.writers.add(session)
-                self._layers.journal.refresh_state()
+                self._refresh_record()
+
+    def _refresh_record(self) -> None:
+        """Update the file's record in the handover state, if it has one. The caller holds the lock."""
+        if self._commit is not None:
+            self._layers.journal.refresh_state()
 
     # --- status ---------------------------------------------------------------------------------------------
 
@@ -120,6 +131,11 @@ class Content:
     def status(self) -> FileStatus:
         """The committed version on which the changes are based."""
         return self._layers.base
+
+    @property
+    def scope(self) -> Scope:
+        """What decides on which locks the commits depend."""
+        return Scope(self.node.inode, self.writers)
 
     @property
     def size(self) -> int:
@@ -130,7 +146,7 @@ class Content:
     @property
     def is_new(self) -> bool:
         """Whether this mount has created the file for writing, and no commit has started since."""
-        return self.is_created and self._commit.is_first
+        return self.creator is not None and (self._commit is None or self._commit.is_first)
 
     @property
     def is_growing(self) -> bool:
@@ -176,12 +192,13 @@ class Content:
         which happens before feature level 3. `is_own` marks the reply to a change by this mount. Raise `Conflict` if
         the status is of another file.
         """
-        if status.inode != self.status.inode:
+        if status.inode != self._layers.base.inode:
             raise Conflict(f"{status.path!r} has been replaced by another file")
         self.check_rejected()
-        is_older = version_of(status) < version_of(self.status) and asked_s >= self.node.changed_s
-        is_newer = version_of(status) > version_of(self.status)
-        if is_older or is_distant(self.status, status) or (is_newer and self._commit.are_records_lost()):
+        base, commit = self._layers.base, self._commit
+        is_older = version_of(status) < version_of(base) and asked_s >= self.node.changed_s
+        is_newer = version_of(status) > version_of(base)
+        if is_older or is_distant(base, status) or (is_newer and commit is not None and commit.are_records_lost()):
             self.check_lost()
         return self.take_in(status, asked_s, before, is_own=is_own)
 
@@ -201,7 +218,8 @@ class Content:
             )
             if version == version_of(base) and is_later:
                 layers.base = status  # only the attributes have changed
-                layers.journal.save_state()
+                if self._commit is not None:
+                    layers.journal.save_state()
             elif status.link_count != base.link_count and (is_later or status.ctime_us == base.ctime_us):
                 layers.base = structs.replace(base, link_count=status.link_count)
             is_restored = before is base and version < version_of(base) and not is_dirty
@@ -214,29 +232,31 @@ class Content:
     @property
     def is_stale(self) -> bool:
         """Whether a restore of the masters or a rejected change has made this content unusable."""
-        return self._commit.state is State.STALE
+        return self._commit is not None and self._commit.state is State.STALE
 
     def check_lost(self) -> None:
         """Ask the masters whether the base is lost, and become stale if it is."""
         if not self.is_stale:
-            self._commit.check_lost()
+            self._prepare_changes().check_lost()
 
     def check_rejected(self) -> None:
         """Become stale if the base or the uncommitted changes depend on a rejected change."""
-        if self._commit.is_rejected:
+        commit = self._commit
+        if self._client.write_back.is_rejected(self._layers.base.version) if commit is None else commit.is_rejected:
             self.check_lost()
 
     def require_usable(self) -> None:
         """Raise `Conflict` if this content is stale."""
-        self._commit.require_usable()
+        if self._commit is not None and self._commit.state is State.STALE:
+            raise lost_error(self.node.shown_path)
 
     def resume_stale(self) -> None:
         """Become stale, for a handle that was so under the previous daemon."""
-        self._commit.resume_stale()
+        self._prepare_changes().resume_stale()
 
     def _may_follow(self) -> bool:
         """Return whether the uncommitted changes mean the same on any base. The caller holds the lock."""
-        return not (self._commit.is_cut or self._commit.yields or self._commit.is_in_flight)
+        return (commit := self._commit) is None or not (commit.is_cut or commit.yields or commit.is_in_flight)
 
     def _follow(self, status: FileStatus) -> None:
         """Continue from a version that another client has committed. The caller holds the lock."""
@@ -244,7 +264,7 @@ class Content:
             self.node.kernel_version = NO_VERSION  # the kernel has the size of the old base with the changes
         self._layers.set_base(status)
         self._reader.file = None
-        self._layers.journal.refresh_state()
+        self._refresh_record()
 
     def refresh(self) -> FileStatus:
         """Locate the current version for reading, and return its status."""
@@ -318,8 +338,8 @@ class Content:
     def read(self, offset: int, size: int, *, is_direct: bool = False) -> memoryview:
         """Return `size` bytes, or fewer at end of file. With `is_direct` the kernel has not checked the size."""
         layers = self._layers
-        if offset + size > layers.dirty.size:  # appended data has no offset until it is committed
-            self._commit_appended()
+        if layers.appended.data and offset + size > layers.dirty.size:  # it has no offset until it is committed
+            self.commit()
         with self._lock:
             may_read = self._may_read(offset + size, is_direct=is_direct)
         if not may_read:
@@ -355,24 +375,29 @@ class Content:
 
     def write(self, offset: int, data: memoryview) -> None:
         """Buffer a write. If the memory is full, commit, and raise the commit's error."""
+        layers, commit = self._layers, self._commit or self._prepare_changes()
         self._check_size(offset + len(data))
-        self._commit_appended()
-        self._make_room()
+        if layers.appended.data:
+            self.commit()
+        if self._services.failed or commit.state is not State.NORMAL:
+            self._make_room()
         with self._lock:
-            self.require_usable()
-            self._commit.record_write()
-            self._layers.write(offset, data)
+            if commit.state is not State.NORMAL:
+                self.require_usable()
+                commit.record_write()
+            layers.write(offset, data)
             self.written_size += len(data)
             self.is_failure_reported = False
-            is_full = self._layers.dirty.written >= self._services.chunk_size
+            is_full = layers.dirty.written >= self._services.chunk_size
         if self._services.memory.is_full or (is_full and self.has_failed):
             self.commit()
         elif is_full:
-            self._commit.start_chunk()
+            commit.start_chunk()
 
     def _check_size(self, size: int) -> None:
         """Refuse a size now that the masters would refuse at the commit."""
-        if size * self.status.replication > SIZE_TOTAL_MAX and size > self.status.size:
+        base = self._layers.base
+        if size * base.replication > SIZE_TOTAL_MAX and size > base.size:
             raise LimitExceeded(f"{self.node.shown_path!r} would exceed {SIZE_TOTAL_MAX} bytes, including replicas")
 
     def _make_room(self) -> None:
@@ -389,14 +414,15 @@ class Content:
 
         `layout`: the current version, fetched for this call. It allows a truncation to size 0 to be delayed.
         """
-        layers, commit = self._layers, self._commit
+        layers, commit = self._layers, self._prepare_changes()
         self._check_size(size)
-        self._commit_appended()
+        if layers.appended.data:
+            self.commit()
         if layout is not None and is_distant(layers.base, layout.status):
             self.check_lost()
         with self._lock:
             self.require_usable()
-            is_delayed = not size and layout is not None and self._start_from(layout)
+            is_delayed = not size and layout is not None and self._start_from(layout, commit)
             first = layers.frozen or layers.dirty
             is_retry = commit.history.emptied is None and size <= first.kept < layers.base.size
             is_due = (size < layers.dirty.kept or is_retry) and not is_delayed
@@ -407,17 +433,17 @@ class Content:
         if is_due:
             self.commit_truncation()
 
-    def _start_from(self, layout: Layout) -> bool:
+    def _start_from(self, layout: Layout, commit: Commit) -> bool:
         """Discard dirty data and continue from the version that is about to be emptied. Return False if a commit may be
         in flight, or `layout` is outdated. The caller holds the lock."""
         layers, status = self._layers, layout.status
-        if self._commit.is_in_flight or layers.appended or version_of(status) < version_of(layers.base):
+        if commit.is_in_flight or layers.appended.data or version_of(status) < version_of(layers.base):
             return False
         was_dirty = layers.dirty.is_dirty
         if version_of(status) > version_of(layers.base) or status.ctime_us > layers.base.ctime_us:
             layers.base = status
         layers.dirty, self._reader.file = DirtyRanges(status.size), None
-        self._commit.record_emptied(layout)
+        commit.record_emptied(layout)
         layers.journal.refresh_state()
         if was_dirty:
             layers.journal.replace(layers.dirty)
@@ -426,15 +452,17 @@ class Content:
 
     def commit_truncation(self) -> None:
         """Commit a truncation. If that fails, a retry must not erase what other clients have written meanwhile."""
+        commit = self._prepare_changes()
         try:
             self.commit()
         except DfsError:
             with self._lock:
-                self._commit.record_cut(is_refused=self._layers.has_ranges)
+                commit.record_cut(is_refused=self._layers.has_ranges)
             raise
 
     def append(self, data: memoryview, request: int = 0, thread: int = 0) -> None:
         """Buffer an O_APPEND request of a thread. After an error nothing of it is buffered."""
+        self._prepare_changes()
         layers, appended = self._layers, self._layers.appended
         self._check_size(self.size + len(data))
         if not appended.is_continued_by(thread):
@@ -443,7 +471,7 @@ class Content:
             with self._lock:
                 self.require_usable()
                 has_room = appended.has_room(len(data)) and not self._services.memory.is_full
-                if not layers.has_ranges and (has_room or not appended or appended.is_continued_by(thread)):
+                if not layers.has_ranges and (has_room or not appended.data or appended.is_continued_by(thread)):
                     layers.append(data, request, thread)
                     self.is_failure_reported = False
                     return
@@ -452,27 +480,30 @@ class Content:
 
     def end_append(self, thread: int) -> None:
         """Record that a thread makes another request, so that no commit waits for more of its append."""
-        if self._layers.appended.is_unfinished:
+        if self._layers.appended.thread is not None:
             with self._lock:
                 self._layers.appended.end_write(thread)
 
-    def set_attributes(self, new: NewAttributes) -> None:
-        """Change attributes, ordered after all earlier changes. `NOTHING_NEW` changes only the ctime."""
+    def set_attributes(self, new: NewAttributes, thread: int | None = None) -> None:
+        """Change attributes for a thread, ordered after all earlier changes. `NOTHING_NEW` changes only the ctime."""
+        commit = self._commit or self._prepare_changes()
         with self._lock:
             self.require_usable()
-            if (self._layers.is_dirty or self._is_redundant(new)) and not new.xattrs and new != NOTHING_NEW:
+            if not new.xattrs and new != NOTHING_NEW and (self._layers.is_dirty or self._may_precede_data(new, thread)):
                 self._layers.queue(new)
                 return
-        with self._commit.lock:
+        with commit.lock:
             if any(name in ACCESS_XATTRS and value is not None for name, value in new.xattrs):
                 self.commit()
             self.update(send_attributes(self._client, self._nodes, self.node, new), is_own=True)
             self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
 
-    def _is_redundant(self, new: NewAttributes) -> bool:
-        """Whether `new` gives a new file the owner that it has, as SQLite does. Only the ctime waits for the commit."""
-        is_same_owner = new.uid in (None, self.status.uid) and new.gid in (None, self.status.gid)
-        return self.is_new and is_same_owner and new.mode is None and new.mtime_us is None
+    def _may_precede_data(self, new: NewAttributes, thread: int | None) -> bool:
+        """Return whether a change of a clean file may wait for the data that its creator is about to write.
+
+        A change that takes access away must not wait: until the commit, other clients could still open the file.
+        """
+        return thread == self.creator and self.is_new and keeps_access(self._layers.base, new)
 
     def drop_capability(self, xattrs: Callable[[Node], dict[str, bytes]]) -> None:
         """Remove the file capabilities, if there are any. `xattrs` returns the extended attributes of a node."""
@@ -487,31 +518,32 @@ class Content:
     @property
     def commit_key(self) -> int:
         """The key under which the calls of the current commit are journaled."""
+        self._prepare_changes()
         return self._layers.journal.commit_key
 
     @property
     def commit_count(self) -> int:
         """The number of successful commits of all earlier changes."""
-        return self._commit.count
+        return 0 if self._commit is None else self._commit.count
 
     @property
     def has_failed(self) -> bool:
         """Whether the last commit has failed, or the next one will."""
-        return self._commit.state is not State.NORMAL
+        return self._commit is not None and self._commit.state is not State.NORMAL
 
     @property
     def losses(self) -> tuple[DfsError, ...]:
         """The errors of discarded changes, and of appends whose outcome is unknown."""
-        return self._commit.losses
+        return () if self._commit is None else self._commit.losses
 
     def is_due(self, now_s: float) -> bool:
         """Return whether a background commit should start."""
-        return self._commit.is_due(now_s)
+        return self._commit is not None and self._commit.is_due(now_s)
 
     def commit(self) -> None:
         """Commit all earlier changes. The caller must report an error to the program."""
         try:
-            self._commit.run()
+            (self._commit or self._prepare_changes()).run()
         except BaseException:
             self.is_failure_reported = True
             raise
@@ -519,39 +551,36 @@ class Content:
     @property
     def is_late(self) -> bool:
         """Whether the uncommitted changes are those of a closed file whose commit has failed."""
-        return self._commit.state is State.LATE
+        return self._commit is not None and self._commit.state is State.LATE
 
     def keep_for_retry(self) -> bool:
         """Prepare a closed file for later commits, and return whether it needs any."""
         with self._lock:
-            return self._commit.keep_for_retry()
+            return self._commit is not None and self._commit.keep_for_retry()
 
     def await_commit(self) -> None:
         """Wait until no other thread holds the commit lock."""
-        with self._commit.lock:
+        with self._prepare_changes().lock:
             pass
 
     def commit_quietly(self) -> bool:
         """Commit, and return whether that succeeded. After a failure the file stays dirty."""
-        return self._commit.run_quietly()
-
-    def _commit_appended(self) -> None:
-        if self._layers.appended:
-            self.commit()
+        return self._prepare_changes().run_quietly()
 
     def commit_appends_quietly(self) -> None:
         """Try to commit the appended data, so that it gets its offset."""
-        if self._layers.appended:
+        if self._layers.appended.data:
             self.commit_quietly()
 
     def discard(self, error: DfsError) -> None:
         """Drop all uncommitted changes. Each open handle reports `error` once."""
-        with self._commit.lock, self._lock:
+        commit = self._prepare_changes()
+        with commit.lock, self._lock:
             if not self._layers.is_dirty:
                 return
             log.error("mount_changes_discarded", path=self.node.shown_path, reason=error.message)
-            self._commit.discard()
-            self._commit.losses = (*self._commit.losses, error)
+            commit.discard()
+            commit.losses = (*commit.losses, error)
             self._reader.file = None
             self.node.cached_version = self.node.kernel_version = NO_VERSION
             self.node.pages_s = NEVER
@@ -559,7 +588,8 @@ class Content:
     def close(self) -> None:
         """Release the memory after the last handle is closed. Changes that are still dirty are lost."""
         with self._lock:
-            if self._layers.is_dirty:
-                log.error("mount_bytes_lost", path=self.node.shown_path, size=self._layers.written)
-            self._commit.discard()
+            if self._commit is not None:
+                if self._layers.is_dirty:
+                    log.error("mount_bytes_lost", path=self.node.shown_path, size=self._layers.written)
+                self._commit.discard()
         self._reader.close()

@@ -27,26 +27,33 @@ from dfs.mount.status import with_mtime
 from dfs.net.parts import FileStatus, NewAttributes
 
 NOTHING_NEW: Final = NewAttributes()
+_NO_APPENDS: Final = AppendBuffer(threading.Lock())  # shared by the files that are only read, and never modified
 
 
 def _merged(old: NewAttributes, new: NewAttributes) -> NewAttributes:
     """Return the effect of setting `new` after `old`."""
-    given = {name: value for name in ("mode", "uid", "gid", "mtime_us") if (value := getattr(new, name)) is not None}
-    if new.mtime_us is not None:
-        given["mtime_rest_ns"] = new.mtime_rest_ns
-    return structs.replace(old, **given) if given else old
+    timed = old if new.mtime_us is None else new
+    return structs.replace(
+        old,
+        mode=old.mode if new.mode is None else new.mode,
+        uid=old.uid if new.uid is None else new.uid,
+        gid=old.gid if new.gid is None else new.gid,
+        mtime_us=timed.mtime_us,
+        mtime_rest_ns=timed.mtime_rest_ns,
+    )
 
 
 class Layers:
     """`lock` guards all fields, and is never held during a call to the cluster. The caller of a method holds it."""
 
-    def __init__(self, status: FileStatus, memory: Memory, journal: FileJournal) -> None:
+    journal: FileJournal  # from `prepare_changes` on
+
+    def __init__(self, status: FileStatus, memory: Memory) -> None:
         self.lock = threading.Lock()
-        self.journal = journal
         self.base = status
         self.frozen: DirtyRanges | None = None
         self.dirty = DirtyRanges(status.size)
-        self.appended = AppendBuffer(self.lock)
+        self.appended = _NO_APPENDS
         self.new = NOTHING_NEW
         self.mtime_ns = 0  # of the last uncommitted write
         self.dirty_since_s = 0.0
@@ -55,14 +62,18 @@ class Layers:
         self._memory = memory
         self._accounted = 0  # bytes counted in `_memory`
 
+    def prepare_changes(self, journal: FileJournal) -> None:
+        """Call this once, before the first change."""
+        self.journal, self.appended = journal, AppendBuffer(self.lock)
+
     @property
     def size(self) -> int:
-        return self.dirty.size + len(self.appended)
+        return self.dirty.size + len(self.appended.data)
 
     @property
     def written(self) -> int:
         """The number of uncommitted bytes."""
-        return self.dirty.written + len(self.appended) + (0 if self.frozen is None else self.frozen.written)
+        return self.dirty.written + len(self.appended.data) + (0 if self.frozen is None else self.frozen.written)
 
     @property
     def has_ranges(self) -> bool:
@@ -71,7 +82,7 @@ class Layers:
 
     @property
     def is_dirty(self) -> bool:
-        return self.has_ranges or self.new != NOTHING_NEW or bool(self.appended)
+        return self.dirty.is_dirty or self.frozen is not None or self.new != NOTHING_NEW or bool(self.appended.data)
 
     def dirty_status(self) -> FileStatus:
         """Return the status with the uncommitted changes applied."""
@@ -136,7 +147,7 @@ class Layers:
 
     def _mark_written(self) -> None:
         """Update the times and the memory use after a change of the data."""
-        if self.is_dirty and not self.dirty_since_s:
+        if not self.dirty_since_s and self.is_dirty:
             self.dirty_since_s = time.monotonic()
         self.mtime_ns = time.time_ns()
         self._changed_us = self.mtime_ns // 1000
@@ -165,6 +176,9 @@ class Layers:
 
     def account(self) -> None:
         """Update the mount's total of dirty data."""
-        used = self.dirty.memory_size + len(self.appended) + (0 if self.frozen is None else self.frozen.memory_size)
-        self._memory.add(used - self._accounted)
-        self._accounted = used
+        used = (
+            self.dirty.memory_size + len(self.appended.data) + (0 if self.frozen is None else self.frozen.memory_size)
+        )
+        if used != self._accounted:
+            self._memory.add(used - self._accounted)
+            self._accounted = used

@@ -28,7 +28,7 @@ class RequestThreads:
     def __init__(self, device: int, serve: Callable[[], None]) -> None:
         self._serve = serve
         self._standby = Standby(device)
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._reader: int | None = None  # the ID of the thread
         self._count = 0
         self._idle_count = 0
@@ -50,7 +50,7 @@ class RequestThreads:
         """Run queued work, and block until this thread is the reader. Return False if it must exit instead."""
         while self._reader != threading.get_ident():
             with self._lock:  # atomic, so that no work is queued while this thread becomes idle
-                if self._take_role():
+                if self.resume_reading():
                     break
                 work = self._backlog.popleft() if self._backlog else None
                 if work is None:
@@ -82,10 +82,17 @@ class RequestThreads:
                 self._standby.arm_device()
             return True
 
-    def resume_reading(self) -> None:
-        """Take the reader's role if it is vacant. This thread must not block until it reads or pauses again."""
+    def resume_reading(self) -> bool:
+        """Take the reader's role if it is vacant, and return whether it was.
+
+        This thread must then not block until it reads or pauses again.
+        """
         with self._lock:
-            self._take_role()
+            if self._reader is not None:
+                return False
+            self._reader = threading.get_ident()
+            self._standby.disarm()
+            return True
 
     def submit(self, work: Callable[[], None]) -> None:
         """Queue work after `pause_reading` has failed, or run it now if a thread has become idle since."""
@@ -96,20 +103,12 @@ class RequestThreads:
         self.pause_reading()
         work()
 
-    def _take_role(self) -> bool:
-        """Make this thread the reader, unless there is one. The caller holds the lock."""
-        if self._reader is not None:
-            return False
-        self._reader = threading.get_ident()
-        self._standby.disarm()
-        return True
-
     def _stand_by(self) -> bool:
         """Wait as an idle thread. Return True as the reader, or False at the end."""
         while not self._has_ended:
             self._standby.wait()
             with self._lock:
-                if self._take_role():
+                if self.resume_reading():
                     self._idle_count -= 1
                     return True
         return False

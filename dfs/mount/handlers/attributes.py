@@ -52,12 +52,13 @@ class AttributeRequests:
         }
 
     def _set(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        node, wanted = self._nodes[header.node], k.SetAttributes(*body)
+        assert isinstance(body, k.SetAttributes), "the table of handlers"
+        node, wanted = self._nodes[header.node], body
         if wanted.valid & k.SET_SIZE:
             handle = wanted.handle if wanted.valid & k.SET_HANDLE else None
             self._io.truncate(header, node, wanted.size, handle, is_killing=bool(wanted.valid & k.SET_KILL_SUIDGID))
         if wanted.valid & (_OWNED | _TIMES | k.SET_ATIME):  # the access time is not stored, but it changes the ctime
-            self._files.set_attributes(node, self._new(header, node, wanted))
+            self._files.set_attributes(node, self._new(header, node, wanted), header.pid)
         if not wanted.valid and header.uid in (0, self._names.owners.shown(self._names.current(node))[0]):
             # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
             # keep the bits that the write keeps.
@@ -76,14 +77,14 @@ class AttributeRequests:
             status = self._names.current(node, is_fresh=content is None or not content.is_new)
             if (cleared := without_privileges(header, status)) != status.mode:
                 mode = cleared & PERMISSIONS
-        mtime_ns = time.time_ns() if valid & k.SET_MTIME_NOW else wanted.mtime_ns
-        uid, gid = self._names.owners.stored(wanted.uid, wanted.gid)
-        new = NewAttributes(
-            mode=mode,
-            uid=uid if valid & k.SET_UID else None,
-            gid=gid if valid & k.SET_GID else None,
-        )
-        return with_mtime(new, self._files.stored_time_ns(mtime_ns)) if valid & _TIMES else new
+        new = NewAttributes(mode=mode)
+        if valid & (k.SET_UID | k.SET_GID):
+            uid, gid = self._names.owners.stored(wanted.uid, wanted.gid)
+            new = NewAttributes(mode, uid if valid & k.SET_UID else None, gid if valid & k.SET_GID else None)
+        if valid & _TIMES:
+            mtime_ns = time.time_ns() if valid & k.SET_MTIME_NOW else wanted.mtime_ns
+            new = with_mtime(new, self._files.stored_time_ns(mtime_ns))
+        return new
 
     # --- extended attributes --------------------------------------------------------------------------------
 

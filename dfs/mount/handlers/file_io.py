@@ -30,11 +30,6 @@ ZERO_RANGE: Final = 0x10
 _ALLOCATE_MODES: Final = (0, KEEP_SIZE, PUNCH_HOLE | KEEP_SIZE, ZERO_RANGE, ZERO_RANGE | KEEP_SIZE)
 
 
-def _note_write(caller: k.Header, node: Node, offset: int, size: int) -> None:
-    """Record a request after which the kernel extends its cached size by itself."""
-    node.kernel_size.written(offset, offset + size, caller.pid)
-
-
 class FileIo:
     """Thread-safe. Each handler returns the body of its reply, or raises."""
 
@@ -118,7 +113,7 @@ class FileIo:
             file.content.append(data, request, header.pid)
         if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
             self._files.sync(file, header)
-        _note_write(header, file.node, offset, len(data))
+        file.node.kernel_size.written(offset, offset + len(data), header.pid)
         return (k.written(len(data)),)
 
     def _seek(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
@@ -186,7 +181,7 @@ class FileIo:
                 )
         if not mode & KEEP_SIZE and offset + length > content.size:
             content.truncate(offset + length)
-            _note_write(header, file.node, offset, length)
+            file.node.kernel_size.written(offset, offset + length, header.pid)
         elif not is_zeroed and not mode & PUNCH_HOLE and not self._is_append_only:
             content.set_attributes(with_mtime(NOTHING_NEW, time.time_ns()))
         return ()
@@ -226,5 +221,5 @@ class FileIo:
         if status.size <= target_offset:
             raise os_error(errno.EOPNOTSUPP)
         copied = min(status.size - target_offset, size)
-        _note_write(header, target.node, target_offset, copied)
+        target.node.kernel_size.written(target_offset, target_offset + copied, header.pid)
         return (k.written(copied),)

@@ -47,6 +47,10 @@ class LockOwners:
         for record, note in handover.lock_owners():
             self._register(record.key, Owner(note.inode, note.owner, note.is_flock), record.slot)
 
+    def __contains__(self, handle: int) -> bool:
+        """Return whether an owner has locked through a handle."""
+        return handle in self._handles
+
     def add(self, handle: int, owner: Owner) -> None:
         """Register an owner that is about to lock through a handle. Wait while a closed file with the same owner ID is
         being unlocked."""

@@ -142,7 +142,7 @@ class LockRequests:
 
     def _set(self, header: k.Header, body: k.Body) -> tuple[bytes, ...] | None:
         node = self._nodes[header.node]
-        lock = self._wanted(node, body)
+        lock, node.may_be_locked = self._wanted(node, body), True
         node.kernel_size.end_change(header.pid)
         if body[4] == k.UNLOCKED:
             if not self._holder.may_have(lock.inode, lock.owner, is_flock=lock.is_flock):
@@ -222,6 +222,7 @@ class LockRequests:
         finally:
             if node is not None:
                 node.kernel_size.end_change(header.pid)
+            if node is not None and node.may_be_locked:
                 process = Owner(_inode_of(node), body[1], is_flock=False)
                 self._unlock(node, [process])
                 self._owners.flushed(body[0], process)
@@ -229,6 +230,8 @@ class LockRequests:
     def _release(self, header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
         """Release the `flock` and OFD locks of an open file, then close it."""
         node, handle = self._nodes.get(header.node), body[0]
+        if node is not None and not node.may_be_locked and handle not in self._owners:
+            return self._release_file(header, body)
         try:
             named = [] if node is None else [Owner(_inode_of(node), body[1], is_flock=True), *self._orphans(node)]
             self._unlock(node, self._owners.begin_release(handle, self._with_locks(named)))

@@ -13,6 +13,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from msgspec.structs import replace
+
 from dfs import acl, errors, paths
 from dfs.inheritance import Inheritance
 from dfs.mount.access_key import OwnerMap
@@ -23,7 +25,7 @@ from dfs.mount.data.content import Content
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers import file_handles
 from dfs.mount.remote.client import MountClient
-from dfs.mount.status import DIRTY_VERSION, GrowingStatus, attributes_of, version_of
+from dfs.mount.status import DIRTY_VERSION, GrowingStatus, Version, attributes_of, version_of
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 
 VALID_S: Final = 0.7  # one second, together with the age of a cached listing
@@ -89,22 +91,28 @@ class Names:
             if dirty is not None or not is_superseded(version, node):
                 break
             status = self.status(node)  # the given one predates a local commit
+        if dirty is not None:
+            return self._shown(node, replace(dirty, link_count=status.link_count, xattrs=status.xattrs), version)
+        found = self._shown(node, status, version)
+        if isinstance(status, GrowingStatus) and (appended_ns := node.appended_ns) > found.mtime_ns:
+            ctime_ns = max(found.ctime_ns, appended_ns)  # the masters lag by up to `TOUCH_INTERVAL_S`
+            atime_ns = appended_ns if node.atime_ns is None else node.atime_ns
+            return found._replace(atime_ns=atime_ns, mtime_ns=appended_ns, ctime_ns=ctime_ns)
+        if content is not None and (ctime_us := content.shown_ctime_us(status)) != status.ctime_us:
+            return found._replace(ctime_ns=ctime_us * 1000)
+        return found
+
+    def _shown(self, node: Node, status: FileStatus, version: Version) -> k.Attributes:
+        """Convert a status for a reply, and record that the kernel may have it."""
         node.kernel_version, node.replied_s = version, time.monotonic()
         node.inherited_gid = status.gid if status.mode & stat.S_ISGID and status.kind is Kind.DIRECTORY else None
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
-        found = attributes_of(dirty or status, node.shown_inode(status.inode) if node.salt else status.inode)
+        found = attributes_of(status, node.shown_inode(status.inode) if node.salt else status.inode, node.atime_ns)
         node.kernel_size.replied(found.size, node.replied_s)
         if self._has_owner_map:
-            uid, gid = self.owners.shown(dirty or status)
-            found = found._replace(uid=uid, gid=gid)
-        if dirty is not None:
-            found = found._replace(link_count=status.link_count)
-        elif isinstance(status, GrowingStatus) and (appended_ns := node.appended_ns) > found.mtime_ns:
-            ctime_ns = max(found.ctime_ns, appended_ns)  # the masters lag by up to `TOUCH_INTERVAL_S`
-            found = found._replace(atime_ns=appended_ns, mtime_ns=appended_ns, ctime_ns=ctime_ns)
-        elif content is not None and (ctime_us := content.shown_ctime_us(status)) != status.ctime_us:
-            found = found._replace(ctime_ns=ctime_us * 1000)
-        return found if node.atime_ns is None else found._replace(atime_ns=node.atime_ns)
+            uid, gid = self.owners.shown(status)
+            return found._replace(uid=uid, gid=gid)
+        return found
 
     def entry(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> bytes:
         """Return the reply for an entry whose status was requested at `asked_s`, and count the kernel's reference."""
@@ -130,6 +138,10 @@ class Names:
 
     def attributes_reply(self, node: Node) -> bytes:
         """Return the reply to GETATTR or SETATTR."""
+        content = self._contents.get(node)
+        if content is not None and self._has_attributes(node) and (dirty := content.dirty_status()) is not None:
+            found = self._shown(node, dirty, DIRTY_VERSION)
+            return k.attributes(found, self._valid_s(dirty, NEVER, node))
         status, asked_s = self._committed_status(node, is_fresh=node.kernel_size.is_refreshing(time.monotonic()))
         reply = k.attributes(self.attributes(node, status), self._valid_s(status, asked_s, node))
         self._note_attributes(node, asked_s)
@@ -188,8 +200,6 @@ class Names:
     def _committed_status(self, node: Node, *, is_fresh: bool = False) -> tuple[FileStatus, float]:
         """Return the committed status of a node and when it was requested. `is_fresh` bypasses the cache."""
         content = self._contents.get(node)
-        if content is not None and self._has_attributes(node) and content.is_dirty:
-            return content.status, NEVER
         cached = None if is_fresh else self._nodes.cached(node)
         if cached is not None and not isinstance(cached[0], GrowingStatus):
             if content is not None and content.is_dirty:
@@ -397,7 +407,7 @@ class Names:
 
     def _commit(self, node: Node | None) -> None:
         content = None if node is None else self._contents.get(node)
-        if content is not None and content.has_dirty_data:
+        if content is not None and (content.has_dirty_data or (content.is_new and content.is_dirty)):
             content.commit()
 
     def _changed(self, node: Node, status: FileStatus, asked_s: float) -> None:

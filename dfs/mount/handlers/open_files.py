@@ -294,7 +294,7 @@ class OpenFiles:
             if node.kernel_version == NO_VERSION or version not in (NO_VERSION, node.kernel_version):
                 self._stop_caching(node)  # the kernel must fetch the size before it reads
             content.may_have_capability = created is None
-            content.is_created = created is not None and not is_read_only
+            content.creator = None if created is None or is_read_only else header.pid
             if open_flags & k.OPEN_KILL_SUIDGID:
                 self.drop_privileges(header, node)
             if flags & os.O_TRUNC:
@@ -509,10 +509,12 @@ class OpenFiles:
             return ()
         is_first, file.is_emptied = file.is_emptied, False
         is_only_emptied = is_first and not file.content.has_dirty_data and not file.content.is_stale
-        names = dict.fromkeys((file.node.name, *(name for _, name in file.node.aliases)))
-        file.is_flush_deferred = is_only_emptied and any(has_descriptor(header.pid, name) for name in names)
-        file.content.end_append(header.pid)
-        if not file.is_flush_deferred:  # otherwise RELEASE commits
+        file.is_flush_deferred = is_only_emptied and any(
+            has_descriptor(header.pid, name) for name in {file.node.name, *(name for _, name in file.node.aliases)}
+        )
+        if file.is_flush_deferred:  # RELEASE commits
+            file.content.end_append(header.pid)
+        else:
             file.commit(header)
         if not self._is_append_only:  # such a key cannot set attributes
             self._metadata.closed(file.content)
@@ -608,15 +610,15 @@ class OpenFiles:
 
     # --- attributes -----------------------------------------------------------------------------------------
 
-    def set_attributes(self, node: Node, new: NewAttributes) -> None:
-        """Change the attributes of any node, in order with its other changes."""
+    def set_attributes(self, node: Node, new: NewAttributes, thread: int | None = None) -> None:
+        """Change the attributes of any node, in order with its other changes. `thread` has sent a SETATTR."""
         if (content := self._contents.get(node)) is None:
             send_attributes(self._client, self._nodes, node, new)
         elif self._is_append_only:  # a queued change that the masters deny would fail the commit of the data
             content.commit()
             content.update(send_attributes(self._client, self._nodes, node, new), is_own=True)
         else:
-            content.set_attributes(new)
+            content.set_attributes(new, thread)
 
     def set_object_metadata(self, node: Node, value: bytes | None, flags: int = 0) -> None:
         """Set the portable S3 metadata of a node, or remove it if `value` is None."""

@@ -90,6 +90,10 @@ class _Operation:
         return call.slots
 
 
+class _PerThread(threading.local):
+    operation: _Operation | None = None  # the innermost one
+
+
 def _signature(message: m.Message) -> tuple[object, ...]:
     """Return what identifies a call within one operation.
 
@@ -115,7 +119,7 @@ class CallJournal(Interceptor):
     def __init__(self, records: Records, found: list[Record], queue_end: int = 0) -> None:
         """`found`: the records of earlier daemons, oldest first. A call from `queue_end` on was never deferred."""
         self._records = records
-        self._local = threading.local()
+        self._local = _PerThread()
         self._pending: defaultdict[int, list[_Call]] = defaultdict(list)
         self._begun = {record.key: record for record in found if record.kind == BEGUN}
         replies = {record.key: record for record in found if record.kind == REPLY}
@@ -140,10 +144,6 @@ class CallJournal(Interceptor):
         """The operations that an earlier daemon left unfinished."""
         return {*self._pending, *self._begun}
 
-    @property
-    def _current(self) -> _Operation | None:
-        return getattr(self._local, "operation", None)
-
     def recording(self, key: int, *, is_resent: bool = False, is_retained: bool = False) -> AbstractContextManager[int]:
         """Record this thread's calls for the operation `key` until the block ends.
 
@@ -156,7 +156,7 @@ class CallJournal(Interceptor):
     def unrecorded(self) -> Iterator[None]:
         """Do not record this thread's calls in the block. For idempotent calls that a successor derives from the state
         of a file: it might skip one, and then mistake its record for that of a later call."""
-        operation, self._local.operation = self._current, None
+        operation, self._local.operation = self._local.operation, None
         try:
             yield
         finally:
@@ -167,7 +167,7 @@ class CallJournal(Interceptor):
         if self._pending and (pending := self._pending.pop(operation.key, None)):
             operation.pending = pending
             operation.slots = [slot for call in pending for slot in call.slots]
-        outer, self._local.operation = self._current, operation
+        outer, self._local.operation = self._local.operation, operation
         return outer
 
     def count_attempt(self, operation: _Operation) -> int:
@@ -183,7 +183,7 @@ class CallJournal(Interceptor):
         is_unanswered, self._local.operation = has_failed and self.is_unanswered, outer
         if operation.is_retained or (operation.key & COMMIT and is_unanswered):
             self._pending[operation.key] = operation.sent + operation.pending
-        else:
+        elif operation.slots:
             self._records.drop(reversed(operation.slots))  # replies first: a call without one is merely resent
 
     @property
@@ -192,7 +192,7 @@ class CallJournal(Interceptor):
 
         That includes a recorded call that its replay has not reached, unless the masters refused an earlier step.
         """
-        if (operation := self._current) is None:
+        if (operation := self._local.operation) is None:
             return False
         is_refused = bool(operation.sent) and isinstance(operation.sent[-1].reply, m.ErrorReply)
         return any(call.reply is None for call in operation.sent) or (bool(operation.pending) and not is_refused)
@@ -200,14 +200,14 @@ class CallJournal(Interceptor):
     @property
     def last_status(self) -> FileStatus | None:
         """The status in the last reply of the current operation that has one."""
-        replies = [] if (operation := self._current) is None else [call.reply for call in operation.sent]
+        replies = [] if (operation := self._local.operation) is None else [call.reply for call in operation.sent]
         return next((reply.status for reply in reversed(replies) if isinstance(reply, m.StatReply)), None)
 
     @property
     def pending(self) -> list[m.Message]:
         """The recorded calls of the current operation that were not replayed yet."""
-        operation = self._current
-        return [] if operation is None else [call.message for call in operation.pending]
+        operation = self._local.operation
+        return [call.message for call in operation.pending] if operation is not None and operation.pending else []
 
     def has_recorded(self, message: m.Message) -> bool:
         """Return whether a call repeats a recorded one of the current operation."""
@@ -215,21 +215,22 @@ class CallJournal(Interceptor):
 
     def record_deferred(self, message: m.Message, reply: m.Message, index: int) -> None:
         """Record a call that was answered locally. It counts once the write-back queue has the change `index`."""
-        if (operation := self._current) is not None:
+        if (operation := self._local.operation) is not None:
             body = _encode(((message.type_code, message), (reply.type_code, reply)))
             operation.add(message, self._records.put(DEFERRED, operation.key, index, body)).reply = reply
 
     def take_deferred(self, message: m.Message) -> m.Message | None:
         """Return the recorded reply if a call repeats one that was answered locally, and so has no call ID."""
         sent = next((sent for sent in self.pending if _signature(sent) == _signature(message)), None)
-        if self._current is None or not isinstance(sent, m.Mutation) or sent.call.sequence:
+        if self._local.operation is None or not isinstance(sent, m.Mutation) or sent.call.sequence:
             return None
-        return call.reply if (call := self._current.take(message)) else None
+        return call.reply if (call := self._local.operation.take(message)) else None
 
     def forget(self, keys: Iterable[int]) -> None:
         """Drop the records of operations that will not be replayed."""
         for key in keys:
-            self._records.drop(slot for call in self._pending.pop(key, ()) for slot in call.slots)
+            for call in self._pending.pop(key, ()):
+                self._records.drop(call.slots)
             if (begun := self._begun.pop(key, None)) is not None:
                 self._records.drop([begun.slot])
 
@@ -237,9 +238,9 @@ class CallJournal(Interceptor):
         """Return a version of `send` that records new calls and replays recorded ones."""
 
         def journaled(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
-            if (operation := self._current) is None:
+            if (operation := self._local.operation) is None:
                 return send(message, deadline)
-            while (call := operation.take(message)) is not None:
+            while operation.pending and (call := operation.take(message)) is not None:
                 is_resent = call.reply is None
                 if is_resent:
                     log.info("mount_call_again", call=type(message).__name__)

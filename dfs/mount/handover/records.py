@@ -117,9 +117,9 @@ class Records:
                     self._spare_size -= self._spare.pop(slot, 0)
             else:
                 slot = self._end
-                if slot + _size_of(size_class) > MEMORY_SIZE:
+                if (end := slot + _size_of(size_class)) > MEMORY_SIZE:
                     raise MemoryError("the mount's handover state is full")
-                self._end += _size_of(size_class)
+                self._end = end
                 self._map[slot + 1] = size_class  # before any later slot is used
         if length:
             start = slot + _BODY_AT

@@ -66,7 +66,8 @@ class _Target(NamedTuple):
 
 def _first_call(changes: DirtyRanges, rules: Rules) -> list[Part]:
     """Return the parts at the start of a completely rewritten file that fit in one call."""
-    return next(plan_writes(changes.parts(0, changes.size), rules), Write([], [])).parts
+    parts = list(changes.parts(0, changes.size))
+    return parts if len(parts) <= 1 else next(plan_writes(parts, rules)).parts
 
 
 class Committer:

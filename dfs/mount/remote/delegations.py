@@ -429,8 +429,11 @@ class DelegatingHolder:
         """
         if (change := current_change.get()) is None:
             return b""
-        in_use = [held for held in tuple(self._delegations.values()) if held.is_in_use]
-        delegated = next((held.note for held in in_use if held.scope.overlaps(change)), None)
+        delegated = None
+        for held in tuple(self._delegations.values()):
+            if held.is_in_use and held.scope.overlaps(change):
+                delegated = held.note
+                break
         ordinary, is_lost = self._ordinary.token(change)  # second, because a return moves locks there
         if delegated is None or is_lost:
             return ordinary

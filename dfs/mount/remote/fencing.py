@@ -10,10 +10,12 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from dfs.client.calls.locks import HolderListener, LockHolder, OwnerKey, owner_key
 from dfs.ids import ID_SIZE
@@ -29,9 +31,10 @@ _NO_HOLDER: Final = bytes(ID_SIZE)  # a token that the masters never accept
 
 def session_of(pid: int) -> int:
     """Return the session ID of a process or thread. It is 0 if the session leader is outside the PID namespace."""
-    with suppress(OSError):
+    try:
         return os.getsid(pid) if pid else UNKNOWN
-    return UNKNOWN
+    except OSError:
+        return UNKNOWN
 
 
 def key_of(lock: FileLock) -> LockKey:
@@ -54,6 +57,9 @@ class Sessions:
     def ids(self) -> tuple[int, ...]:
         return tuple(self._ids)
 
+    def __contains__(self, session: int) -> bool:
+        return session in self._ids
+
     def add(self, session: int) -> None:
         if session not in self._ids:
             self._ids.add(session if len(self._ids) < SESSIONS_MAX else UNKNOWN)
@@ -66,7 +72,7 @@ class Sessions:
         return UNKNOWN in self._ids or UNKNOWN in other._ids or not self._ids.isdisjoint(other._ids)
 
 
-class Scope(NamedTuple):
+class Scope(msgspec.Struct, frozen=True):
     """A file, if any, and the sessions that have locked or changed it."""
 
     inode: int | None

@@ -16,7 +16,7 @@ from dfs.net import messages as m
 from dfs.net.parts import KEPT_EXTENTS_MAX, KEPT_NUMBER, NewExtent
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.counting import CountedMachine
-from tests.support.mount.machine import Machine
+from tests.support.mount.machine import HEADER, Machine
 from tests.support.mount.requests import setattr_
 
 GAP = 70_000  # too large for ranges to be merged
@@ -108,17 +108,59 @@ def test_a_commit_uses_chunk_servers_when_the_masters_refuse_inline_data(
     assert here.client.read_file("/refused")[1] == b"Small"
 
 
-@pytest.mark.parametrize(("uid", "sent"), [(0, {}), (7, {"SetAttributes": 1})])
-def test_only_a_redundant_chown_of_a_new_file_waits_for_its_data(
-    here: CountedMachine, uid: int, sent: dict[str, int]
-) -> None:
-    node, handle = here.create(f"journal-{uid}")
+@pytest.mark.parametrize(
+    ("change", "stored", "waits"),
+    [
+        pytest.param(setattr_(k.SET_UID, uid=0), (0, 0o644), True, id="same-owner"),
+        pytest.param(setattr_(k.SET_MODE, mode=0o644), (0, 0o644), True, id="same-mode"),
+        pytest.param(setattr_(k.SET_MODE, mode=0o755), (0, 0o755), True, id="more-permissions"),
+        pytest.param(setattr_(k.SET_MTIME, mtime_s=1), (0, 0o644), True, id="time"),
+        pytest.param(setattr_(k.SET_UID, uid=7), (7, 0o644), False, id="another-owner"),
+        pytest.param(setattr_(k.SET_MODE, mode=0o740), (0, 0o740), False, id="fewer-permissions"),
+        pytest.param(setattr_(k.SET_MODE, mode=0o4644), (0, 0o4644), False, id="setuid"),
+    ],
+)
+def test_attributes_of_a_new_file_travel_with_its_data_unless_they_restrict_access(
+    here, request, change, stored, waits
+):
+    node, handle = here.create(name := request.node.callspec.id)
+    sent = {} if waits else {"SetAttributes": 1}
     here.calls.clear()
-    here.ask(setattr_(k.SET_UID, uid=uid), node)
+    here.ask(change, node)
     assert here.calls == sent
     here.write(handle, b"data")
     here.close(handle)
     assert here.calls == {**sent, "CommitFile": 1}
+    status = here.client.stat(f"/{name}")
+    assert (status.uid, status.mode & 0o7777) == stored
+
+
+@pytest.mark.parametrize("event", ["another-thread", "second-open", "fsync", "link"])
+def test_only_the_creator_of_an_unpublished_file_can_delay_its_mode(here, event):
+    node, handle = here.create(event)
+    caller = HEADER._replace(node=node, pid=HEADER.pid + (event == "another-thread"))
+    if event == "second-open":
+        here.close(here.open(node))
+    elif event == "fsync":
+        here.ask(k.Fsync(handle))
+    here.filesystem.handlers[k.SetAttributes](caller, setattr_(k.SET_MODE, mode=0o755))
+    if event == "link":
+        here.ask(k.Link(node, "second-name"))
+    assert here.client.stat(f"/{event}").mode & 0o777 == 0o755
+    here.close(handle)
+
+
+def test_a_reader_builds_nothing_that_only_changes_need(here, monkeypatch):
+    node = here.put("only-read", b"data")
+    for name in "data.content.Commit", "data.layers.AppendBuffer", "handover.state.FileJournal":
+        monkeypatch.setattr(f"dfs.mount.{name}", None)
+    handles = [here.open(node, os.O_RDONLY) for _ in range(2)]
+    here.client.chmod("/only-read", 0o600)
+    here.filesystem._nodes.changed_remotely(here.filesystem._nodes[node].inode)
+    here.ask(k.GetAttributes(0, 0), node)
+    for handle in handles:
+        assert here.ask(k.Read(handle, 0, 10)) == b"data"
+        here.close(handle)
 
 
 def test_a_lock_holder_reads_remote_changes_although_another_process_writes_during_the_revalidation(
