@@ -101,8 +101,9 @@ def run(given: argparse.Namespace, console: Console) -> None:
     if given.page is not None:
         report = msgspec.structs.replace(report, memory_per_file=memory_per_file(plan.sizes.master_files))
         report.save(given.json)
-        page.write(report, given.page)
     table.show(report, console)
+    if given.page is not None:
+        page.write(report, given.page)
 
 
 def main() -> None:
@@ -119,7 +120,7 @@ def main() -> None:
     console = Console()
     try:
         run(given, console if console.is_terminal else Console(width=PLAIN_WIDTH))
-    except (Failure, DfsError, OSError) as error:
+    except (Failure, DfsError, OSError, ValueError) as error:
         sys.exit(f"FAILED: {error}")
     print(f"results saved to {given.json}")
 

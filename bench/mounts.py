@@ -38,7 +38,7 @@ PRESETS: Final = {
     "tiny": TINY,
 }
 MODES: Final = {"default": DFS, "async": RELAXED, "moosefs": PEER}
-LINKS: Final = {"loopback": 0.0, "delayed": 0.0005}  # round-trip times in seconds
+LINKS: Final = {"delayed": 0.0005, "loopback": 0.0}  # round-trip times in seconds; the first is the headline
 
 
 def parsed(arguments: Sequence[str]) -> argparse.Namespace:
@@ -152,9 +152,9 @@ def main(arguments: Sequence[str]) -> None:
             print(f"results saved to {given.json}", file=sys.stderr)
         elif not (report := Report.load(given.load)).round_trips_s:
             sys.exit(f"FAILED: {given.load} has the results of another benchmark")
+        print(*mount_section.results(report), mount_section.summary_table(report), sep="\n\n", end="\n\n")
+        print(machine_line(report.machine), mount_section.python_build(report), *noise_lines(report), sep="\n")
         if given.page is not None:
             mount_section.write(report, given.page)
     except (Failure, DfsError, OSError, ValueError) as error:
         sys.exit(f"FAILED: {error}")
-    print(*mount_section.results(report), mount_section.summary_table(report), sep="\n\n", end="\n\n")
-    print(machine_line(report.machine), mount_section.python_build(report), *noise_lines(report), sep="\n")

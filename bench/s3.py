@@ -52,13 +52,14 @@ def parsed(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, help="number of rounds")
     parser.add_argument("--seconds", type=float, help="duration of each measurement")
     parser.add_argument("--only", nargs="+", choices=PARTS, help="objects of 4 KiB, 1 MiB or 128 MiB, or listings")
+    parser.add_argument("--remote", action="store_true", help="read all replicas over TCP, as on another machine")
     parser.add_argument(
         "--json", type=Path, metavar="FILE", default=Path("build/bench-s3.json"), help="where to save the results"
     )
     parser.add_argument("--page", type=Path, metavar="FILE", help="replace the S3 section of this performance page")
     given = parser.parse_args(arguments)
-    if given.page is not None and given.only is not None:
-        parser.error("--page cannot be combined with --only")
+    if given.page is not None and (given.only is not None or given.remote):
+        parser.error("--page cannot be combined with --only or --remote")
     if given.page is not None and not given.page.is_file():
         parser.error(f"{given.page} is not a file")
     if given.rounds is not None and given.rounds < 1:
@@ -68,10 +69,11 @@ def parsed(arguments: Sequence[str]) -> argparse.Namespace:
     return given
 
 
-def measure(peers: Sequence[S3Server], sizes: Sizes, parts: Collection[str]) -> Report:
+def measure(peers: Sequence[S3Server], sizes: Sizes, parts: Collection[str], *, is_remote: bool) -> Report:
     stored = sizes.rounds * ((sizes.concurrency + 1) * sizes.large + 2 * STORED_MAX)
     parent, network = directory_with_space(GIB + REPLICAS * stored), Network()
-    with cluster_in(parent, network, fsync="yes") as cluster, gateway_of(cluster) as gateway:
+    local_reads = "no" if is_remote else "yes"
+    with cluster_in(parent, network, fsync="yes", local_reads=local_reads) as cluster, gateway_of(cluster) as gateway:
         site = Site(cluster, cluster.folder, None, sizes, network)
         figures, calibrations = run_group("s3", partial(s3_requests, [gateway, *peers], parts), site)
     when = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
@@ -112,10 +114,10 @@ def main(arguments: Sequence[str]) -> None:
         peers = [] if given.peers is None else read_peers(given.peers)
         if given.page is not None and (unexplained := [peer.name for peer in peers if not peer.note]):
             raise Failure(f"--page needs a note with the durability settings of {', '.join(unexplained)}")
-        report = measure(peers, sizes, given.only or PARTS)
+        report = measure(peers, sizes, given.only or PARTS, is_remote=given.remote)
         report.save(given.json)
+        print(s3_section.results_table(report), *noise_lines(report), f"results saved to {given.json}", sep="\n")
         if given.page is not None:
             s3_section.write(report, given.page)
-    except (Failure, DfsError, OSError) as error:
+    except (Failure, DfsError, OSError, ValueError) as error:
         sys.exit(f"FAILED: {error}")
-    print(s3_section.results_table(report), *noise_lines(report), f"results saved to {given.json}", sep="\n")

@@ -33,6 +33,7 @@ def write(report: Report, path: Path) -> None:
     """Replace or insert the section, and write the chart as an SVG file with the same stem."""
     if {figure.key.subject for figure in report.figures} != {*MODES, PEER}:
         raise ValueError("the page requires results for all modes")
+    report.require_quiet()
     before, _, after = split(path.read_text(encoding="utf-8"))
     chart = path.with_suffix(".svg")
     draw(report, chart)
@@ -111,8 +112,6 @@ def results(report: Report) -> list[str]:
             if subject != PEER:
                 columns.append(["Ratio", *(ratio_cell(_ratios(report, link, job, subject)) for job in labels)])
         measured = f"The measured round trip from a mount to a master is {round_trip_s * 1000:.2f} ms."
-        if noise := next((figure.noisy for figure in report.figures if figure.group == link and figure.noisy), ""):
-            measured += f" The run failed the benchmark's noise check, so the ratios are only estimates: {noise}."
         blocks += [f"### {link.capitalize()} network", paragraph(measured), _table_of(columns)]
     return blocks
 
@@ -168,6 +167,7 @@ def _labels(report: Report) -> dict[str, str]:
     large = f"{sizes['large'] // MIB:,} MiB"
     labels = {
         everyday.UNTAR: f"`tar x`, {sizes['sources']:,} source files",
+        everyday.RSYNC: "`rsync -a` of the same tree",
         everyday.READ_TREE: "Read the tree (`diff -r`)",
         everyday.READ_AGAIN: "Read the tree again",
         everyday.REMOVE: "`rm -r` of the tree",

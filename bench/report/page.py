@@ -89,6 +89,7 @@ def results(report: Report, rows: Sequence[Row]) -> list[Result]:
 
 def write(report: Report, path: Path) -> None:
     """Write the page. An existing page keeps its Mount and S3 sections and its hand-written sections."""
+    report.require_quiet()
     old = path.read_text(encoding="utf-8") if path.exists() else ""
     _, marker, sections = old.partition(S3_SECTION if S3_SECTION in old else HAND_WRITTEN)
     kept = f"\n{marker}{sections}" if marker else ""

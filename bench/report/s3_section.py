@@ -18,6 +18,7 @@ GATEWAY_OPTIONS: Final = ("--no-request-log",)  # MinIO and SeaweedFS log no req
 
 def write(report: Report, path: Path) -> None:
     """Replace or insert the section, which ends where the hand-written part of the page begins."""
+    report.require_quiet()
     generated, marker, hand_written = path.read_text(encoding="utf-8").partition(HAND_WRITTEN)
     before = generated.partition(S3_SECTION)[0].rstrip("\n")
     after = f"\n{marker}{hand_written}" if marker else ""

@@ -7,6 +7,7 @@ from pathlib import Path
 from xml.etree import ElementTree as ET
 
 import pytest
+from msgspec.structs import replace
 
 from bench.harness.aims import RELAXED
 from bench.harness.figures import Figure, Key, Machine, Report
@@ -75,6 +76,14 @@ def test_regeneration_keeps_the_other_sections_of_the_real_page(tmp_path: Path) 
     for _ in range(2):
         page.write(report(OWN), path)
         assert path.read_text(encoding="utf-8") == f"{page.page(report(OWN), mount)}\n{kept}"
+
+
+@pytest.mark.parametrize("write", [page.write, mount_section.write, s3_section.write])
+def test_a_noisy_run_is_not_published(tmp_path, write):
+    (path := tmp_path / "page.md").write_text("old", encoding="utf-8")
+    with pytest.raises(ValueError, match=r"too noisy \(delayed: a busy disk\)"):
+        write(report(OWN, replace(ASYNC, noisy="a busy disk"), PEER), path)
+    assert [file.read_text(encoding="utf-8") for file in tmp_path.glob("page.*")] == ["old"]
 
 
 def test_invalid_report_leaves_the_page_unchanged(tmp_path: Path) -> None:

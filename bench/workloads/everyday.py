@@ -33,6 +33,7 @@ from dfs.testing.cluster import ClusterUnderTest
 UNTAR: Final = f"{MOUNTED}tar x"
 READ_TREE: Final = f"{MOUNTED}diff -r"
 READ_AGAIN: Final = f"{MOUNTED}diff -r again"
+RSYNC: Final = f"{MOUNTED}rsync -a"
 CLONE: Final = f"{MOUNTED}git clone"
 STATUS: Final = f"{MOUNTED}git status"
 REMOVE: Final = f"{MOUNTED}rm -r"
@@ -101,6 +102,11 @@ def remove_tree(inputs: Inputs, work: Path, meter: Meter) -> None:
         _run(work, "rm", "-r", "tree")
 
 
+def rsync(inputs: Inputs, work: Path, meter: Meter) -> None:
+    with meter.timing(inputs.sizes.sources):
+        _run(work, "rsync", "-a", f"{inputs.directory / 'tree'}/", "copy")
+
+
 def clone(inputs: Inputs, work: Path, meter: Meter) -> None:
     # A file:// URL uses the pack protocol, like a clone over the network; a plain path would copy the objects.
     with meter.timing(inputs.sizes.sources):
@@ -155,6 +161,7 @@ JOBS: Final = (
     Job(READ_TREE, "files", read_tree, ("tar", "diff")),
     Job(READ_AGAIN, "files", read_again, ("tar", "diff")),
     Job(REMOVE, "files", remove_tree, ("tar",)),
+    Job(RSYNC, "files", rsync, ("rsync",)),
     Job(CLONE, "files", clone, ("git",)),
     Job(STATUS, "files", status, ("git",)),
     Job(WRITE_LARGE, "MiB", write_large),

@@ -24,6 +24,7 @@ _BY_WORKLOAD: Final = {job.workload: job for job in everyday.JOBS}
 JOBS: Final = {
     "untar": _BY_WORKLOAD[everyday.UNTAR],
     "rm": _BY_WORKLOAD[everyday.REMOVE],
+    "rsync": _BY_WORKLOAD[everyday.RSYNC],
     "clone": _BY_WORKLOAD[everyday.CLONE],
     "status": _BY_WORKLOAD[everyday.STATUS],
     "read": _BY_WORKLOAD[everyday.READ_TREE]._replace(run=everyday.read_again),  # an eviction would cache the metadata
@@ -36,7 +37,7 @@ JOBS: Final = {
 READS: Final = ("read", "reread", "read-large")
 # The jobs of a turn run on one mount without a pause, so that its caches do not expire while others are measured.
 # The tree is removed in a later turn, so that the job does not inherit the delegation under which it was extracted.
-TURNS: Final = (("untar",), ("clone", "status"), ("rm",), READS, ("write-large", "overwrite"), ("sqlite",))
+TURNS: Final = (("untar",), ("clone", "status"), ("rm",), ("rsync",), READS, ("write-large", "overwrite"), ("sqlite",))
 PREREQUISITES: Final = {"rm": "untar", "status": "clone", "reread": "read", "overwrite": "write-large"}
 STORED_BY: Final = {"read": "untar", "read-large": "write-large"}
 
