@@ -1,7 +1,9 @@
-"""The Raft entries and master calls of the benchmark's everyday jobs, with real programs on a real mount."""
+"""The Raft entries, master calls and Python calls of the everyday jobs, with real programs on a real mount."""
 
 from __future__ import annotations
 
+from collections import Counter
+from contextlib import contextmanager
 from dataclasses import replace
 from operator import gt
 from pathlib import Path
@@ -13,9 +15,11 @@ from bench.harness.aims import RELAXED_OPTIONS
 from bench.harness.figures import Cost
 from bench.harness.network import Network
 from bench.harness.rounds import TINY, Site
+from bench.harness.targets import sync_file
 from bench.workloads import everyday
 from bench.workloads.mount import dfs_mount, is_mountable
 from dfs.master.state.handlers.table import MUTATIONS
+from tests.support.call_counts import count_calls_of_daemons, deviation, read_calls
 from tests.support.mount.counting import lift_time_limits_of_daemons
 
 SIZES = replace(TINY, sources=50, overwrites=50, commits=30)
@@ -28,6 +32,7 @@ DEFAULT = {
     everyday.READ_TREE: (0, 1),
     everyday.READ_AGAIN: (0, 1),
     everyday.REMOVE: (1, 0),
+    everyday.RSYNC: (5, 1),
     everyday.CLONE: (4, 2),  # with so few files, half of the work is in .git
     everyday.WRITE_LARGE: (0, 0),
     everyday.OVERWRITE: (1, 0),
@@ -35,8 +40,36 @@ DEFAULT = {
 }
 RELAXED = DEFAULT | {everyday.READ_TREE: (0, 0), everyday.READ_AGAIN: (0, 0)}
 # With write-back, the mutations of the whole job. No timer sends a batch here.
-WRITTEN_BACK = {everyday.UNTAR: 3, everyday.REMOVE: 2, everyday.CLONE: 15}
+WRITTEN_BACK = {everyday.UNTAR: 3, everyday.REMOVE: 2, everyday.RSYNC: 3, everyday.CLONE: 15}
+# Python calls per operation in the mount, by default and with write-back. The other threads follow timers.
+THREADS = ("dfs-mount", "dfs-mount-write-back")
+PYTHON_CALLS = {
+    everyday.UNTAR: (885, 945),
+    everyday.READ_TREE: (207, 217),
+    everyday.READ_AGAIN: (190, 123),
+    everyday.REMOVE: (150, 192),
+    everyday.RSYNC: (1325, 1460),
+    everyday.OVERWRITE: (291, 318),
+    everyday.SQLITE: (3100, 3350),
+}
 MODES = ("default", "defaults", DEFAULT, {}), ("relaxed", RELAXED_OPTIONS, RELAXED, WRITTEN_BACK)
+
+
+class CountingMeter(everyday.Meter):
+    """Also counts the Python calls of the mount's daemon, whose counters are in `directory`."""
+
+    def __init__(self, work, cluster, directory):
+        super().__init__(work, cluster)
+        self._directory = directory
+
+    @contextmanager
+    def timing(self, operations):
+        with super().timing(operations):
+            before = read_calls(self._directory)
+            yield
+            sync_file(self._work)
+            calls = read_calls(self._directory) - before
+        self.calls, self.operations = Counter({key: calls[key] for key in calls if key[0] in THREADS}), operations
 
 
 def mutations(cost: Cost) -> float:
@@ -54,12 +87,15 @@ def excessive_costs(inputs, work, cluster, limits, totals):
     work.mkdir()
     found = {}
     for job in (job for job in everyday.runnable_jobs() if job.workload in limits):
-        meter = everyday.Meter(work, cluster)
+        meter = CountingMeter(work, cluster, work.parents[1])
         job.run(inputs, work, meter)
         if any(map(gt, round_trips(meter.cost), limits[job.workload])):
             found[job.workload] = meter.cost
         if job.workload in totals and round(mutations(meter.cost) * SIZES.sources) > totals[job.workload]:
             found[job.workload] = meter.cost
+        expected = PYTHON_CALLS.get(job.workload)
+        if expected and (text := deviation("the mount", meter.calls, meter.operations, expected[bool(totals)])):
+            found[job.workload] = text
         if job.workload == everyday.OVERWRITE:
             assert meter.cost.calls["WriteRange"] >= 1, "the masters' metrics miss requests"
     return found
@@ -73,6 +109,8 @@ def test_everyday_jobs_stay_within_their_round_trips(tmp_path: Path, monkeypatch
     inputs = everyday.prepare(tmp_path / "inputs", SIZES)
     with cluster_in(tmp_path, Network(), **SETTINGS) as cluster:
         site = Site(cluster, tmp_path, None, SIZES, Network())
+        count_calls_of_daemons(tmp_path)
         for name, options, *limits in MODES:
             with dfs_mount(site, tmp_path / name, options):
-                assert not excessive_costs(inputs, tmp_path / name / "work", cluster, *limits), name
+                found = excessive_costs(inputs, tmp_path / name / "work", cluster, *limits)
+                assert not found, "\n".join(f"{name}, {job}: {cost}" for job, cost in found.items())

@@ -1,0 +1,100 @@
+"""The Python calls of one request in the leader and in the gateway, and the modules of `dfs ls`, do not drift.
+
+bench/tests/test_job_costs.py has those of the mount. If a change needs more, raise the figure and explain why.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+from dfs.testing.cluster import ClusterUnderTest
+from tests.support.call_counts import count_calls_of_daemons, deviation, read_calls
+from tests.support.frontends.s3 import new_credentials, running_gateway
+
+pytestmark = pytest.mark.long
+
+REPETITIONS = 20
+SETTINGS = {"fsync": "no", "election_timeout_min": "2 s", "election_timeout_max": "3 s"}
+LEADER = {
+    "make_directory": (458, lambda client, n: client.make_directory(f"/jobs/d{n}")),
+    "put": (492, lambda client, n: client.put(b"small", f"/jobs/f{n}")),
+    "stat": (84, lambda client, n: client.stat(f"/jobs/f{n}")),
+    "read_file": (130, lambda client, n: client.read_file(f"/jobs/f{n}")),
+    "chmod": (378, lambda client, n: client.chmod(f"/jobs/f{n}", 0o600)),
+    "list": (135, lambda client, _: list(client.list("/jobs"))),
+    "rename": (404, lambda client, n: client.rename(f"/jobs/f{n}", f"/jobs/g{n}")),
+    "delete": (391, lambda client, n: client.delete(f"/jobs/g{n}")),
+}
+GATEWAY = {
+    "PUT 4 KiB": (437, lambda s3, n: s3.put_object(Bucket="bucket", Key=f"small/{n}", Body=bytes(4096))),
+    "GET 4 KiB": (289, lambda s3, n: s3.get_object(Bucket="bucket", Key=f"small/{n}")["Body"].read()),
+    "HEAD": (254, lambda s3, n: s3.head_object(Bucket="bucket", Key=f"small/{n}")),
+    "LIST": (405, lambda s3, _: s3.list_objects_v2(Bucket="bucket", Prefix="small/")),
+    "GET 8 MiB": (792, lambda s3, _: s3.get_object(Bucket="bucket", Key="large")["Body"].read()),
+    "DELETE": (302, lambda s3, n: s3.delete_object(Bucket="bucket", Key=f"small/{n}")),
+}
+LS_MODULES_MAX = 95  # of dfs
+NOT_FOR_LS = (
+    *("dfs.client.filesystem", "dfs.client.transfers", "dfs.client.read", "dfs.client.write"),
+    *("asyncio", "ctypes", "difflib", "importlib.metadata", "rich", "ssl"),
+)
+
+
+@pytest.fixture(scope="module")
+def counts(tmp_path_factory):
+    count_calls_of_daemons(directory := tmp_path_factory.mktemp("counts"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(directory))
+        yield directory
+
+
+@pytest.fixture(scope="module")
+def cluster(counts, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("cluster")
+    with ClusterUnderTest(folder, chunk_servers=3, chunk_size=64 * 2**20, settings=SETTINGS) as running:
+        yield running
+
+
+def deviations(jobs, caller, read):
+    """Compare the cheapest run of each job with its figure. Timers and cold caches can only add calls."""
+    found = []
+    for name, (expected, run) in jobs.items():
+        before, runs = read(), []
+        for number in range(REPETITIONS):
+            run(caller, number)
+            runs.append((after := read()) - before)
+            before = after
+        found.append(deviation(name, min(runs, key=Counter.total), 1, expected))
+    return "".join(found)
+
+
+def test_leader(counts, cluster):
+    pid = cluster.local.pids()[cluster.leader()]
+    with cluster.client() as client:
+        client.make_directory("/jobs")
+        assert not (text := deviations(LEADER, client, lambda: read_calls(counts, [pid]))), text
+
+
+def test_gateway(counts, cluster):
+    others = {int(path.stem) for path in counts.glob("*.counts")}
+    with cluster.client() as client:
+        client.put(bytes(8 * 2**20), "/bucket/large", parents=True)
+        credentials = new_credentials(client, "counted")
+    with running_gateway(cluster) as gateway, gateway.boto3(credentials) as s3:
+        pids = {int(path.stem) for path in counts.glob("*.counts")} - others
+        assert not (text := deviations(GATEWAY, s3, lambda: read_calls(counts, pids))), text
+
+
+def test_ls_imports_only_what_it_uses(cluster):
+    code = "import atexit, sys; from dfs.cli.main import main; atexit.register(lambda: print(*sys.modules)); main()"
+    environ = {**os.environ, "PYTHONPATH": "", "DFS_SETTINGS": str(cluster.folder / "metadata.json")}
+    command = [sys.executable, "-P", "-c", code, "--config", str(cluster.config_path), "ls", "/"]
+    modules = subprocess.run(command, env=environ, capture_output=True, text=True, check=True).stdout.split()
+    assert "dfs.client.namespace" in modules
+    assert not [name for name in NOT_FOR_LS if name in modules]
+    assert len(own := [name for name in modules if name.partition(".")[0] == "dfs"]) <= LS_MODULES_MAX, own

@@ -1,0 +1,84 @@
+"""Counts the calls of Python functions in daemons, by thread and function. Unlike times, counts ignore a busy machine.
+
+Each process keeps its counters in a file `PID.counts`, which the test reads while the process runs. Line N of the file
+`PID.names` describes counter N.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import re
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+
+COUNTERS_MAX = 1 << 17
+SHOWN_MAX = 25
+UNCOUNTED = ("asyncio.", "selectors.")  # uvloop, which is optional, replaces most of these
+# The figures are those of Python 3.11; later versions inline comprehensions. Far fewer calls mean an outdated figure.
+LOWEST, HIGHEST = 0.75, 1.1
+
+
+def count_calls_of_daemons(directory: Path) -> None:
+    """Count in each process that loads the module `sitecustomize` of `directory`."""
+    with (directory / "sitecustomize.py").open("a", encoding="utf-8") as module:
+        module.write(f"\nfrom {__name__} import start\n\nstart({str(directory)!r})\n")
+
+
+def start(directory: str) -> None:
+    """Count the calls of this process and its forks. The resumption of a generator or coroutine is a call too."""
+
+    def begin() -> None:
+        path, indexes, lock = Path(directory, f"{os.getpid()}.counts"), {}, threading.Lock()
+        names = os.open(path.with_suffix(".names"), os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        with path.open("w+b") as file:
+            file.truncate(8 * COUNTERS_MAX)
+            counts = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
+
+        def begin_thread(*_):
+            thread, known = re.sub(r"[-_]\d+.*", "", threading.current_thread().name), {}
+
+            def count(frame, event, _):
+                if event != "call":
+                    return
+                if (index := known.get(code := frame.f_code)) is None:
+                    name = f"{thread}\t{frame.f_globals.get('__name__')}.{code.co_qualname}\n"
+                    with lock:
+                        if name not in indexes:
+                            indexes[name] = len(indexes)
+                            os.write(names, name.encode())
+                    index = known[code] = indexes[name]
+                counts[index] += 1
+
+            sys.setprofile(count)
+
+        threading.setprofile(begin_thread)
+        begin_thread()
+
+    os.register_at_fork(after_in_child=begin)
+    begin()
+
+
+def read_calls(directory: Path, pids: Iterable[int | str] = "*") -> Counter[tuple[str, str]]:
+    """Return the calls so far by thread name and function, of some processes or of all."""
+    calls = Counter[tuple[str, str]]()
+    for path in (path for pid in pids for path in directory.glob(f"{pid}.counts")):
+        lines = path.with_suffix(".names").read_text(encoding="utf-8").split("\n")[:-1]
+        with path.open("rb") as file:
+            counts = memoryview(file.read(8 * len(lines))).cast("Q")
+        for line, count in zip(lines, counts, strict=True):
+            thread, function = line.split("\t")
+            if not function.startswith(UNCOUNTED):
+                calls[thread, function] += count
+    return calls
+
+
+def deviation(job: str, calls: Counter[tuple[str, str]], operations: float, expected: int) -> str:
+    """Return "" if the calls per operation are about as expected, and otherwise the most frequent ones."""
+    if LOWEST * expected <= (actual := calls.total() / operations) <= HIGHEST * expected:
+        return ""
+    rows = (f"{count / operations:8.1f} {' '.join(key)}\n" for key, count in calls.most_common(SHOWN_MAX))
+    return f"{job}: {actual:.0f} Python calls instead of {expected}\n{''.join(rows)}"
