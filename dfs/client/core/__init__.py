@@ -25,10 +25,10 @@ from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
 
 if TYPE_CHECKING:
+    from dfs.client.core.transfers import Transfers
     from dfs.client.read.chunks import ReplicaReader
     from dfs.client.read.download import Download
     from dfs.client.rpc.leader_channel import LeaderChannel
-    from dfs.client.transfers import Transfers
     from dfs.client.write.upload import Upload
 
 PARALLEL = 4  # default number of chunks read concurrently
@@ -97,7 +97,7 @@ class Core(Caller):
         return self._transfers or self._load_transfers()
 
     def _load_transfers(self) -> Transfers:
-        from dfs.client.transfers import Transfers  # noqa: PLC0415
+        from dfs.client.core.transfers import Transfers  # noqa: PLC0415
 
         self._owner.check()
         with self._lock:
