@@ -66,7 +66,8 @@ class _ResponseTransport:
                 self._head = data
                 return
         if self._head:
-            self._transport.writelines((self._head, data))
+            # From Python 3.12 on, asyncio never removes an empty buffer, and its event loop spins.
+            self._transport.writelines((self._head, data) if data else (self._head,))
             self._head = b""
         else:
             self._transport.write(data)
@@ -163,6 +164,8 @@ class StrictProtocol(HttpToolsProtocol):
         """Return a sender for the body of the response that has just started, or None if the transport must send it."""
         cycle, transport = self._running, self.transport
         if cycle is None or not cycle.expected_content_length or self.scheme != "http" or transport.is_closing():
+            return None
+        if cycle.scope["method"] == "HEAD":
             return None
         cycle.transport.write(b"")  # the head
         if transport.is_closing() or transport.get_write_buffer_size():
