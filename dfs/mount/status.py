@@ -51,11 +51,10 @@ def with_mtime(new: NewAttributes, mtime_ns: int | None) -> NewAttributes:
     return replace(new, mtime_us=None, mtime_rest_ns=0) if mtime_ns is None else attributes.with_mtime(new, mtime_ns)
 
 
-def keeps_access(status: FileStatus, new: NewAttributes) -> bool:
-    """Return whether `new` leaves a file's owner as it is, and changes its mode only by adding permissions."""
-    mode = stat.S_IMODE(status.mode)
+def is_redundant(status: FileStatus, new: NewAttributes) -> bool:
+    """Return whether `new` sets only the owner and the mode that a file has."""
     is_same_owner = new.uid in (None, status.uid) and new.gid in (None, status.gid)
-    return is_same_owner and (new.mode is None or new.mode == mode | new.mode & 0o777)
+    return is_same_owner and new.mode in (None, stat.S_IMODE(status.mode)) and new.mtime_us is None
 
 
 def attributes_of(status: FileStatus, inode: int, atime_ns: int | None = None) -> Attributes:

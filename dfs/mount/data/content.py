@@ -41,7 +41,7 @@ from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
 from dfs.mount.remote.lost_versions import is_distant, lost_error
-from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, keeps_access, version_of
+from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_redundant, is_set_back, version_of
 from dfs.net.attributes import CAPABILITY
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
 
@@ -501,9 +501,9 @@ class Content:
     def _may_precede_data(self, new: NewAttributes, thread: int | None) -> bool:
         """Return whether a change of a clean file may wait for the data that its creator is about to write.
 
-        A change that takes access away must not wait: until the commit, other clients could still open the file.
+        rsync and SQLite set values that the file already has. Other clients must see any real change immediately.
         """
-        return thread == self.creator and self.is_new and keeps_access(self._layers.base, new)
+        return thread == self.creator and self.is_new and is_redundant(self._layers.base, new)
 
     def drop_capability(self, xattrs: Callable[[Node], dict[str, bytes]]) -> None:
         """Remove the file capabilities, if there are any. `xattrs` returns the extended attributes of a node."""

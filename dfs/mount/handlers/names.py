@@ -407,7 +407,7 @@ class Names:
 
     def _commit(self, node: Node | None) -> None:
         content = None if node is None else self._contents.get(node)
-        if content is not None and (content.has_dirty_data or (content.is_new and content.is_dirty)):
+        if content is not None and content.has_dirty_data:
             content.commit()
 
     def _changed(self, node: Node, status: FileStatus, asked_s: float) -> None:

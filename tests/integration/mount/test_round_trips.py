@@ -113,16 +113,14 @@ def test_a_commit_uses_chunk_servers_when_the_masters_refuse_inline_data(
     [
         pytest.param(setattr_(k.SET_UID, uid=0), (0, 0o644), True, id="same-owner"),
         pytest.param(setattr_(k.SET_MODE, mode=0o644), (0, 0o644), True, id="same-mode"),
-        pytest.param(setattr_(k.SET_MODE, mode=0o755), (0, 0o755), True, id="more-permissions"),
-        pytest.param(setattr_(k.SET_MTIME, mtime_s=1), (0, 0o644), True, id="time"),
+        pytest.param(setattr_(k.SET_MODE, mode=0o755), (0, 0o755), False, id="more-permissions"),
+        pytest.param(setattr_(k.SET_MTIME, mtime_s=1), (0, 0o644), False, id="time"),
         pytest.param(setattr_(k.SET_UID, uid=7), (7, 0o644), False, id="another-owner"),
         pytest.param(setattr_(k.SET_MODE, mode=0o740), (0, 0o740), False, id="fewer-permissions"),
         pytest.param(setattr_(k.SET_MODE, mode=0o4644), (0, 0o4644), False, id="setuid"),
     ],
 )
-def test_attributes_of_a_new_file_travel_with_its_data_unless_they_restrict_access(
-    here, request, change, stored, waits
-):
+def test_attributes_of_a_new_file_travel_with_its_data_if_they_change_nothing(here, request, change, stored, waits):
     node, handle = here.create(name := request.node.callspec.id)
     sent = {} if waits else {"SetAttributes": 1}
     here.calls.clear()
@@ -135,18 +133,17 @@ def test_attributes_of_a_new_file_travel_with_its_data_unless_they_restrict_acce
     assert (status.uid, status.mode & 0o7777) == stored
 
 
-@pytest.mark.parametrize("event", ["another-thread", "second-open", "fsync", "link"])
-def test_only_the_creator_of_an_unpublished_file_can_delay_its_mode(here, event):
+@pytest.mark.parametrize("event", ["another-thread", "second-open", "fsync"])
+def test_only_the_creator_of_an_uncommitted_file_can_delay_its_mode(here, event):
     node, handle = here.create(event)
     caller = HEADER._replace(node=node, pid=HEADER.pid + (event == "another-thread"))
     if event == "second-open":
         here.close(here.open(node))
     elif event == "fsync":
         here.ask(k.Fsync(handle))
-    here.filesystem.handlers[k.SetAttributes](caller, setattr_(k.SET_MODE, mode=0o755))
-    if event == "link":
-        here.ask(k.Link(node, "second-name"))
-    assert here.client.stat(f"/{event}").mode & 0o777 == 0o755
+    here.calls.clear()
+    here.filesystem.handlers[k.SetAttributes](caller, setattr_(k.SET_MODE, mode=0o644))
+    assert here.calls["SetAttributes"] == 1
     here.close(handle)
 
 
