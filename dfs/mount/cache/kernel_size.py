@@ -64,7 +64,8 @@ class KernelSize:
 
     def include(self, size: int) -> None:
         """Record a size that the kernel may adopt."""
-        self.low, self._pending_low, self.high = min(self.low, size), min(self._pending_low, size), max(self.high, size)
+        self.may_shrink_to(size)
+        self.high = max(self.high, size)
 
     def may_shrink_to(self, size: int) -> None:
         """Record a size that the kernel may adopt if it is smaller than its own, as after a short read."""

@@ -40,7 +40,7 @@ from dfs.mount.handover.state import APPENDED, Orphan, RecoveredFile
 from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
-from dfs.mount.remote.lost_versions import is_distant, lost_error
+from dfs.mount.remote.lost_versions import is_distant
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_redundant, is_set_back, version_of
 from dfs.net.attributes import CAPABILITY
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
@@ -247,8 +247,8 @@ class Content:
 
     def require_usable(self) -> None:
         """Raise `Conflict` if this content is stale."""
-        if self._commit is not None and self._commit.state is State.STALE:
-            raise lost_error(self.node.shown_path)
+        if self._commit is not None:
+            self._commit.require_usable()
 
     def resume_stale(self) -> None:
         """Become stale, for a handle that was so under the previous daemon."""
@@ -379,8 +379,7 @@ class Content:
         self._check_size(offset + len(data))
         if layers.appended.data:
             self.commit()
-        if self._services.failed or commit.state is not State.NORMAL:
-            self._make_room()
+        self._make_room()
         with self._lock:
             if commit.state is not State.NORMAL:
                 self.require_usable()
@@ -405,7 +404,7 @@ class Content:
         memory = self._services.memory
         if memory.is_full and self.has_failed:
             self.commit()
-        if memory.is_exhausted and self._services.failed:
+        if self._services.failed and memory.is_exhausted:
             log.error("mount_memory_exhausted", path=self.node.shown_path, failed_files=len(self._services.failed))
             raise DiskFull("the mount's memory is full of data that cannot be committed")
 
