@@ -222,7 +222,7 @@ class LockRequests:
         finally:
             if node is not None:
                 node.kernel_size.end_change(header.pid)
-            if node is not None and node.may_be_locked:
+            if node is not None and self._may_be_locked(node):
                 process = Owner(_inode_of(node), body[1], is_flock=False)
                 self._unlock(node, [process])
                 self._owners.flushed(body[0], process)
@@ -230,7 +230,7 @@ class LockRequests:
     def _release(self, header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
         """Release the `flock` and OFD locks of an open file, then close it."""
         node, handle = self._nodes.get(header.node), body[0]
-        if node is not None and not node.may_be_locked and handle not in self._owners:
+        if node is not None and not self._may_be_locked(node) and handle not in self._owners:
             return self._release_file(header, body)
         try:
             named = [] if node is None else [Owner(_inode_of(node), body[1], is_flock=True), *self._orphans(node)]
@@ -241,6 +241,10 @@ class LockRequests:
         if node is not None:
             self._deferred.release(_inode_of(node))
         return answer
+
+    def _may_be_locked(self, node: Node) -> bool:
+        """Return whether a close may have to release locks. Twins and nodes in snapshots can share their locks."""
+        return node.may_be_locked or node.is_in_snapshot or not self._nodes.is_regular
 
     def _orphans(self, node: Node) -> set[Owner]:
         """Return the owners that an earlier daemon left on a file, if its last handle is being released. Earlier
