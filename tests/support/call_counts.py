@@ -1,11 +1,12 @@
 """Counts the calls of Python functions in daemons, by thread and function. Unlike times, counts ignore a busy machine.
 
-Each process keeps its counters in a file `PID.counts`, which the test reads while the process runs. Line N of the file
-`PID.names` describes counter N.
+Each process keeps its counters in a file `PID.counts`, which the test reads while the process runs. Each line of the
+file `PID.names` describes one counter.
 """
 
 from __future__ import annotations
 
+import itertools
 import mmap
 import os
 import re
@@ -32,8 +33,9 @@ def start(directory: str) -> None:
     """Count the calls of this process and its forks. The resumption of a generator or coroutine is a call too."""
 
     def begin() -> None:
-        path, indexes, lock = Path(directory, f"{os.getpid()}.counts"), {}, threading.Lock()
-        names = os.open(path.with_suffix(".names"), os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        # No lock: a daemon thread that held it when the interpreter exits would block the main thread forever.
+        path, indexes, numbers = Path(directory, f"{os.getpid()}.counts"), {}, itertools.count()
+        names = os.open(path.with_suffix(".names"), os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND)
         with path.open("w+b") as file:
             file.truncate(8 * COUNTERS_MAX)
             counts = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
@@ -46,11 +48,9 @@ def start(directory: str) -> None:
                     return
                 if (index := known.get(code := frame.f_code)) is None:
                     name = f"{thread}\t{frame.f_globals.get('__name__')}.{code.co_qualname}\n"
-                    with lock:
-                        if name not in indexes:
-                            indexes[name] = len(indexes)
-                            os.write(names, name.encode())
-                    index = known[code] = indexes[name]
+                    index = known[code] = indexes.setdefault(name, new := next(numbers))
+                    if index == new:
+                        os.write(names, f"{index}\t{name}".encode())
                 counts[index] += 1
 
             sys.setprofile(count)
@@ -67,12 +67,11 @@ def read_calls(directory: Path, pids: Iterable[int | str] = "*") -> Counter[tupl
     calls = Counter[tuple[str, str]]()
     for path in (path for pid in pids for path in directory.glob(f"{pid}.counts")):
         lines = path.with_suffix(".names").read_text(encoding="utf-8").split("\n")[:-1]
-        with path.open("rb") as file:
-            counts = memoryview(file.read(8 * len(lines))).cast("Q")
-        for line, count in zip(lines, counts, strict=True):
-            thread, function = line.split("\t")
+        counts = memoryview(path.read_bytes()).cast("Q")
+        for line in lines:
+            index, thread, function = line.split("\t")
             if not function.startswith(UNCOUNTED):
-                calls[thread, function] += count
+                calls[thread, function] += counts[int(index)]
     return calls
 
 

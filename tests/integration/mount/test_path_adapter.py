@@ -18,7 +18,6 @@ from msgspec.structs import replace as with_fields
 from dfs.client import DfsClient
 from dfs.config import MIB
 from dfs.master.state.commands import ExpireTrash
-from dfs.mount.data.content import Content
 from dfs.mount.fuse import protocol as k
 from dfs.mount.legacy.path_adapter import HIDDEN_PREFIX
 from dfs.net import messages as m
@@ -218,7 +217,7 @@ def test_a_deleted_file_that_an_earlier_release_held_in_memory_is_taken_over(
     other.delete("/f")
     first.write(handle, b"dirty")
     (content,) = first.filesystem._contents.values()
-    state = with_fields(Content._state(content), is_deleted=True, located=located)
+    state = with_fields(content._commit.record(), is_deleted=True, located=located)
     monkeypatch.setattr(content._layers.journal, "_get_state", lambda: state)
     content._layers.journal.save_state()
     third = first.successor().successor()
