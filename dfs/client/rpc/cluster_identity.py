@@ -26,7 +26,8 @@ class ClusterIdentity:
     """The identity that all masters must have. If `known` is 0, the first one that a leader reports is saved."""
 
     def __init__(self, known: int, save: Callable[[int], object]) -> None:
-        self._known, self._save, self._warn_s = known, save, 0.0
+        self._known, self._save = known, save
+        self._warn_s: dict[bool, float] = {}  # by whether the master has an identity: one reason never hides the other
 
     def verify(self, channel: Channel, deadline: Deadline) -> None:
         """Raise for a master that may be of another cluster. Callers retry, since the right one may return."""
@@ -37,8 +38,8 @@ class ClusterIdentity:
         text = f"cannot use master {channel.address}: the cluster was recreated since the mount began"
         if not reply.identity:
             text = f"master {channel.address} does not have the metadata of the mounted cluster"
-        if time.monotonic() >= self._warn_s:
-            self._warn_s = time.monotonic() + WARNING_INTERVAL_S
+        if time.monotonic() >= self._warn_s.get(bool(reply.identity), 0.0):
+            self._warn_s[bool(reply.identity)] = time.monotonic() + WARNING_INTERVAL_S
             log.warning("master_refused", reason=text, todo="run `dfs status` and `dfs admin recover`")
         raise ConnectionFailed(text, address=channel.address) if reply.identity else NoQuorum(text)
 
