@@ -19,7 +19,7 @@ from bench.harness.targets import sync_file
 from bench.workloads import everyday
 from bench.workloads.mount import dfs_mount, is_mountable
 from dfs.master.state.handlers.table import MUTATIONS
-from tests.support.call_counts import count_calls_of_daemons, deviation, read_calls
+from tests.support.call_counts import calls_in, count_calls_of_daemons, deviation, sample
 from tests.support.mount.counting import lift_time_limits_of_daemons
 
 SIZES = replace(TINY, sources=50, overwrites=50, commits=30)
@@ -65,10 +65,10 @@ class CountingMeter(everyday.Meter):
     @contextmanager
     def timing(self, operations):
         with super().timing(operations):
-            before = read_calls(self._directory)
+            before = calls_in(sample(self._directory))
             yield
             sync_file(self._work)
-            calls = read_calls(self._directory) - before
+            calls = calls_in(sample(self._directory)) - before
         self.calls, self.operations = Counter({key: calls[key] for key in calls if key[0] in THREADS}), operations
 
 

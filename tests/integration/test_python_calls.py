@@ -9,34 +9,41 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from contextlib import closing
+from itertools import pairwise
+from statistics import median_low
 
 import pytest
 
 from dfs.testing.cluster import ClusterUnderTest
-from tests.support.call_counts import count_calls_of_daemons, deviation, read_calls
+from tests.support.call_counts import calls_in, count_calls_of_daemons, counted_here, deviation, sample
+from tests.support.sim.raft.single import SingleNode
 from tests.support.frontends.s3 import new_credentials, running_gateway
 
 pytestmark = pytest.mark.long
 
-REPETITIONS = 20
+REPETITIONS = 30
+# Timers run this code so often that no request on a busy machine misses them. Raft has a test without timers.
+TIMED = ("dfs.raft.", "pysyncobj.", "uvicorn.server.")
+RAFT_ENTRY = 147
 SETTINGS = {"fsync": "no", "election_timeout_min": "2 s", "election_timeout_max": "3 s"}
 LEADER = {
-    "make_directory": (464, lambda client, n: client.make_directory(f"/jobs/d{n}")),
-    "put": (532, lambda client, n: client.put(b"small", f"/jobs/f{n}")),
-    "stat": (84, lambda client, n: client.stat(f"/jobs/f{n}")),
-    "read_file": (130, lambda client, n: client.read_file(f"/jobs/f{n}")),
-    "chmod": (384, lambda client, n: client.chmod(f"/jobs/f{n}", 0o600)),
-    "list": (135, lambda client, _: list(client.list("/jobs"))),
-    "rename": (410, lambda client, n: client.rename(f"/jobs/f{n}", f"/jobs/g{n}")),
-    "delete": (391, lambda client, n: client.delete(f"/jobs/g{n}")),
+    "make_directory": (181, lambda client, n: client.make_directory(f"/jobs/d{n}")),
+    "put": (245, lambda client, n: client.put(b"small", f"/jobs/f{n}")),
+    "stat": (42, lambda client, n: client.stat(f"/jobs/f{n}")),
+    "read_file": (85, lambda client, n: client.read_file(f"/jobs/f{n}")),
+    "chmod": (162, lambda client, n: client.chmod(f"/jobs/f{n}", 0o600)),
+    "list": (103, lambda client, _: list(client.list("/jobs"))),
+    "rename": (188, lambda client, n: client.rename(f"/jobs/f{n}", f"/jobs/g{n}")),
+    "delete": (175, lambda client, n: client.delete(f"/jobs/g{n}")),
 }
 GATEWAY = {
-    "PUT 4 KiB": (509, lambda s3, n: s3.put_object(Bucket="bucket", Key=f"small/{n}", Body=bytes(4096))),
-    "GET 4 KiB": (358, lambda s3, n: s3.get_object(Bucket="bucket", Key=f"small/{n}")["Body"].read()),
-    "HEAD": (310, lambda s3, n: s3.head_object(Bucket="bucket", Key=f"small/{n}")),
-    "LIST": (473, lambda s3, _: s3.list_objects_v2(Bucket="bucket", Prefix="small/")),
-    "GET 8 MiB": (958, lambda s3, _: s3.get_object(Bucket="bucket", Key="large")["Body"].read()),
-    "DELETE": (374, lambda s3, n: s3.delete_object(Bucket="bucket", Key=f"small/{n}")),
+    "PUT 4 KiB": (460, lambda s3, n: s3.put_object(Bucket="bucket", Key=f"small/{n}", Body=bytes(4096))),
+    "GET 4 KiB": (309, lambda s3, n: s3.get_object(Bucket="bucket", Key=f"small/{n}")["Body"].read()),
+    "HEAD": (261, lambda s3, n: s3.head_object(Bucket="bucket", Key=f"small/{n}")),
+    "LIST": (452, lambda s3, _: s3.list_objects_v2(Bucket="bucket", Prefix="small/")),
+    "GET 8 MiB": (896, lambda s3, _: s3.get_object(Bucket="bucket", Key="large")["Body"].read()),
+    "DELETE": (325, lambda s3, n: s3.delete_object(Bucket="bucket", Key=f"small/{n}")),
 }
 LS_MODULES_MAX = 100  # of dfs
 NOT_FOR_LS = (
@@ -60,18 +67,18 @@ def cluster(counts, tmp_path_factory):
         yield running
 
 
-def deviations(jobs, caller, read):
-    """Require one run of each job to match its figure. Timers add calls, and some calls follow the reply."""
+def deviations(jobs, caller, counts, pids, typical):
+    """`typical` chooses a function's count from those of all runs. Timers add calls to some runs."""
     found = []
     for name, (expected, run) in jobs.items():
-        before, runs = read(), []
+        samples = [sample(counts, pids)]
         for number in range(REPETITIONS):
             run(caller, number)
-            runs.append((after := read()) - before)
-            before = after
-        runs.sort(key=Counter.total)
-        problems = [deviation(name, calls, 1, expected) for calls in runs]
-        found.append(problems[0] if all(problems) else "")
+            samples.append(sample(counts, pids))
+        runs = [after - before for before, after in pairwise(map(calls_in, samples))]
+        keys = {key for calls in runs for key in calls if not key[1].startswith(TIMED)}
+        usual = Counter({key: typical(calls[key] for calls in runs) for key in keys})
+        found.append(deviation(name, usual, 1, expected))
     return "".join(found)
 
 
@@ -79,7 +86,21 @@ def test_leader(counts, cluster):
     pid = cluster.local.pids()[cluster.leader()]
     with cluster.client() as client:
         client.make_directory("/jobs")
-        assert not (text := deviations(LEADER, client, lambda: read_calls(counts, [pid]))), text
+        assert not (text := deviations(LEADER, client, counts, [pid], min)), text
+
+
+def test_raft_entry(tmp_path):
+    with closing(SingleNode(tmp_path)) as node:
+        node.lead()
+        with counted_here() as calls:
+            for _ in range(REPETITIONS):
+                outcome = node.propose(b"command")
+                node.sync()
+                for peer in node.transport.peers:
+                    node.acknowledge(peer)
+                node.engine.tick()
+                assert outcome
+    assert not (text := deviation("an entry", calls, REPETITIONS, RAFT_ENTRY)), text
 
 
 def test_gateway(counts, cluster):
@@ -87,9 +108,10 @@ def test_gateway(counts, cluster):
     with cluster.client() as client:
         client.put(bytes(8 * 2**20), "/bucket/large", parents=True)
         credentials = new_credentials(client, "counted")
-    with running_gateway(cluster) as gateway, gateway.boto3(credentials) as s3:
+    with running_gateway(cluster, "--no-request-log") as gateway, gateway.boto3(credentials) as s3:
         pids = {int(path.stem) for path in counts.glob("*.counts")} - others
-        assert not (text := deviations(GATEWAY, s3, lambda: read_calls(counts, pids))), text
+        # Not the minimum: the calls that follow a response are sometimes counted for the next request.
+        assert not (text := deviations(GATEWAY, s3, counts, pids, median_low)), text
 
 
 def test_ls_imports_only_what_it_uses(cluster):

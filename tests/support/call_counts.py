@@ -13,10 +13,11 @@ import re
 import sys
 import threading
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-COUNTERS_MAX = 1 << 17
+COUNTERS_MAX = 1 << 15
 SHOWN_MAX = 25
 UNCOUNTED = ("asyncio.", "selectors.")  # uvloop, which is optional, replaces most of these
 # The figures are those of Python 3.11; later versions inline comprehensions. Far fewer calls mean an outdated figure.
@@ -62,17 +63,37 @@ def start(directory: str) -> None:
     begin()
 
 
-def read_calls(directory: Path, pids: Iterable[int | str] = "*") -> Counter[tuple[str, str]]:
-    """Return the calls so far by thread name and function, of some processes or of all."""
+def sample(directory: Path, pids: Iterable[int | str] = "*") -> dict[Path, bytes]:
+    """Copy the counters of some processes or of all. This is quick, so few timers run between two samples."""
+    return {path: path.read_bytes() for pid in pids for path in directory.glob(f"{pid}.counts")}
+
+
+def calls_in(counters: dict[Path, bytes]) -> Counter[tuple[str, str]]:
+    """Return the calls of a sample by thread name and function."""
     calls = Counter[tuple[str, str]]()
-    for path in (path for pid in pids for path in directory.glob(f"{pid}.counts")):
-        lines = path.with_suffix(".names").read_text(encoding="utf-8").split("\n")[:-1]
-        counts = memoryview(path.read_bytes()).cast("Q")
-        for line in lines:
+    for path, data in counters.items():
+        counts = memoryview(data).cast("Q")
+        for line in path.with_suffix(".names").read_text(encoding="utf-8").split("\n")[:-1]:
             index, thread, function = line.split("\t")
             if not function.startswith(UNCOUNTED):
                 calls[thread, function] += counts[int(index)]
     return calls
+
+
+@contextmanager
+def counted_here() -> Iterator[Counter[tuple[str, str]]]:
+    """Count the calls of this thread."""
+    calls, before = Counter[tuple[str, str]](), sys.getprofile()
+
+    def count(frame, event, _):
+        if event == "call":
+            calls["", f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"] += 1
+
+    sys.setprofile(count)
+    try:
+        yield calls
+    finally:
+        sys.setprofile(before)
 
 
 def deviation(job: str, calls: Counter[tuple[str, str]], operations: float, expected: int) -> str:
