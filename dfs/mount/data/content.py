@@ -241,8 +241,11 @@ class Content:
 
     def check_rejected(self) -> None:
         """Become stale if the base or the uncommitted changes depend on a rejected change."""
-        commit = self._commit
-        if self._client.write_back.is_rejected(self._layers.base.version) if commit is None else commit.is_rejected:
+        if self._commit is None:  # nothing was changed
+            is_rejected = self._client.write_back.is_rejected(self._layers.base.version)
+        else:
+            is_rejected = self._commit.is_rejected
+        if is_rejected:
             self.check_lost()
 
     def require_usable(self) -> None:
@@ -488,21 +491,32 @@ class Content:
         commit = self._commit or self._prepare_changes()
         with self._lock:
             self.require_usable()
-            if not new.xattrs and new != NOTHING_NEW and (self._layers.is_dirty or self._may_precede_data(new, thread)):
-                self._layers.queue(new)
-                return
+            if not new.xattrs and new != NOTHING_NEW:
+                if self._layers.is_dirty:
+                    self._layers.queue(new)
+                    return
+                if self._is_only_ctime(new, thread):
+                    self._layers.touch()
+                    return
         with commit.lock:
             if any(name in ACCESS_XATTRS and value is not None for name, value in new.xattrs):
                 self.commit()
             self.update(send_attributes(self._client, self._nodes, self.node, new), is_own=True)
             self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
 
-    def _may_precede_data(self, new: NewAttributes, thread: int | None) -> bool:
-        """Return whether a change of a clean file may wait for the data that its creator is about to write.
+    def _is_only_ctime(self, new: NewAttributes, thread: int | None) -> bool:
+        """Return whether the creator of a file sets the values that it has, as rsync and SQLite do before they write.
 
-        rsync and SQLite set values that the file already has. Other clients must see any real change immediately.
+        Such values are not queued, because they would overwrite a later change by another client.
         """
-        return thread == self.creator and self.is_new and is_redundant(self._layers.base, new)
+        return thread == self.creator and self.is_new and self.is_current and is_redundant(self._layers.base, new)
+
+    def store_ctime(self) -> None:
+        """Send a change of only the ctime, unless a later change has made that unnecessary."""
+        if self._layers.touched_us == self._layers.base.ctime_us:
+            with suppress(*GONE):
+                self.set_attributes(NOTHING_NEW)
+            self._layers.touched_us = None
 
     def drop_capability(self, xattrs: Callable[[Node], dict[str, bytes]]) -> None:
         """Remove the file capabilities, if there are any. `xattrs` returns the extended attributes of a node."""

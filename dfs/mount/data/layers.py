@@ -57,6 +57,7 @@ class Layers:
         self.new = NOTHING_NEW
         self.mtime_ns = 0  # of the last uncommitted write
         self.dirty_since_s = 0.0
+        self.touched_us: int | None = None  # the stored ctime at the last `touch`
         self._changed_us = 0  # the time of the last change by a program
         self._ctimes = 0, 0  # a ctime that a commit has stored, and the one that is shown instead
         self._memory = memory
@@ -114,6 +115,11 @@ class Layers:
     def keep_ctime(self, committed: FileStatus) -> None:
         """Go on showing the time of the last change after its commit, which a program would take for another one."""
         self._ctimes = committed.ctime_us, self._dirty_ctime_us()
+
+    def touch(self) -> None:
+        """Show a new ctime for a clean file. The next commit stores one."""
+        self.touched_us = self.base.ctime_us
+        self._ctimes = self.touched_us, max(time.time_ns() // 1000, self.shown_ctime_us(self.base) + 1)
 
     def show_stored_ctime(self) -> None:
         self._ctimes = 0, 0

@@ -516,6 +516,7 @@ class OpenFiles:
             file.content.end_append(header.pid)
         else:
             file.commit(header)
+            file.content.store_ctime()
         if not self._is_append_only:  # such a key cannot set attributes
             self._metadata.closed(file.content)
         if file.content.user_count == 1:

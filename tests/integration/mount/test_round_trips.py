@@ -133,6 +133,31 @@ def test_attributes_of_a_new_file_travel_with_its_data_if_they_change_nothing(he
     assert (status.uid, status.mode & 0o7777) == stored
 
 
+@pytest.mark.parametrize("order", ["same, remote", "same, local", "remote, same"])
+def test_a_change_of_nothing_neither_undoes_nor_delays_another_one(here, cluster, order):
+    node, handle = here.create(order)
+    with cluster.client() as other:
+        for step in order.split(", "):
+            mode = 0o644 if step == "same" else 0o600
+            if step == "remote":
+                other.chmod(f"/{order}", mode)
+                here.poll_feed()
+            else:
+                here.ask(setattr_(k.SET_MODE, mode=mode), node)
+            assert other.stat(f"/{order}").mode & 0o777 == mode
+        here.write(handle, b"data")
+        here.close(handle)
+        assert other.stat(f"/{order}").mode & 0o777 == mode
+
+
+def test_a_change_of_nothing_updates_the_ctime(here):
+    node, handle = here.create("touched")
+    created_us, before = here.client.stat("/touched").ctime_us, here.ask(k.GetAttributes(0, 0), node)
+    assert here.ask(setattr_(k.SET_MODE, mode=0o644), node)[VALIDITY_SIZE:] != before[VALIDITY_SIZE:]
+    here.close(handle)
+    assert here.client.stat("/touched").ctime_us > created_us
+
+
 @pytest.mark.parametrize("event", ["another-thread", "second-open", "fsync"])
 def test_only_the_creator_of_an_uncommitted_file_can_delay_its_mode(here, event):
     node, handle = here.create(event)
