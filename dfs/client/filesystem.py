@@ -21,7 +21,8 @@ from dfs.client.appender import Appender
 from dfs.client.batch_reads import ManyFetcher, ManyReader
 from dfs.client.calls.attributes import attributes_of, creator
 from dfs.client.calls.erasure import Erasure
-from dfs.client.core import PARALLEL, Core, check_replication
+from dfs.client.core import PARALLEL, PARALLEL_MAX, STALE_MAX_S, Core, check_replication  # noqa: F401 - released names
+from dfs.client.core import transfers as _transfers  # noqa: F401 - now, since an upgrade may replace the files later
 from dfs.client.inspection import Inspection
 from dfs.client.keys import Keys
 from dfs.client.legacy.compaction import merge_extents
