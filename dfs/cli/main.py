@@ -54,7 +54,8 @@ def _postpone_garbage_collection() -> None:
     thresholds = gc.get_threshold()
 
     def restore(_phase: str, _info: object) -> None:
-        gc.set_threshold(*thresholds)
+        if gc.get_threshold()[0] == STARTUP_OBJECTS:  # a daemon may have chosen its own
+            gc.set_threshold(*thresholds)
         gc.callbacks.remove(restore)
 
     gc.callbacks.append(restore)
