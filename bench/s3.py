@@ -53,11 +53,10 @@ def parsed(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help="duration of each measurement")
     parser.add_argument("--only", nargs="+", choices=PARTS, help="objects of 4 KiB, 1 MiB or 128 MiB, or listings")
     parser.add_argument("--remote", action="store_true", help="read all replicas over TCP, as on another machine")
-    parser.add_argument(
-        "--json", type=Path, metavar="FILE", default=Path("build/bench-s3.json"), help="where to save the results"
-    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="where to save the results (default: in build/)")
     parser.add_argument("--page", type=Path, metavar="FILE", help="replace the S3 section of this performance page")
     given = parser.parse_args(arguments)
+    given.json = given.json or Path("build", "bench-s3-remote.json" if given.remote else "bench-s3.json")
     if given.page is not None and (given.only is not None or given.remote):
         parser.error("--page cannot be combined with --only or --remote")
     if given.page is not None and not given.page.is_file():
@@ -72,10 +71,10 @@ def parsed(arguments: Sequence[str]) -> argparse.Namespace:
 def measure(peers: Sequence[S3Server], sizes: Sizes, parts: Collection[str], *, is_remote: bool) -> Report:
     stored = sizes.rounds * ((sizes.concurrency + 1) * sizes.large + 2 * STORED_MAX)
     parent, network = directory_with_space(GIB + REPLICAS * stored), Network()
-    local_reads = "no" if is_remote else "yes"
+    group, local_reads = ("s3-remote", "no") if is_remote else ("s3", "yes")
     with cluster_in(parent, network, fsync="yes", local_reads=local_reads) as cluster, gateway_of(cluster) as gateway:
         site = Site(cluster, cluster.folder, None, sizes, network)
-        figures, calibrations = run_group("s3", partial(s3_requests, [gateway, *peers], parts), site)
+        figures, calibrations = run_group(group, partial(s3_requests, [gateway, *peers], parts), site)
     when = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
     notes = "\n".join(f"{peer.name}: {peer.note}" for peer in peers if peer.note)
     return Report(when, commit(), describe(parent), asdict(sizes), tuple(figures), tuple(calibrations), peer_note=notes)
