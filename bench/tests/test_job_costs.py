@@ -52,7 +52,10 @@ PYTHON_CALLS = {
     everyday.OVERWRITE: (291, 318),
     everyday.SQLITE: (3100, 3350),
 }
-MODES = ("default", "defaults", DEFAULT, {}), ("relaxed", RELAXED_OPTIONS, RELAXED, WRITTEN_BACK)
+MODES = (
+    ("default", "defaults", DEFAULT, {}, {job: calls for job, (calls, _) in PYTHON_CALLS.items()}),
+    ("relaxed", RELAXED_OPTIONS, RELAXED, WRITTEN_BACK, {job: calls for job, (_, calls) in PYTHON_CALLS.items()}),
+)
 
 
 class CountingMeter(everyday.Meter):
@@ -82,7 +85,7 @@ def round_trips(cost: Cost) -> tuple[int, int]:
     return int(logged), int(sum(count for name, count in cost.calls.items() if name not in names))
 
 
-def excessive_costs(inputs, work, cluster, limits, totals):
+def excessive_costs(inputs, work, cluster, limits, totals, python_calls):
     """Run the jobs in a new directory, and return the costs that exceed their limits."""
     work.mkdir()
     found = {}
@@ -93,8 +96,8 @@ def excessive_costs(inputs, work, cluster, limits, totals):
             found[job.workload] = meter.cost
         if job.workload in totals and round(mutations(meter.cost) * SIZES.sources) > totals[job.workload]:
             found[job.workload] = meter.cost
-        expected = PYTHON_CALLS.get(job.workload)
-        if expected and (text := deviation("the mount", meter.calls, meter.operations, expected[bool(totals)])):
+        expected = python_calls.get(job.workload)
+        if expected and (text := deviation("the mount", meter.calls, meter.operations, expected)):
             found[job.workload] = text
         if job.workload == everyday.OVERWRITE:
             assert meter.cost.calls["WriteRange"] >= 1, "the masters' metrics miss requests"

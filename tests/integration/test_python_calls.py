@@ -17,8 +17,8 @@ import pytest
 
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.call_counts import calls_in, count_calls_of_daemons, counted_here, deviation, sample
-from tests.support.sim.raft.single import SingleNode
 from tests.support.frontends.s3 import new_credentials, running_gateway
+from tests.support.sim.raft.single import SingleNode
 
 pytestmark = pytest.mark.long
 

@@ -610,6 +610,23 @@ def test_a_file_in_a_snapshot_has_its_own_locks(plain: Mount, there: Mount, clus
             pass
 
 
+@pytest.mark.parametrize("path", ["/db", "/.snapshot/monday/db"])
+def test_a_close_releases_the_locks_taken_through_another_node(plain: Mount, cluster: MemoryCluster, path) -> None:
+    nodes, parent = plain.filesystem._nodes, k.ROOT
+    with cluster.client() as client:
+        client.snapshots.create("/", "monday")
+        for part in path.split("/")[1:]:
+            parent = plain.node = k.node_of(plain.ask(k.Lookup(part), parent))
+        plain.handle = plain.open(plain.node, os.O_RDONLY)
+        assert plain.lock() == 0
+        directory = nodes[plain.node].parent
+        del directory.children["db"]  # as when the name has referred to another file in between
+        second = nodes.refer(directory, "db", client.stat(path), is_unique=False).id
+        assert second != plain.node
+        plain.ask(k.Flush(plain.open(second, os.O_RDONLY), 7), second)
+        assert plain.lock(owner=8) == 0
+
+
 def test_a_remote_waiter_is_not_overtaken_by_a_local_handoff(plain: Mount, there: Mount) -> None:
     assert plain.lock() == 0
     remote, local = there.wait(), plain.wait(owner=8)

@@ -21,7 +21,9 @@ def test_only_the_first_leader_sets_the_identity():
 
 def test_a_warning_about_an_empty_master_does_not_hide_that_of_a_recreated_cluster(monkeypatch):
     identity, reasons = ClusterIdentity(1, print), []
-    monkeypatch.setattr(cluster_identity, "log", SimpleNamespace(warning=lambda _, reason, todo: reasons.append(reason)))
+    monkeypatch.setattr(
+        cluster_identity, "log", SimpleNamespace(warning=lambda _, reason, **__: reasons.append(reason))
+    )
     for number, error in ((0, NoQuorum), (2, ConnectionFailed)) * 2:
         reply = m.GetMasterStatusReply(MasterStatus("m1", "leader", 1, 1, 1, "", "0", 0.0), "test", None, number)
         monkeypatch.setattr(cluster_identity, "exchange", lambda *_, reply=reply: reply)

@@ -65,3 +65,9 @@ def test_a_short_body_ends_the_connection(server):
 
 def test_nothing_is_sent_beyond_the_declared_length(server):
     assert bodies(server[1](), f"/pieces/{PIECE_COUNT + 1}", WHOLE) == [PATTERN]
+
+
+def test_a_response_to_head_has_no_body(server):
+    connection = server[1]()
+    assert ask(connection, "HEAD", WHOLE) == (200, b"")
+    assert ask(connection, "PUT", "/", b"next") == (200, b"4")
