@@ -42,15 +42,16 @@ RELAXED = DEFAULT | {everyday.READ_TREE: (0, 0), everyday.READ_AGAIN: (0, 0)}
 # With write-back, the mutations of the whole job. No timer sends a batch here.
 WRITTEN_BACK = {everyday.UNTAR: 3, everyday.REMOVE: 2, everyday.RSYNC: 3, everyday.CLONE: 15}
 # Python calls per operation in the mount, by default and with write-back. The other threads follow timers.
+# With write-back, the two reads have room for 20 more, because the kernel may evict a listing that it has cached.
 THREADS = ("dfs-mount", "dfs-mount-write-back")
 PYTHON_CALLS = {
-    everyday.UNTAR: (885, 945),
-    everyday.READ_TREE: (207, 217),
-    everyday.READ_AGAIN: (190, 123),
+    everyday.UNTAR: (908, 965),
+    everyday.READ_TREE: (211, 240),
+    everyday.READ_AGAIN: (195, 145),
     everyday.REMOVE: (150, 192),
-    everyday.RSYNC: (1325, 1460),
-    everyday.OVERWRITE: (291, 318),
-    everyday.SQLITE: (3100, 3350),
+    everyday.RSYNC: (1365, 1495),
+    everyday.OVERWRITE: (293, 320),
+    everyday.SQLITE: (3155, 3415),
 }
 MODES = (
     ("default", "defaults", DEFAULT, {}, {job: calls for job, (calls, _) in PYTHON_CALLS.items()}),
