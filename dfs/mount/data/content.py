@@ -10,7 +10,7 @@ invariants:
 3. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
    removes stored bytes is committed immediately, unless it empties the file and the removed extents are known
    (dfs.mount.changes.truncation).
-4. Each change is in the handover state before its request is answered.
+4. Each change is in the handover state before its request is answered, except one of only the ctime (`store_ctime`).
 5. The base never passes from a version that a restore has lost to one of the restored state. The content becomes
    *stale* instead: its handles fail, and later opens get a new `Content`.
 """
@@ -501,7 +501,11 @@ class Content:
         with commit.lock:
             if any(name in ACCESS_XATTRS and value is not None for name, value in new.xattrs):
                 self.commit()
-            self.update(send_attributes(self._client, self._nodes, self.node, new), is_own=True)
+            try:
+                self.update(send_attributes(self._client, self._nodes, self.node, new), is_own=True)
+            except DfsError:
+                self.creator = None  # the change may have happened, so the attributes of the base are not certain
+                raise
             self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
 
     def _is_only_ctime(self, new: NewAttributes, thread: int | None) -> bool:
@@ -509,13 +513,17 @@ class Content:
 
         Such values are not queued, because they would overwrite a later change by another client.
         """
-        return thread == self.creator and self.is_new and self.is_current and is_redundant(self._layers.base, new)
+        is_known = thread == self.creator and self.is_new and self._nodes.freshness.is_tracked(self._asked_s, self.node)
+        return is_known and is_redundant(self._layers.base, new)
 
     def store_ctime(self) -> None:
         """Send a change of only the ctime, unless a later change has made that unnecessary."""
         if self._layers.touched_us == self._layers.base.ctime_us:
-            with suppress(*GONE):
-                self.set_attributes(NOTHING_NEW)
+            with suppress(*GONE), self._prepare_changes().lock:
+                status = send_attributes(self._client, self._nodes, self.node, NOTHING_NEW)
+                with self._lock:
+                    self._layers.keep_ctime(status)
+                self.update(status, is_own=True)
             self._layers.touched_us = None
 
     def drop_capability(self, xattrs: Callable[[Node], dict[str, bytes]]) -> None:

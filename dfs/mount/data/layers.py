@@ -117,7 +117,7 @@ class Layers:
         self._ctimes = committed.ctime_us, self._dirty_ctime_us()
 
     def touch(self) -> None:
-        """Show a new ctime for a clean file. The next commit stores one."""
+        """Show a new ctime for a clean file. It is not journaled; see `Content.store_ctime`."""
         self.touched_us = self.base.ctime_us
         self._ctimes = self.touched_us, max(time.time_ns() // 1000, self.shown_ctime_us(self.base) + 1)
 

@@ -80,6 +80,7 @@ class OpenFile:
         reported = self.losses_reported
         try:
             self.content.commit()
+            self.content.store_ctime()
         finally:  # the commit's own error counts as the report
             self.losses_reported = len(self.content.losses)
         if self.losses_reported > reported:
@@ -516,7 +517,6 @@ class OpenFiles:
             file.content.end_append(header.pid)
         else:
             file.commit(header)
-            file.content.store_ctime()
         if not self._is_append_only:  # such a key cannot set attributes
             self._metadata.closed(file.content)
         if file.content.user_count == 1:

@@ -11,6 +11,7 @@ import pytest
 
 from dfs import errors
 from dfs.client.rpc.masters import Masters
+from dfs.mount.data import content
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import KEPT_EXTENTS_MAX, KEPT_NUMBER, NewExtent
@@ -150,12 +151,49 @@ def test_a_change_of_nothing_neither_undoes_nor_delays_another_one(here, cluster
         assert other.stat(f"/{order}").mode & 0o777 == mode
 
 
-def test_a_change_of_nothing_updates_the_ctime(here):
-    node, handle = here.create("touched")
-    created_us, before = here.client.stat("/touched").ctime_us, here.ask(k.GetAttributes(0, 0), node)
-    assert here.ask(setattr_(k.SET_MODE, mode=0o644), node)[VALIDITY_SIZE:] != before[VALIDITY_SIZE:]
+@pytest.mark.parametrize("cause", ["no-feed", "lost-reply"])
+def test_a_mode_is_sent_if_the_stored_one_is_uncertain(here, monkeypatch, cause):
+    node, handle = here.create(cause)
+    if cause == "no-feed":
+        here.filesystem._feed._disconnect("test")
+        here.client.chmod(f"/{cause}", 0o666)
+    else:
+        send = content.send_attributes
+
+        def lose_reply(*arguments):
+            send(*arguments)
+            raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(content, "send_attributes", lose_reply)
+            with pytest.raises(errors.DeadlineExceeded):
+                here.ask(setattr_(k.SET_MODE, mode=0o666), node)
+    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
     here.close(handle)
-    assert here.client.stat("/touched").ctime_us > created_us
+    assert here.client.stat(f"/{cause}").mode & 0o777 == 0o644
+
+
+@pytest.mark.parametrize("end", [k.Flush, k.Fsync])
+def test_a_change_of_nothing_updates_the_ctime_once(here, end):
+    node, handle = here.create(name := end.__name__)
+    created_us, before = here.client.stat(f"/{name}").ctime_us, here.ask(k.GetAttributes(0, 0), node)
+    shown = here.ask(setattr_(k.SET_MODE, mode=0o644), node)[VALIDITY_SIZE:]
+    assert shown != before[VALIDITY_SIZE:]
+    reader = here.open(node, os.O_RDONLY)
+    here.ask(end(handle))
+    assert here.client.stat(f"/{name}").ctime_us > created_us
+    assert here.ask(k.GetAttributes(0, 0), node)[VALIDITY_SIZE:] == shown
+    here.close(handle)
+    here.close(reader)
+
+
+def test_a_deleted_file_with_a_new_ctime_closes(here, cluster):
+    node, handle = here.create("deleted")
+    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    with cluster.client() as other:
+        other.delete("/deleted", skip_trash=True)
+        here.close(handle)
+        assert not other.exists("/deleted")
 
 
 @pytest.mark.parametrize("event", ["another-thread", "second-open", "fsync"])
