@@ -30,6 +30,7 @@ def cancel_then_confirm(page, opener, action, is_unchanged):
     page.lacks("dialog")
     assert is_unchanged()
     page.press(opener)
+    page.shows("dialog[open]")  # until then, the opener itself can have the label of the action
     page.press(action)
 
 

@@ -170,10 +170,11 @@ class Page:
         return self.browser.find_element("css selector", selector)
 
     def _type(self, selector, label, *keys):
-        from selenium.common import StaleElementReferenceException
+        from selenium.common import ElementNotInteractableException, StaleElementReferenceException
 
         def is_typed():
-            with suppress(StaleElementReferenceException):  # the page renders at any time
+            # After the search, the page can render or a dialog can cover the element. No key has been sent then.
+            with suppress(StaleElementReferenceException, ElementNotInteractableException):
                 if element := self.browser.execute_script(self._LABELLED, selector, label):
                     element.send_keys(*keys)
                     return True
