@@ -32,7 +32,7 @@ DEFAULT = {
     everyday.READ_TREE: (0, 1),
     everyday.READ_AGAIN: (0, 1),
     everyday.REMOVE: (1, 0),
-    everyday.RSYNC: (5, 1),
+    everyday.RSYNC: (5, 2),
     everyday.CLONE: (4, 2),  # with so few files, half of the work is in .git
     everyday.WRITE_LARGE: (0, 0),
     everyday.OVERWRITE: (1, 0),

@@ -645,8 +645,7 @@ class Commit:
                 self._mark_failed(error)
             raise
         with layers.lock:
-            if version_of(status) == version_of(layers.base):
-                layers.keep_ctime(status)
+            layers.keep_ctime_unless_written(status)
             layers.new = NOTHING_NEW if layers.new is new else layers.new
             if not layers.is_dirty:
                 layers.mtime_ns, layers.dirty_since_s = 0, 0.0

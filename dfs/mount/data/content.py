@@ -69,7 +69,7 @@ class Content:
         # Maintained by `OpenFiles`
         self.user_count = 0
         self.is_writable = False  # it was opened for writing; a mapping can write after the close
-        self.creator: int | None = None  # the thread of the last open, if that has created it for writing
+        self.is_created = False  # the last open has created it for writing
         self.is_appended = False  # it was opened with O_APPEND
         self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
         # For dfs.mount.data.object_metadata
@@ -146,7 +146,7 @@ class Content:
     @property
     def is_new(self) -> bool:
         """Whether this mount has created the file for writing, and no commit has started since."""
-        return self.creator is not None and (self._commit is None or self._commit.is_first)
+        return self.is_created and (self._commit is None or self._commit.is_first)
 
     @property
     def is_growing(self) -> bool:
@@ -486,35 +486,41 @@ class Content:
             with self._lock:
                 self._layers.appended.end_write(thread)
 
-    def set_attributes(self, new: NewAttributes, thread: int | None = None) -> None:
-        """Change attributes for a thread, ordered after all earlier changes. `NOTHING_NEW` changes only the ctime."""
-        commit = self._commit or self._prepare_changes()
+    def set_attributes(self, new: NewAttributes) -> None:
+        """Change attributes, ordered after all earlier changes. `NOTHING_NEW` changes only the ctime."""
+        layers, commit = self._layers, self._commit or self._prepare_changes()
         with self._lock:
             self.require_usable()
-            if not new.xattrs and new != NOTHING_NEW:
-                if self._layers.is_dirty:
-                    self._layers.queue(new)
-                    return
-                if self._is_only_ctime(new, thread):
-                    self._layers.touch()
-                    return
+            is_plain = not new.xattrs and new != NOTHING_NEW
+            seems_redundant = is_plain and self.is_new and is_redundant(layers.base, new)
+            if (is_plain and layers.is_dirty) or (seems_redundant and new.mode is None):  # SQLite sets only the owner
+                layers.queue(new)
+                return
+        if seems_redundant and self._touch_if_redundant(new):
+            return
         with commit.lock:
             if any(name in ACCESS_XATTRS and value is not None for name, value in new.xattrs):
                 self.commit()
             try:
                 self.update(send_attributes(self._client, self._nodes, self.node, new), is_own=True)
             except DfsError:
-                self.creator = None  # the change may have happened, so the attributes of the base are not certain
+                self.is_created = False  # the change may still be applied, even after a later `Stat`
                 raise
             self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
 
-    def _is_only_ctime(self, new: NewAttributes, thread: int | None) -> bool:
-        """Return whether the creator of a file sets the values that it has, as rsync and SQLite do before they write.
+    def _touch_if_redundant(self, new: NewAttributes) -> bool:
+        """Change only the ctime if the masters have these attributes already, and return whether they do.
 
-        Such values are not queued, because they would overwrite a later change by another client.
+        rsync sets the mode that it has created a file with. A `Stat` orders that among the changes of other clients
+        without a Raft entry. A queued mode would overwrite a later change instead.
         """
-        is_known = thread == self.creator and self.is_new and self._nodes.freshness.is_tracked(self._asked_s, self.node)
-        return is_known and is_redundant(self._layers.base, new)
+        asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
+        self.update(status, asked_s)
+        if not is_redundant(status, new):
+            return False
+        with self._lock:
+            self._layers.touch()
+        return True
 
     def store_ctime(self) -> None:
         """Send a change of only the ctime, unless a later change has made that unnecessary."""
@@ -522,7 +528,7 @@ class Content:
             with suppress(*GONE), self._prepare_changes().lock:
                 status = send_attributes(self._client, self._nodes, self.node, NOTHING_NEW)
                 with self._lock:
-                    self._layers.keep_ctime(status)
+                    self._layers.keep_ctime_unless_written(status)
                 self.update(status, is_own=True)
             self._layers.touched_us = None
 

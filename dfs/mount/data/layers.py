@@ -23,7 +23,7 @@ from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.data.append_buffer import AppendBuffer
 from dfs.mount.data.memory import Memory
 from dfs.mount.handover.state import FileJournal
-from dfs.mount.status import with_mtime
+from dfs.mount.status import version_of, with_mtime
 from dfs.net.parts import FileStatus, NewAttributes
 
 NOTHING_NEW: Final = NewAttributes()
@@ -115,6 +115,11 @@ class Layers:
     def keep_ctime(self, committed: FileStatus) -> None:
         """Go on showing the time of the last change after its commit, which a program would take for another one."""
         self._ctimes = committed.ctime_us, self._dirty_ctime_us()
+
+    def keep_ctime_unless_written(self, committed: FileStatus) -> None:
+        """Call `keep_ctime` after a change of attributes, unless its result has the data of another client."""
+        if version_of(committed) == version_of(self.base):
+            self.keep_ctime(committed)
 
     def touch(self) -> None:
         """Show a new ctime for a clean file. It is not journaled; see `Content.store_ctime`."""

@@ -58,7 +58,7 @@ class AttributeRequests:
             handle = wanted.handle if wanted.valid & k.SET_HANDLE else None
             self._io.truncate(header, node, wanted.size, handle, is_killing=bool(wanted.valid & k.SET_KILL_SUIDGID))
         if wanted.valid & (_OWNED | _TIMES | k.SET_ATIME):  # the access time is not stored, but it changes the ctime
-            self._files.set_attributes(node, self._new(header, node, wanted), header.pid)
+            self._files.set_attributes(node, self._new(header, node, wanted))
         if not wanted.valid and header.uid in (0, self._names.owners.shown(self._names.current(node))[0]):
             # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
             # keep the bits that the write keeps.

@@ -295,7 +295,7 @@ class OpenFiles:
             if node.kernel_version == NO_VERSION or version not in (NO_VERSION, node.kernel_version):
                 self._stop_caching(node)  # the kernel must fetch the size before it reads
             content.may_have_capability = created is None
-            content.creator = None if created is None or is_read_only else header.pid
+            content.is_created = created is not None and not is_read_only
             if open_flags & k.OPEN_KILL_SUIDGID:
                 self.drop_privileges(header, node)
             if flags & os.O_TRUNC:
@@ -611,15 +611,15 @@ class OpenFiles:
 
     # --- attributes -----------------------------------------------------------------------------------------
 
-    def set_attributes(self, node: Node, new: NewAttributes, thread: int | None = None) -> None:
-        """Change the attributes of any node, in order with its other changes. `thread` has sent a SETATTR."""
+    def set_attributes(self, node: Node, new: NewAttributes) -> None:
+        """Change the attributes of any node, in order with its other changes."""
         if (content := self._contents.get(node)) is None:
             send_attributes(self._client, self._nodes, node, new)
         elif self._is_append_only:  # a queued change that the masters deny would fail the commit of the data
             content.commit()
             content.update(send_attributes(self._client, self._nodes, node, new), is_own=True)
         else:
-            content.set_attributes(new, thread)
+            content.set_attributes(new)
 
     def set_object_metadata(self, node: Node, value: bytes | None, flags: int = 0) -> None:
         """Set the portable S3 metadata of a node, or remove it if `value` is None."""

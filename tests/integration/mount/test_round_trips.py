@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Iterator
+from itertools import product
 from typing import Any
 
 import pytest
@@ -17,10 +18,11 @@ from dfs.net import messages as m
 from dfs.net.parts import KEPT_EXTENTS_MAX, KEPT_NUMBER, NewExtent
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.counting import CountedMachine
-from tests.support.mount.machine import HEADER, Machine
+from tests.support.mount.machine import Machine
 from tests.support.mount.requests import setattr_
 
 GAP = 70_000  # too large for ranges to be merged
+SET = {"SetAttributes": 1}
 VALIDITY_SIZE = 16  # bytes of a GETATTR reply that precede the attributes
 
 
@@ -110,20 +112,19 @@ def test_a_commit_uses_chunk_servers_when_the_masters_refuse_inline_data(
 
 
 @pytest.mark.parametrize(
-    ("change", "stored", "waits"),
+    ("change", "stored", "sent"),
     [
-        pytest.param(setattr_(k.SET_UID, uid=0), (0, 0o644), True, id="same-owner"),
-        pytest.param(setattr_(k.SET_MODE, mode=0o644), (0, 0o644), True, id="same-mode"),
-        pytest.param(setattr_(k.SET_MODE, mode=0o755), (0, 0o755), False, id="more-permissions"),
-        pytest.param(setattr_(k.SET_MTIME, mtime_s=1), (0, 0o644), False, id="time"),
-        pytest.param(setattr_(k.SET_UID, uid=7), (7, 0o644), False, id="another-owner"),
-        pytest.param(setattr_(k.SET_MODE, mode=0o740), (0, 0o740), False, id="fewer-permissions"),
-        pytest.param(setattr_(k.SET_MODE, mode=0o4644), (0, 0o4644), False, id="setuid"),
+        pytest.param(setattr_(k.SET_UID, uid=0), (0, 0o644), {}, id="same-owner"),
+        pytest.param(setattr_(k.SET_MODE, mode=0o644), (0, 0o644), {"Stat": 1}, id="same-mode"),
+        pytest.param(setattr_(k.SET_MODE, mode=0o755), (0, 0o755), SET, id="more-permissions"),
+        pytest.param(setattr_(k.SET_MTIME, mtime_s=1), (0, 0o644), SET, id="time"),
+        pytest.param(setattr_(k.SET_UID, uid=7), (7, 0o644), SET, id="another-owner"),
+        pytest.param(setattr_(k.SET_MODE, mode=0o740), (0, 0o740), SET, id="fewer-permissions"),
+        pytest.param(setattr_(k.SET_MODE, mode=0o4644), (0, 0o4644), SET, id="setuid"),
     ],
 )
-def test_attributes_of_a_new_file_travel_with_its_data_if_they_change_nothing(here, request, change, stored, waits):
+def test_attributes_of_a_new_file_travel_with_its_data_if_they_change_nothing(here, request, change, stored, sent):
     node, handle = here.create(name := request.node.callspec.id)
-    sent = {} if waits else {"SetAttributes": 1}
     here.calls.clear()
     here.ask(change, node)
     assert here.calls == sent
@@ -134,15 +135,16 @@ def test_attributes_of_a_new_file_travel_with_its_data_if_they_change_nothing(he
     assert (status.uid, status.mode & 0o7777) == stored
 
 
-@pytest.mark.parametrize("order", ["same, remote", "same, local", "remote, same"])
-def test_a_change_of_nothing_neither_undoes_nor_delays_another_one(here, cluster, order):
-    node, handle = here.create(order)
+@pytest.mark.parametrize("steps", [*product(["same", "local", "remote", "unnoticed"], repeat=2)], ids="-".join)
+def test_each_chmod_of_a_new_file_takes_effect_at_once_and_in_order(here, cluster, steps):
+    node, handle = here.create(order := "-".join(steps))
     with cluster.client() as other:
-        for step in order.split(", "):
-            mode = 0o644 if step == "same" else 0o600
-            if step == "remote":
+        for step in steps:
+            mode = {"same": 0o644, "local": 0o600, "remote": 0o640, "unnoticed": 0o666}[step]
+            if step in ("remote", "unnoticed"):
                 other.chmod(f"/{order}", mode)
-                here.poll_feed()
+                if step == "remote":
+                    here.poll_feed()
             else:
                 here.ask(setattr_(k.SET_MODE, mode=mode), node)
             assert other.stat(f"/{order}").mode & 0o777 == mode
@@ -151,26 +153,30 @@ def test_a_change_of_nothing_neither_undoes_nor_delays_another_one(here, cluster
         assert other.stat(f"/{order}").mode & 0o777 == mode
 
 
-@pytest.mark.parametrize("cause", ["no-feed", "lost-reply"])
-def test_a_mode_is_sent_if_the_stored_one_is_uncertain(here, monkeypatch, cause):
-    node, handle = here.create(cause)
-    if cause == "no-feed":
-        here.filesystem._feed._disconnect("test")
-        here.client.chmod(f"/{cause}", 0o666)
-    else:
-        send = content.send_attributes
+def test_a_mode_is_sent_after_a_change_that_may_still_be_applied(here, monkeypatch):
+    def time_out(*_arguments):
+        raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
 
-        def lose_reply(*arguments):
-            send(*arguments)
-            raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
-
-        with monkeypatch.context() as patch:
-            patch.setattr(content, "send_attributes", lose_reply)
-            with pytest.raises(errors.DeadlineExceeded):
-                here.ask(setattr_(k.SET_MODE, mode=0o666), node)
+    node, handle = here.create("uncertain")
+    with monkeypatch.context() as patch:
+        patch.setattr(content, "send_attributes", time_out)
+        with pytest.raises(errors.DeadlineExceeded):
+            here.ask(setattr_(k.SET_MODE, mode=0o666), node)
+    here.calls.clear()
     here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    assert here.calls == SET
     here.close(handle)
-    assert here.client.stat(f"/{cause}").mode & 0o777 == 0o644
+
+
+def test_a_deferred_ctime_does_not_hide_that_of_a_remote_write(here, cluster):
+    node, handle = here.create("written")
+    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    with cluster.client() as other:
+        other.write_at("/written", 0, b"remote")
+        here.ask(k.Fsync(handle))
+        status = other.stat("/written")
+    assert here.filesystem._contents[here.filesystem._nodes[node]].shown_ctime_us(status) == status.ctime_us
+    here.close(handle)
 
 
 @pytest.mark.parametrize("end", [k.Flush, k.Fsync])
@@ -194,20 +200,6 @@ def test_a_deleted_file_with_a_new_ctime_closes(here, cluster):
         other.delete("/deleted", skip_trash=True)
         here.close(handle)
         assert not other.exists("/deleted")
-
-
-@pytest.mark.parametrize("event", ["another-thread", "second-open", "fsync"])
-def test_only_the_creator_of_an_uncommitted_file_can_delay_its_mode(here, event):
-    node, handle = here.create(event)
-    caller = HEADER._replace(node=node, pid=HEADER.pid + (event == "another-thread"))
-    if event == "second-open":
-        here.close(here.open(node))
-    elif event == "fsync":
-        here.ask(k.Fsync(handle))
-    here.calls.clear()
-    here.filesystem.handlers[k.SetAttributes](caller, setattr_(k.SET_MODE, mode=0o644))
-    assert here.calls["SetAttributes"] == 1
-    here.close(handle)
 
 
 def test_a_reader_builds_nothing_that_only_changes_need(here, monkeypatch):
