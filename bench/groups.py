@@ -19,6 +19,7 @@ from bench.harness.machine import commit, describe, spread
 from bench.harness.network import Network
 from bench.harness.rounds import SETTINGS, Group, Site, Sizes, run_group
 from bench.harness.signals import signals_blocked
+from bench.harness.targets import DfsTarget
 from bench.workloads.append import appends
 from bench.workloads.bulk import fsynced, unsynced
 from bench.workloads.calls import calls
@@ -44,6 +45,7 @@ MASTERS, CHUNK_SERVERS = 3, 4
 MASTER_NAMES: Final = tuple(f"m{number + 1}" for number in range(MASTERS))
 CHUNK_SERVER_NAMES: Final = tuple(f"c{number + 1}" for number in range(CHUNK_SERVERS))
 SPACE_FACTOR = 12  # peak disk use in large files: the source, 2 x 3 replicas, 3 local copies and uncollected garbage
+KEPT_FACTORS: Final = {"append": 1, "mount": 8, "everyday": 7}  # large files that each round leaves on the disk
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -62,17 +64,24 @@ class Plan(msgspec.Struct, frozen=True):
         sizes: dict[str, Option] = msgspec.to_builtins(self.sizes)
         return {"clients": clients, "preset": self.preset, "against": self.against or None, **sizes}
 
+    def disk_size(self) -> int:
+        """Estimate the peak disk use in bytes."""
+        kept = max(KEPT_FACTORS.get(group, 0) for group in self.groups) * len(self.sizes.all_rounds)
+        return GIB + (SPACE_FACTOR + kept) * self.sizes.large
+
 
 def measure(plan: Plan, take_turn: Callable[[], None] | None = None) -> Report:
     """Run the groups of a plan. `take_turn` is called before each measurement."""
     figures: list[Figure] = []
     calibrations: list[Calibration] = []
-    parent = directory_with_space(GIB + SPACE_FACTOR * plan.sizes.large)
+    parent = directory_with_space(plan.disk_size() * (1 if take_turn is None else 2))  # a pair shares the disk
     for is_unsynced, names in groupby(plan.groups, UNSYNCED.__contains__):
         with cluster_in(parent, plan.network, fsync="no" if is_unsynced else "yes") as cluster:
             for group in names:
                 with _site(plan, cluster, cluster.folder.parent / group, take_turn) as site:
                     found, probes = run_group(group, GROUPS[group], site, plan.keys)
+                if group in KEPT_FACTORS:
+                    _remove_files(cluster)
                 figures += found
                 calibrations += probes
     when = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
@@ -124,3 +133,13 @@ def _site(
     finally:
         for path in made:
             shutil.rmtree(path, ignore_errors=True)
+
+
+def _remove_files(cluster: ClusterUnderTest) -> None:
+    """Delete all files, and wait until their chunks have left the disks."""
+    with cluster.client() as client:
+        target = DfsTarget(client)
+        for entry in list(client.list("/")):
+            target.remove_tree(f"/{entry.path}")
+        client.empty_trash()
+        target.drain()
