@@ -66,7 +66,7 @@ class Plan(msgspec.Struct, frozen=True):
 
     def disk_size(self) -> int:
         """Estimate the peak disk use in bytes."""
-        kept = max(KEPT_FACTORS.get(group, 0) for group in self.groups) * len(self.sizes.all_rounds)
+        kept = max((KEPT_FACTORS.get(group, 0) for group in self.groups), default=0) * len(self.sizes.all_rounds)
         return GIB + (SPACE_FACTOR + kept) * self.sizes.large
 
 

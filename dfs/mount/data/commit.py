@@ -645,7 +645,8 @@ class Commit:
                 self._mark_failed(error)
             raise
         with layers.lock:
-            layers.keep_ctime_unless_written(status)
+            if version_of(status) == version_of(layers.base):
+                layers.keep_ctime(status)
             layers.new = NOTHING_NEW if layers.new is new else layers.new
             if not layers.is_dirty:
                 layers.mtime_ns, layers.dirty_since_s = 0, 0.0

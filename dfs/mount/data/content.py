@@ -10,7 +10,7 @@ invariants:
 3. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
    removes stored bytes is committed immediately, unless it empties the file and the removed extents are known
    (dfs.mount.changes.truncation).
-4. Each change is in the handover state before its request is answered, except one of only the ctime (`store_ctime`).
+4. Each change is in the handover state before its request is answered.
 5. The base never passes from a version that a restore has lost to one of the restored state. The content becomes
    *stale* instead: its handles fail, and later opens get a new `Content`.
 """
@@ -34,7 +34,7 @@ from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.append_buffer import ANY_THREAD
 from dfs.mount.data.commit import Commit, Services, State, send_attributes
-from dfs.mount.data.layers import NOTHING_NEW, Layers
+from dfs.mount.data.layers import NOTHING_NEW, ONLY_CTIME, Layers
 from dfs.mount.data.reader import Reader
 from dfs.mount.handover.state import APPENDED, Orphan, RecoveredFile
 from dfs.mount.legacy.packs import Pack
@@ -493,44 +493,36 @@ class Content:
             self.require_usable()
             is_plain = not new.xattrs and new != NOTHING_NEW
             seems_redundant = is_plain and self.is_new and is_redundant(layers.base, new)
-            if (is_plain and layers.is_dirty) or (seems_redundant and new.mode is None):  # SQLite sets only the owner
+            if (is_plain and layers.has_changes) or (seems_redundant and new.mode is None):  # a chown, as in SQLite
                 layers.queue(new)
                 return
-        if seems_redundant and self._touch_if_redundant(new):
+        if seems_redundant and self._queue_ctime_instead(new):
             return
         with commit.lock:
             if any(name in ACCESS_XATTRS and value is not None for name, value in new.xattrs):
                 self.commit()
             try:
                 self.update(send_attributes(self._client, self._nodes, self.node, new), is_own=True)
-            except DfsError:
-                self.is_created = False  # the change may still be applied, even after a later `Stat`
+            except DfsError as error:
+                self.is_created &= not error.may_have_happened  # it can still be applied after a later `Stat`
                 raise
             self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
 
-    def _touch_if_redundant(self, new: NewAttributes) -> bool:
-        """Change only the ctime if the masters have these attributes already, and return whether they do.
+    def _queue_ctime_instead(self, new: NewAttributes) -> bool:
+        """Queue a change of only the ctime if the masters have these attributes already. Return whether it is queued.
 
         rsync sets the mode that it has created a file with. A `Stat` orders that among the changes of other clients
         without a Raft entry. A queued mode would overwrite a later change instead.
         """
+        if self._client.delegations.fence():  # the masters check the token only in a mutation
+            return False
         asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
         self.update(status, asked_s)
-        if not is_redundant(status, new):
-            return False
         with self._lock:
-            self._layers.touch()
-        return True
-
-    def store_ctime(self) -> None:
-        """Send a change of only the ctime, unless a later change has made that unnecessary."""
-        if self._layers.touched_us == self._layers.base.ctime_us:
-            with suppress(*GONE), self._prepare_changes().lock:
-                status = send_attributes(self._client, self._nodes, self.node, NOTHING_NEW)
-                with self._lock:
-                    self._layers.keep_ctime_unless_written(status)
-                self.update(status, is_own=True)
-            self._layers.touched_us = None
+            self.require_usable()
+            if is_queued := self.is_new and is_redundant(status, new):
+                self._layers.queue(ONLY_CTIME)
+            return is_queued
 
     def drop_capability(self, xattrs: Callable[[Node], dict[str, bytes]]) -> None:
         """Remove the file capabilities, if there are any. `xattrs` returns the extended attributes of a node."""

@@ -23,10 +23,11 @@ from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.data.append_buffer import AppendBuffer
 from dfs.mount.data.memory import Memory
 from dfs.mount.handover.state import FileJournal
-from dfs.mount.status import version_of, with_mtime
+from dfs.mount.status import with_mtime
 from dfs.net.parts import FileStatus, NewAttributes
 
 NOTHING_NEW: Final = NewAttributes()
+ONLY_CTIME: Final = NewAttributes(creator=(0, 0))  # can be queued; the masters ignore the creator of an existing file
 _NO_APPENDS: Final = AppendBuffer(threading.Lock())  # shared by the files that are only read, and never modified
 
 
@@ -40,6 +41,7 @@ def _merged(old: NewAttributes, new: NewAttributes) -> NewAttributes:
         gid=old.gid if new.gid is None else new.gid,
         mtime_us=timed.mtime_us,
         mtime_rest_ns=timed.mtime_rest_ns,
+        creator=new.creator,
     )
 
 
@@ -57,7 +59,6 @@ class Layers:
         self.new = NOTHING_NEW
         self.mtime_ns = 0  # of the last uncommitted write
         self.dirty_since_s = 0.0
-        self.touched_us: int | None = None  # the stored ctime at the last `touch`
         self._changed_us = 0  # the time of the last change by a program
         self._ctimes = 0, 0  # a ctime that a commit has stored, and the one that is shown instead
         self._memory = memory
@@ -84,6 +85,12 @@ class Layers:
     @property
     def is_dirty(self) -> bool:
         return self.dirty.is_dirty or self.frozen is not None or self.new != NOTHING_NEW or bool(self.appended.data)
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether more than the ctime is uncommitted."""
+        is_queued = self.new not in (NOTHING_NEW, ONLY_CTIME)
+        return is_queued or self.dirty.is_dirty or self.frozen is not None or bool(self.appended.data)
 
     def dirty_status(self) -> FileStatus:
         """Return the status with the uncommitted changes applied."""
@@ -115,16 +122,6 @@ class Layers:
     def keep_ctime(self, committed: FileStatus) -> None:
         """Go on showing the time of the last change after its commit, which a program would take for another one."""
         self._ctimes = committed.ctime_us, self._dirty_ctime_us()
-
-    def keep_ctime_unless_written(self, committed: FileStatus) -> None:
-        """Call `keep_ctime` after a change of attributes, unless its result has the data of another client."""
-        if version_of(committed) == version_of(self.base):
-            self.keep_ctime(committed)
-
-    def touch(self) -> None:
-        """Show a new ctime for a clean file. It is not journaled; see `Content.store_ctime`."""
-        self.touched_us = self.base.ctime_us
-        self._ctimes = self.touched_us, max(time.time_ns() // 1000, self.shown_ctime_us(self.base) + 1)
 
     def show_stored_ctime(self) -> None:
         self._ctimes = 0, 0

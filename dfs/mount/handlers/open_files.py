@@ -80,7 +80,6 @@ class OpenFile:
         reported = self.losses_reported
         try:
             self.content.commit()
-            self.content.store_ctime()
         finally:  # the commit's own error counts as the report
             self.losses_reported = len(self.content.losses)
         if self.losses_reported > reported:

@@ -32,6 +32,7 @@ from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.client import TappedMountClient
 from tests.support.mount.machine import HEADER, Machine
+from tests.support.mount.requests import setattr_
 
 WAIT_S = 30
 _requests = itertools.count(2, 2)
@@ -449,6 +450,31 @@ def test_a_lock_stays_fenced_after_its_delegation_is_returned(here: Mount, there
     assert here.unlock() == errno.EIO
     here.filesystem._files.commit_all()
     assert stored(here.cluster) == b"newer"
+
+
+def test_a_redundant_chmod_is_fenced(here: Mount, there: Mount) -> None:
+    node, _ = here.create("journal")
+    assert here.lock() == 0
+    take_over(here, there)
+    here.is_cut_off = False
+    with pytest.raises(errors.Fenced):
+        here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+
+
+def test_a_resent_copy_after_a_redundant_chmod_keeps_its_range(here: Mount) -> None:
+    here.client.write_at("/db", 0, b"0123456789")
+    node, handle = here.create("copy")
+    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    body, header = k.CopyRange(here.handle, 4, node, handle, 0, 3, 0), HEADER._replace(node=here.node, unique=1000)
+    unanswered = here.filesystem.recording(header, body)
+    unanswered.__enter__()
+    with pytest.raises(OSError, match="not supported"):
+        here.filesystem.handlers[k.CopyRange](header, body)
+    here.restart()
+    header = header._replace(unique=header.unique | k.RESENT)
+    with here.filesystem.recording(header, body), pytest.raises(OSError, match="not supported"):
+        here.filesystem.handlers[k.CopyRange](header, body)
+    assert stored(here.cluster, "/copy") == b""
 
 
 @pytest.mark.guarantee("A lost lock on a mount is fenced")

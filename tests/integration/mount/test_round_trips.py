@@ -193,6 +193,20 @@ def test_a_change_of_nothing_updates_the_ctime_once(here, end):
     here.close(reader)
 
 
+def test_a_mode_is_sent_if_the_file_is_closed_while_it_is_confirmed(here, monkeypatch):
+    def racing(path):
+        monkeypatch.setattr(here.client, "lookup", lookup)
+        status = lookup(path)
+        here.close(handle)
+        return status
+
+    (node, handle), lookup = here.create("closed"), here.client.lookup
+    created_us = here.client.stat("/closed").ctime_us
+    monkeypatch.setattr(here.client, "lookup", racing)
+    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    assert here.client.stat("/closed").ctime_us > created_us
+
+
 def test_a_deleted_file_with_a_new_ctime_closes(here, cluster):
     node, handle = here.create("deleted")
     here.ask(setattr_(k.SET_MODE, mode=0o644), node)

@@ -25,6 +25,7 @@ from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Killed, Server, begin, copy
+from tests.support.mount.requests import setattr_
 
 
 @pytest.fixture
@@ -385,6 +386,16 @@ def test_an_append_is_applied_once_across_a_crash_and_a_remote_rename(
         assert second.client.read_file("/log.1")[1] == b"old\nold\none\n"
         second.end()
     assert step > 5
+
+
+def test_a_successor_stores_the_ctime_of_a_redundant_chmod(first: Server) -> None:
+    node, handle = first.create("f")
+    created_us = first.client.stat("/f").ctime_us
+    first.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    second = first.successor()
+    second.ask(k.Flush(handle))
+    assert second.client.stat("/f").ctime_us > created_us
+    second.end()
 
 
 def test_a_successor_invalidates_negative_dentries(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
