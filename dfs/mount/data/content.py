@@ -160,6 +160,12 @@ class Content:
             return self._layers.is_dirty
 
     @property
+    def has_changes(self) -> bool:
+        """Whether more than the ctime is uncommitted."""
+        with self._lock:
+            return self._layers.has_changes
+
+    @property
     def has_dirty_data(self) -> bool:
         """Whether there are uncommitted changes other than a truncation to size 0."""
         with self._lock:
@@ -515,6 +521,8 @@ class Content:
         without a Raft entry. A queued mode would overwrite a later change instead.
         """
         if self._client.delegations.fence():  # the masters check the token only in a mutation
+            return False
+        if not self._client.adapter.has_inodes:  # the commit would fail if another client deleted the file
             return False
         asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
         self.update(status, asked_s)

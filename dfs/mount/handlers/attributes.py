@@ -149,8 +149,8 @@ class AttributeRequests:
         mode = status.mode
         if mode & stat.S_ISGID and not may_keep_setgid(header, status.gid):
             mode &= ~stat.S_ISGID
-        is_dirty = (content := self._contents.get(node)) is not None and content.is_dirty
-        if is_dirty and acl.is_plain(value) and acl.ACCESS not in node.acls:  # equivalent to chmod, which can be queued
+        is_queued = (content := self._contents.get(node)) is not None and content.has_changes
+        if is_queued and acl.is_plain(value) and acl.ACCESS not in node.acls:  # equivalent to chmod
             return NewAttributes(mode=acl.mode_of(value, mode) & PERMISSIONS)
         return NewAttributes(mode=None if mode == status.mode else mode & PERMISSIONS, xattrs=((acl.ACCESS, value),))
 

@@ -139,7 +139,8 @@ class Names:
     def attributes_reply(self, node: Node) -> bytes:
         """Return the reply to GETATTR or SETATTR."""
         content = self._contents.get(node)
-        if content is not None and self._has_attributes(node) and (dirty := content.dirty_status()) is not None:
+        dirty = content.dirty_status() if content is not None and content.has_changes else None
+        if dirty is not None and self._has_attributes(node):
             found = self._shown(node, dirty, DIRTY_VERSION)
             return k.attributes(found, self._valid_s(dirty, NEVER, node))
         status, asked_s = self._committed_status(node, is_fresh=node.kernel_size.is_refreshing(time.monotonic()))

@@ -28,7 +28,7 @@ from dfs.net.parts import NewAttributes
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server
 from tests.support.mount.machine import CHUNK, HEADER, Machine
-from tests.support.mount.requests import setattr_
+from tests.support.mount.requests import acl_of, setattr_
 
 NOBODY = HEADER._replace(uid=65534, gid=65534)
 OLD = b"old content\n"
@@ -42,12 +42,6 @@ def name() -> str:
 
 def ask_as(machine: Machine, caller: k.Header, body: Any, node: int) -> bytes:
     return b"".join(machine.filesystem.handlers[type(body)](caller._replace(node=node), body))
-
-
-def acl_of(mode: int, *, is_extended: bool = False) -> bytes:
-    group = [(acl.USER, 7, 5), (acl.OWNING_GROUP, 0, 0), (acl.MASK, mode >> 3 & 7, 0)]
-    entries = [(acl.OWNER, mode >> 6 & 7, 0), *(group if is_extended else [(acl.OWNING_GROUP, mode >> 3 & 7, 0)])]
-    return acl.VERSION + b"".join(struct.pack("<HHI", *entry) for entry in [*entries, (acl.OTHERS, mode & 7, 0)])
 
 
 def mode_in(machine: Machine, node: int) -> int:

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import os
 import random
+import struct
 from collections.abc import Iterator
 from itertools import product
 from typing import Any
 
 import pytest
 
-from dfs import errors
+from dfs import acl, errors
 from dfs.client.rpc.masters import Masters
+from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.mount.data import content
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
-from dfs.net.parts import KEPT_EXTENTS_MAX, KEPT_NUMBER, NewExtent
+from dfs.net.parts import KEPT_EXTENTS_MAX, KEPT_NUMBER, NewAttributes, NewExtent
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.in_process.commands import cluster_at_level
 from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import Machine
-from tests.support.mount.requests import setattr_
+from tests.support.mount.requests import acl_of, setattr_
 
 GAP = 70_000  # too large for ranges to be merged
 SET = {"SetAttributes": 1}
@@ -207,13 +210,36 @@ def test_a_mode_is_sent_if_the_file_is_closed_while_it_is_confirmed(here, monkey
     assert here.client.stat("/closed").ctime_us > created_us
 
 
-def test_a_deleted_file_with_a_new_ctime_closes(here, cluster):
-    node, handle = here.create("deleted")
-    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
-    with cluster.client() as other:
+@pytest.mark.parametrize("level", [LEVEL_ATTRIBUTES, LEVEL_INODES])
+def test_a_deleted_file_with_a_new_ctime_closes(tmp_path, level):
+    with cluster_at_level(tmp_path, level) as cluster, cluster.client() as other:
+        here = Machine(cluster)
+        node, handle = here.create("deleted")
+        here.ask(setattr_(k.SET_MODE, mode=0o644), node)
         other.delete("/deleted", skip_trash=True)
         here.close(handle)
+        here.end()
         assert not other.exists("/deleted")
+
+
+def test_a_plain_acl_replaces_a_remote_one_after_a_redundant_chmod(here, cluster):
+    node, handle = here.create("acl")
+    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    with cluster.client() as other:
+        other.set_attributes("/acl", NewAttributes(xattrs=((acl.ACCESS, acl_of(0o644, is_extended=True)),)))
+    here.ask(k.SetXattr(acl.ACCESS, acl_of(0o640), 0), node)
+    here.close(handle)
+    assert not here.client.xattrs("/acl")
+
+
+def test_a_refresh_shows_a_remote_append_after_a_redundant_chmod(here, cluster, monkeypatch):
+    node, handle = here.create("appended")
+    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    with cluster.client() as other:
+        other.append(b"12345", "/appended")
+    monkeypatch.setattr(type(here.filesystem._nodes), "cached", lambda *_: None)  # the status has expired
+    assert struct.unpack_from("<QQ", here.ask(k.GetAttributes(0, 0), node), VALIDITY_SIZE)[1] == 5
+    here.close(handle)
 
 
 def test_a_reader_builds_nothing_that_only_changes_need(here, monkeypatch):

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dfs import errors
+from dfs import acl, errors
 from dfs.config import MIB
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
@@ -53,3 +53,9 @@ def errno_of(machine: Machine, body: Any, node: int = k.ROOT) -> int:
     with pytest.raises((OSError, errors.DfsError)) as raised:
         machine.ask(body, node)
     return error_number(raised.value)
+
+
+def acl_of(mode: int, *, is_extended: bool = False) -> bytes:
+    group = [(acl.USER, 7, 5), (acl.OWNING_GROUP, 0, 0), (acl.MASK, mode >> 3 & 7, 0)]
+    entries = [(acl.OWNER, mode >> 6 & 7, 0), *(group if is_extended else [(acl.OWNING_GROUP, mode >> 3 & 7, 0)])]
+    return acl.VERSION + b"".join(struct.pack("<HHI", *entry) for entry in [*entries, (acl.OTHERS, mode & 7, 0)])
