@@ -34,7 +34,7 @@ from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.append_buffer import ANY_THREAD
 from dfs.mount.data.commit import Commit, Services, State, send_attributes
-from dfs.mount.data.layers import NOTHING_NEW, ONLY_CTIME, Layers
+from dfs.mount.data.layers import NOTHING_NEW, Layers
 from dfs.mount.data.reader import Reader
 from dfs.mount.handover.state import APPENDED, Orphan, RecoveredFile
 from dfs.mount.legacy.packs import Pack
@@ -155,7 +155,7 @@ class Content:
 
     @property
     def is_dirty(self) -> bool:
-        """Whether there are uncommitted changes of the data or the attributes."""
+        """Whether a commit is needed, for the data or the attributes."""
         with self._lock:
             return self._layers.is_dirty
 
@@ -177,9 +177,9 @@ class Content:
         return self._nodes.freshness.is_content_current(self._asked_s, self.node)
 
     def dirty_status(self) -> FileStatus | None:
-        """Return the status with the uncommitted changes applied, or None if the file is clean."""
+        """Return the status with the uncommitted changes applied, or None unless `has_changes`."""
         with self._lock:
-            return self._layers.dirty_status() if self._layers.is_dirty else None
+            return self._layers.dirty_status() if self._layers.has_changes else None
 
     def shown_ctime_us(self, status: FileStatus) -> int:
         """Return the ctime of a committed status, or the time of the change if this `Content` has committed it."""
@@ -192,7 +192,7 @@ class Content:
     def update(
         self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
     ) -> Version:
-        """Take in a status that was requested at `asked_s`. Return its version, or `NO_VERSION` if the file is dirty.
+        """Take in a status that was requested at `asked_s`. Return its version, or `NO_VERSION` if `has_changes`.
 
         `before` is the base at the time of the request. An even older status means that the file was restored in place,
         which happens before feature level 3. `is_own` marks the reply to a change by this mount. Raise `Conflict` if
@@ -216,7 +216,7 @@ class Content:
         with self._lock:
             if self.is_stale:
                 return NO_VERSION
-            base, is_dirty = layers.base, layers.is_dirty
+            base, has_changes = layers.base, layers.has_changes
             self._reader.newest_version = max(self._reader.newest_version, status.version)
             is_later = status.ctime_us > base.ctime_us or (
                 is_set_back(status.ctime_us, base.ctime_us)
@@ -228,12 +228,12 @@ class Content:
                     layers.journal.save_state()
             elif status.link_count != base.link_count and (is_later or status.ctime_us == base.ctime_us):
                 layers.base = structs.replace(base, link_count=status.link_count)
-            is_restored = before is base and version < version_of(base) and not is_dirty
+            is_restored = before is base and version < version_of(base) and not has_changes
             if is_restored or (version > version_of(base) and self._may_follow()):
                 self._follow(status)
             if version <= version_of(layers.base):
                 self._asked_s = max(self._asked_s, asked_s)
-            return NO_VERSION if is_dirty else version
+            return NO_VERSION if has_changes else version
 
     @property
     def is_stale(self) -> bool:
@@ -339,7 +339,7 @@ class Content:
         is shorter than it expects with zeros. `dfs.mount.data.page_cache` ends that.
         """
         if self._reader.file is None:
-            return self._layers.is_dirty and self.is_current
+            return self._layers.has_changes and self.is_current
         return not is_direct or (
             self.is_current and (end <= self._layers.dirty.size or is_end_current(self._located_s))
         )
@@ -529,7 +529,7 @@ class Content:
         with self._lock:
             self.require_usable()
             if is_queued := self.is_new and is_redundant(status, new):
-                self._layers.queue(ONLY_CTIME)
+                self._layers.queue_ctime()
             return is_queued
 
     def drop_capability(self, xattrs: Callable[[Node], dict[str, bytes]]) -> None:

@@ -7,7 +7,8 @@ What a program reads consists of these layers, from the bottom:
 - `dirty`: ranges written since then.
 - `appended`: O_APPEND data.
 
-`new` holds the mode, owner and mtime that are queued behind dirty data.
+`new` holds the mode, owner and mtime that are queued behind dirty data, or `ONLY_CTIME`. `is_dirty` decides whether the
+file needs a commit. `has_changes` decides what programs see: a file with only a queued ctime behaves like a clean one.
 """
 
 from __future__ import annotations
@@ -152,6 +153,11 @@ class Layers:
         self.new, self._changed_us = _merged(self.new, new), time.time_ns() // 1000
         self.journal.save_state()
         self.dirty_since_s = self.dirty_since_s or time.monotonic()
+
+    def queue_ctime(self) -> None:
+        """Queue a change of only the ctime, and show that time with the base."""
+        self.queue(ONLY_CTIME)
+        self.keep_ctime(self.base)
 
     def _mark_written(self) -> None:
         """Update the times and the memory use after a change of the data."""

@@ -139,7 +139,7 @@ class Names:
     def attributes_reply(self, node: Node) -> bytes:
         """Return the reply to GETATTR or SETATTR."""
         content = self._contents.get(node)
-        dirty = content.dirty_status() if content is not None and content.has_changes else None
+        dirty = None if content is None else content.dirty_status()
         if dirty is not None and self._has_attributes(node):
             found = self._shown(node, dirty, DIRTY_VERSION)
             return k.attributes(found, self._valid_s(dirty, NEVER, node))
@@ -203,7 +203,7 @@ class Names:
         content = self._contents.get(node)
         cached = None if is_fresh else self._nodes.cached(node)
         if cached is not None and not isinstance(cached[0], GrowingStatus):
-            if content is not None and content.is_dirty:
+            if content is not None and content.has_changes:
                 content.update(*cached)
             return cached
         asked_s = time.monotonic()

@@ -16,6 +16,7 @@ from dfs.client.rpc.masters import Masters
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.mount.data import content
 from dfs.mount.fuse import protocol as k
+from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.net import messages as m
 from dfs.net.parts import KEPT_EXTENTS_MAX, KEPT_NUMBER, NewAttributes, NewExtent
 from tests.support.in_process.cluster import MemoryCluster
@@ -27,6 +28,7 @@ from tests.support.mount.requests import acl_of, setattr_
 GAP = 70_000  # too large for ranges to be merged
 SET = {"SetAttributes": 1}
 VALIDITY_SIZE = 16  # bytes of a GETATTR reply that precede the attributes
+SIZE_MODE_OWNER = struct.Struct("=8xQ44xI4xII12x")  # of the attributes that end a reply
 
 
 @pytest.fixture
@@ -222,24 +224,54 @@ def test_a_deleted_file_with_a_new_ctime_closes(tmp_path, level):
         assert not other.exists("/deleted")
 
 
-def test_a_plain_acl_replaces_a_remote_one_after_a_redundant_chmod(here, cluster):
-    node, handle = here.create("acl")
-    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
-    with cluster.client() as other:
-        other.set_attributes("/acl", NewAttributes(xattrs=((acl.ACCESS, acl_of(0o644, is_extended=True)),)))
-    here.ask(k.SetXattr(acl.ACCESS, acl_of(0o640), 0), node)
-    here.close(handle)
-    assert not here.client.xattrs("/acl")
+REMOTE_CHANGES = {
+    "write": lambda client, path: client.write_at(path, 0, b"x" * 100),
+    "append": lambda client, path: client.append(b"12345", path),
+    "setuid": lambda client, path: client.chmod(path, 0o4755),
+    "acl": lambda client, path: client.set_attributes(
+        path, NewAttributes(xattrs=((acl.ACCESS, acl_of(0o644, is_extended=True)),))
+    ),
+}
+NEXT_REQUESTS = {
+    "stat": lambda *_: k.GetAttributes(0, 0),
+    "lookup": lambda name, _: k.Lookup(name),
+    "read": lambda _, handle: k.Read(handle, 0, 200),
+    "seek": lambda _, handle: k.Seek(handle, 0, os.SEEK_DATA),
+    "write": lambda _, handle: k.Write(handle, 2, memoryview(b"y"), 0, 0),
+    "truncate": lambda _, handle: setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=3),
+    "punch": lambda _, handle: k.Allocate(handle, 0, 3, PUNCH_HOLE | KEEP_SIZE),
+    "chown": lambda *_: setattr_(k.SET_UID | k.SET_KILL_SUIDGID, uid=7),
+    "acl": lambda *_: k.SetXattr(acl.ACCESS, acl_of(0o640), 0),
+}
 
 
-def test_a_refresh_shows_a_remote_append_after_a_redundant_chmod(here, cluster, monkeypatch):
-    node, handle = here.create("appended")
-    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+def reply_without_times(machine, body, node):
+    try:
+        reply = machine.ask(body, k.ROOT if isinstance(body, k.Lookup) else node)
+    except OSError as error:
+        return error.errno
+    has_attributes = isinstance(body, k.Lookup | k.GetAttributes | k.SetAttributes)
+    return SIZE_MODE_OWNER.unpack(reply[-SIZE_MODE_OWNER.size :]) if has_attributes else reply
+
+
+@pytest.mark.parametrize("next_request", NEXT_REQUESTS)
+def test_a_queued_ctime_changes_the_result_of_no_request(here, cluster, monkeypatch, next_request):
+    def results(change, is_noticed, *, is_queued):
+        node, handle = here.create(name := f"{next_request}-{change}-{is_noticed}-{is_queued}")
+        if is_queued:
+            here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+        REMOTE_CHANGES[change](other, f"/{name}")
+        if is_noticed:
+            here.poll_feed()
+        reply = reply_without_times(here, NEXT_REQUESTS[next_request](name, handle), node)
+        here.close(handle)
+        status, data = other.read_file(f"/{name}")
+        return reply, status.mode, status.uid, data, here.client.xattrs(f"/{name}")
+
+    monkeypatch.setattr(type(here.filesystem._nodes), "cached", lambda *_: None)  # each status has expired
     with cluster.client() as other:
-        other.append(b"12345", "/appended")
-    monkeypatch.setattr(type(here.filesystem._nodes), "cached", lambda *_: None)  # the status has expired
-    assert struct.unpack_from("<QQ", here.ask(k.GetAttributes(0, 0), node), VALIDITY_SIZE)[1] == 5
-    here.close(handle)
+        for case in product(REMOTE_CHANGES, [False, True]):
+            assert results(*case, is_queued=True) == results(*case, is_queued=False), case
 
 
 def test_a_reader_builds_nothing_that_only_changes_need(here, monkeypatch):
