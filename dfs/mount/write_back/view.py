@@ -93,13 +93,13 @@ class View:
         self._directories = {path: _Directory(inode, inode) for inode, path in self.roots.items()}
         self._filter = NameFilter()
 
-    def shrink(self) -> None:
-        """Forget all entries, but not which names are free in the large directories."""
+    def shrink(self, changed: str | None = None) -> None:
+        """Forget all entries, but not which names are free in the large directories outside the subtree `changed`."""
         directories, name_filter = self._directories, self._filter
         self.clear()
         self._filter = name_filter
         for path, old in directories.items():
-            if old.is_large:
+            if old.is_large and (changed is None or not paths.is_below(path, changed)):
                 name_filter.add(old.inode, old.names)
                 new = self._restore(path, directories)
                 new.is_listed, new.unread = True, old.unread
@@ -230,11 +230,14 @@ class View:
             if inode and inode not in self._paths:
                 continue
             path = self._paths.get(inode, "")
-            if not inode or (name and (path not in self._directories or paths.join(path, name) in self._directories)):
+            if not inode or (name and (path not in self._directories or "/" in name)):
                 self.clear()
                 return
+            if name and (entry := paths.join(path, name)) in self._directories:
+                self.shrink(entry)
+                continue
             self._forget(path)
-            if name and "/" not in name and name != paths.SNAPSHOTS:
+            if name and name != paths.SNAPSHOTS:
                 self._forget(paths.join(path, name))
                 self._directories[path].names.add(name)
 

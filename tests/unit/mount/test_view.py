@@ -77,6 +77,11 @@ def test_the_view_never_contradicts_the_masters(model, monkeypatch, seed):
         path = f"{directory}/{name}"
         if action < 0.03:
             view.shrink()
+        elif action < 0.05 and directory != "/top":  # a direct mutation of a subtree
+            for inner in DIRECTORIES:
+                if paths.is_below(inner, directory):
+                    model.toggle(f"{inner}/{name}")
+            view.forget([f"{paths.at_inode(DIRECTORIES[paths.parent(directory)])}/{paths.basename(directory)}"])
         elif action < 0.15:  # a direct mutation
             model.toggle(path)
             view.forget([f"{paths.at_inode(DIRECTORIES[directory])}/{name}"])
@@ -100,6 +105,19 @@ def test_free_names_of_a_large_directory_soon_need_no_request(model):
     model.view.shrink()
     model.asked.clear()
     assert [model.get("/top/a/b", f"late{number}") for number in range(100)] == [None] * 100
+    assert model.asked.total() <= 1, "a false positive"
+
+
+def test_free_names_need_no_request_after_a_subdirectory_is_renamed(model):
+    for number in range(2 * PAGE_SIZE):
+        model.toggle(f"/top/a/old{number}")
+    for number in range(3 * MISSES_PER_PAGE):
+        assert model.get("/top/a", f"early{number}") is None
+    moved = model.entries["/top/a/c"] = replace(model.entries.pop("/top/a/b"), path="/top/a/c")
+    model.view.forget([f"{paths.at_inode(DIRECTORIES['/top/a'])}/{name}" for name in "bc"])
+    assert [model.get("/top/a", name) for name in "bc"] == [None, moved]
+    model.asked.clear()
+    assert [model.get("/top/a", f"late{number}") for number in range(100)] == [None] * 100
     assert model.asked.total() <= 1, "a false positive"
 
 
