@@ -13,9 +13,12 @@ import resource
 import statistics
 import struct
 import subprocess
+import sys
 import sysconfig
+import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -96,6 +99,21 @@ def verdict(calibrations: Sequence[Calibration]) -> str:
     if stolen > STOLEN_MAX:
         reasons.append(f"the hypervisor took {stolen:.0%} of the time")
     return "; ".join(reasons)
+
+
+def noise_warning(name: str, reasons: str) -> str:
+    return f"{name}: TOO NOISY to conclude anything: {reasons}"
+
+
+@contextmanager
+def noise_checked(name: str) -> Iterator[None]:
+    """Probe the machine before and after a benchmark that has no probes of its own, and print the verdict."""
+    with tempfile.TemporaryDirectory(prefix="dfs-probe-") as directory:
+        watch = Watch(Path(directory))
+        calibrations = [watch.calibrate(name), watch.calibrate(name)]  # a median needs three
+        yield
+        reasons = verdict([*calibrations, watch.calibrate(name)])
+    print(noise_warning(name, reasons) if reasons else "The machine was quiet enough.", file=sys.stderr)
 
 
 def arithmetic() -> float:

@@ -11,6 +11,7 @@ from rich.text import Text
 
 from bench.harness.aims import AIMS, COLOCATED, DFS, PEER, Outcome, evaluate, outcomes, ratio
 from bench.harness.figures import Figure, Key, Machine, Report
+from bench.harness.machine import noise_warning
 from dfs.config import GIB
 
 HEADINGS: Final = ("workload", "clients", "subject", "median", "quartiles", "dfs is", "aim", "")
@@ -102,7 +103,7 @@ def cost_table(report: Report) -> Table:
 def noise_lines(report: Report) -> list[str]:
     """Return a warning for each group that ran on a noisy machine."""
     groups = dict.fromkeys((figure.group, figure.noisy) for figure in report.figures)
-    lines = [f"{group}: TOO NOISY to conclude anything: {why}" for group, why in groups if why]
+    lines = [noise_warning(group, why) for group, why in groups if why]
     return lines or ["The machine was quiet enough in all groups."]
 
 

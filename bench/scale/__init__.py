@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import os
+import signal
+import subprocess
 import sys
 from collections.abc import Sequence
 from typing import Final, NoReturn
+
+from bench.harness.machine import noise_checked
 
 BENCHMARKS: Final = {
     "aging": "space and speed of a cluster after a long mixed workload",
@@ -25,7 +28,7 @@ BENCHMARKS: Final = {
 
 
 def run(arguments: Sequence[str]) -> NoReturn:
-    """Replace this process by a benchmark, so that the modules loaded so far do not count in its memory use."""
+    """Run a benchmark in a new process, so that the modules loaded so far do not count in its memory use."""
     parser = argparse.ArgumentParser(
         prog="python -m bench scale",
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -34,4 +37,10 @@ def run(arguments: Sequence[str]) -> NoReturn:
     parser.add_argument("name", choices=BENCHMARKS, metavar="NAME", help="the benchmark to run")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its own arguments")
     given = parser.parse_args(arguments)
-    os.execv(sys.executable, [sys.executable, "-m", f"{__name__}.{given.name}", *given.arguments])  # noqa: S606
+    command = [sys.executable, "-m", f"{__name__}.{given.name}", *given.arguments]
+    with noise_checked(given.name), subprocess.Popen(command) as process:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal signals the benchmark too
+        signal.signal(signal.SIGTERM, lambda *_: process.terminate())
+        if code := process.wait():
+            sys.exit(code)
+    sys.exit(0)

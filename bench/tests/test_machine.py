@@ -1,4 +1,4 @@
-"""`spread` sets the ext4 top-directory flag where the file system supports it."""
+"""The ext4 top-directory flag, and the noise check of a whole benchmark."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from bench.harness import machine
+from bench.harness.figures import Calibration
 from bench.harness.machine import _GET_FLAGS, _TOP_DIRECTORY, spread
 
 
@@ -39,3 +41,12 @@ def test_spread_sets_the_flag_and_tolerates_unsupported_file_systems(
 
     monkeypatch.setattr(fcntl, "ioctl", unknown)
     spread(tmp_path)
+
+
+@pytest.mark.parametrize(("stolen", "text"), [(0.0, "quiet enough"), (0.2, "mirror: TOO NOISY")])
+def test_a_benchmark_without_probes_is_checked_at_its_end(monkeypatch, capsys, stolen, text):
+    probe = Calibration("mirror", arithmetic_s=0.01, fsync_s=0.001, others=0.0, stolen=0.0, load=0.0)
+    monkeypatch.setattr(machine.Watch, "calibrate", lambda *_: probe)
+    with machine.noise_checked("mirror"):
+        probe = Calibration("mirror", arithmetic_s=0.01, fsync_s=0.001, others=0.0, stolen=stolen, load=0.0)
+    assert text in capsys.readouterr().err

@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Final
 
+from bench.harness.machine import noise_checked
 from dfs.client.rpc.connections import ReadRules
 from dfs.config import MIB
 from dfs.net.sockets import tune
@@ -222,7 +223,7 @@ def main() -> None:
     checkouts = dict.fromkeys(("plaintext", "tls", "bare", "memory"), ROOT) | (
         {"base": given.base} if given.base else {}
     )
-    with contextlib.ExitStack() as stack:
+    with noise_checked("tls"), contextlib.ExitStack() as stack:
         sides = {side: stack.enter_context(started_side(side, checkout)) for side, checkout in checkouts.items()}
         print(f"{'workload':12} {'comparison':20} {'wall':>5} {'CPU':>5} {'target':>6}   ms per operation: wall; CPU")
         for workload in (*CALLS, *TRANSFERS):
