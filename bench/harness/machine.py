@@ -110,10 +110,17 @@ def noise_checked(name: str) -> Iterator[None]:
     """Probe the machine before and after a benchmark that has no probes of its own, and print the verdict."""
     with tempfile.TemporaryDirectory(prefix="dfs-probe-") as directory:
         watch = Watch(Path(directory))
-        calibrations = [watch.calibrate(name), watch.calibrate(name)]  # a median needs three
+
+        def probes() -> list[Calibration]:
+            settle(Path(directory))
+            return [watch.calibrate(name), watch.calibrate(name)]
+
+        before = probes()
         yield
-        reasons = verdict([*calibrations, watch.calibrate(name)])
-    print(noise_warning(name, reasons) if reasons else "The machine was quiet enough.", file=sys.stderr)
+        reasons = verdict(before + probes())
+    print(
+        noise_warning(name, reasons) if reasons else "The machine was quiet before and after the run.", file=sys.stderr
+    )
 
 
 def arithmetic() -> float:

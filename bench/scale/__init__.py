@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import signal
-import subprocess
+import os
 import sys
 from collections.abc import Sequence
 from typing import Final, NoReturn
-
-from bench.harness.machine import noise_checked
 
 BENCHMARKS: Final = {
     "aging": "space and speed of a cluster after a long mixed workload",
@@ -28,7 +25,7 @@ BENCHMARKS: Final = {
 
 
 def run(arguments: Sequence[str]) -> NoReturn:
-    """Run a benchmark in a new process, so that the modules loaded so far do not count in its memory use."""
+    """Replace this process by a benchmark, so that the modules loaded so far do not count in its memory use."""
     parser = argparse.ArgumentParser(
         prog="python -m bench scale",
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -37,10 +34,4 @@ def run(arguments: Sequence[str]) -> NoReturn:
     parser.add_argument("name", choices=BENCHMARKS, metavar="NAME", help="the benchmark to run")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its own arguments")
     given = parser.parse_args(arguments)
-    command = [sys.executable, "-m", f"{__name__}.{given.name}", *given.arguments]
-    with noise_checked(given.name), subprocess.Popen(command) as process:
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal signals the benchmark too
-        signal.signal(signal.SIGTERM, lambda *_: process.terminate())
-        if code := process.wait():
-            sys.exit(code)
-    sys.exit(0)
+    os.execv(sys.executable, [sys.executable, "-m", f"{__name__}.{given.name}", *given.arguments])  # noqa: S606

@@ -30,6 +30,7 @@ from typing import Final
 
 from bench.demo import PRODUCTION
 from bench.harness.costs import scrape
+from bench.harness.machine import noise_checked
 from dfs.client import DfsClient
 from dfs.config import MIB
 from dfs.testing.cluster import ClusterUnderTest, wait_until
@@ -402,4 +403,6 @@ def main() -> int:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # unwind the stack, so that the cluster is stopped
-    sys.exit(main())
+    with noise_checked("aging"):
+        exit_code = main()
+    sys.exit(exit_code)

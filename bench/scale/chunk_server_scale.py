@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from bench.harness.machine import noise_checked
 from dfs.checksum import block_checksums, combine_blocks, crc32c
 from dfs.chunk.storage.disk import CHUNK_DIRECTORY_COUNT
 from dfs.chunk.storage.layout import encode_footer
@@ -140,4 +141,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with noise_checked("chunk_server_scale"):
+        main()

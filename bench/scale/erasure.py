@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench.demo import Failure
+from bench.harness.machine import noise_checked
 from bench.harness.rounds import SETTINGS
 from bench.harness.signals import exit_on_signals
 from bench.scale.many_files import note
@@ -269,4 +270,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with noise_checked("erasure"):
+        main()

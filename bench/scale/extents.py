@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from bench.harness.machine import noise_checked
 from dfs.clock import SYSTEM_CLOCK
 from dfs.feature_level import LEVEL
 from dfs.ids import ServerId, SessionId, new_chunk_handle
@@ -65,6 +66,7 @@ def measure(count: int) -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    for extent_count in map(int, sys.argv[1:] or ("1000", "100000", "1000000")):
-        figures = ", ".join(f"{name} {ms:.2f} ms" for name, ms in measure(extent_count).items())
-        print(f"{extent_count:,} extents: {figures}")
+    with noise_checked("extents"):
+        for extent_count in map(int, sys.argv[1:] or ("1000", "100000", "1000000")):
+            figures = ", ".join(f"{name} {ms:.2f} ms" for name, ms in measure(extent_count).items())
+            print(f"{extent_count:,} extents: {figures}")

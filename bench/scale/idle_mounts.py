@@ -23,6 +23,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from bench.harness.machine import noise_checked
 from bench.harness.signals import exit_on_signals
 from dfs.client import ClusterAccess, DfsClient
 from dfs.clock import Deadline
@@ -166,4 +167,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with noise_checked("idle_mounts"):
+        main()

@@ -17,6 +17,7 @@ import time
 from rich.console import Console
 from rich.table import Table
 
+from bench.harness.machine import noise_checked
 from dfs.log import configure
 from tests.support.in_process.master_workloads import WORKS, Filled
 
@@ -50,4 +51,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with noise_checked("linear"):
+        main()

@@ -22,6 +22,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final
 
+from bench.harness.machine import noise_checked
 from bench.harness.signals import exit_on_signals
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.packs import HeldItem
@@ -172,4 +173,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with noise_checked("many_files"):
+        main()

@@ -14,6 +14,7 @@ import time
 from collections.abc import Awaitable
 from typing import TypeVar
 
+from bench.harness.machine import noise_checked
 from dfs.ids import ServerId
 from dfs.log import configure
 from dfs.master.daemon import settle_memory
@@ -142,4 +143,5 @@ async def measure(count: int = 1000, chunks_per_server: int = 100) -> None:
 
 if __name__ == "__main__":
     configure("bench", "many-servers", "critical", None)
-    asyncio.run(measure(*map(int, sys.argv[1:])))
+    with noise_checked("many_servers"):
+        asyncio.run(measure(*map(int, sys.argv[1:])))

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.demo import Failure
+from bench.harness.machine import noise_checked
 from bench.harness.rounds import SETTINGS
 from bench.harness.signals import exit_on_signals
 from bench.scale.many_files import PER_DIRECTORY, SAMPLE, TIMEOUT_S, content_of, note
@@ -234,4 +235,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with noise_checked("mirror"):
+        main()

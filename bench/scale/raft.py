@@ -24,6 +24,8 @@ import time
 from pathlib import Path
 from typing import Any
 
+from bench.harness.machine import noise_checked
+
 HARDENED = Path(__file__).with_name("raft_process.py")
 STOCK = Path(__file__).with_name("raft_stock_process.py")
 ROOT = HARDENED.resolve().parents[2]  # the checkout, whose `dfs` package the nodes import
@@ -205,4 +207,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with noise_checked("raft"):
+        main()

@@ -20,6 +20,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
+from bench.harness.machine import noise_checked
 from bench.harness.signals import exit_on_signals
 from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE
 
@@ -110,4 +111,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with noise_checked("serve"):
+        main()

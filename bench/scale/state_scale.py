@@ -25,6 +25,7 @@ from typing import Any
 
 from msgspec import structs
 
+from bench.harness.machine import noise_checked
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.log import configure
@@ -439,4 +440,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with noise_checked("state_scale"):
+        main()

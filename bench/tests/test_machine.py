@@ -43,10 +43,13 @@ def test_spread_sets_the_flag_and_tolerates_unsupported_file_systems(
     spread(tmp_path)
 
 
-@pytest.mark.parametrize(("stolen", "text"), [(0.0, "quiet enough"), (0.2, "mirror: TOO NOISY")])
-def test_a_benchmark_without_probes_is_checked_at_its_end(monkeypatch, capsys, stolen, text):
+@pytest.mark.parametrize(
+    ("others", "stolen", "text"), [(0, 0, "was quiet"), (1, 0, "TOO NOISY"), (0, 0.2, "TOO NOISY")]
+)
+def test_a_benchmark_without_probes_is_checked_at_its_end(monkeypatch, capsys, others, stolen, text):
     probe = Calibration("mirror", arithmetic_s=0.01, fsync_s=0.001, others=0.0, stolen=0.0, load=0.0)
     monkeypatch.setattr(machine.Watch, "calibrate", lambda *_: probe)
+    monkeypatch.setattr(machine, "settle", lambda _: None)
     with machine.noise_checked("mirror"):
-        probe = Calibration("mirror", arithmetic_s=0.01, fsync_s=0.001, others=0.0, stolen=stolen, load=0.0)
+        probe = Calibration("mirror", arithmetic_s=0.01, fsync_s=0.001, others=others, stolen=stolen, load=0.0)
     assert text in capsys.readouterr().err
