@@ -97,9 +97,9 @@ class View:
         """Forget all entries, but not which names are free in the large directories outside the subtree `changed`."""
         directories, name_filter = self._directories, self._filter
         self.clear()
-        self._filter = name_filter
         for path, old in directories.items():
             if old.is_large and (changed is None or not paths.is_below(path, changed)):
+                self._filter = name_filter
                 name_filter.add(old.inode, old.names)
                 new = self._restore(path, directories)
                 new.is_listed, new.unread = True, old.unread
