@@ -166,6 +166,12 @@ class Content:
             return self._layers.has_changes
 
     @property
+    def has_writes(self) -> bool:
+        """Whether a write, an append or a truncation is uncommitted."""
+        with self._lock:
+            return self._layers.has_ranges or bool(self._layers.appended.data)
+
+    @property
     def has_dirty_data(self) -> bool:
         """Whether there are uncommitted changes other than a truncation to size 0."""
         with self._lock:
@@ -265,7 +271,9 @@ class Content:
 
     def _may_follow(self) -> bool:
         """Return whether the uncommitted changes mean the same on any base. The caller holds the lock."""
-        return (commit := self._commit) is None or not (commit.is_cut or commit.yields or commit.is_in_flight)
+        if (commit := self._commit) is None:
+            return True
+        return not (commit.is_cut or commit.is_in_flight or (commit.yields and self._layers.has_changes))
 
     def _follow(self, status: FileStatus) -> None:
         """Continue from a version that another client has committed. The caller holds the lock."""
@@ -526,6 +534,7 @@ class Content:
             return False
         asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
         self.update(status, asked_s)
+        self._nodes.cache_change(self.node, status, asked_s)
         with self._lock:
             self.require_usable()
             if is_queued := self.is_new and is_redundant(status, new):

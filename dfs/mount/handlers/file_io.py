@@ -60,9 +60,9 @@ class FileIo:
         }
 
     def _refreshed(self, handle: int) -> OpenFile:
-        """Return an open file, after fetching its current size unless it has changes and its base is current."""
+        """Return an open file, after fetching its current size unless it is being written on a current base."""
         file, asked_s = self._files.by_handle(handle), time.monotonic()
-        if not (file.content.has_changes and file.content.is_current):
+        if not (file.content.has_writes and file.content.is_current):
             file.content.update(self._names.status(file.node), asked_s)
         return file
 

@@ -93,6 +93,8 @@ class Names:
             status = self.status(node)  # the given one predates a local commit
         if dirty is not None:
             return self._shown(node, replace(dirty, link_count=status.link_count, xattrs=status.xattrs), version)
+        if content is not None and content.is_dirty and status.inode == node.inode:
+            content.update(status)  # so that its queued ctime does not replace a later one
         found = self._shown(node, status, version)
         if isinstance(status, GrowingStatus) and (appended_ns := node.appended_ns) > found.mtime_ns:
             ctime_ns = max(found.ctime_ns, appended_ns)  # the masters lag by up to `TOUCH_INTERVAL_S`

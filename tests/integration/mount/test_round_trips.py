@@ -23,12 +23,13 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import cluster_at_level
 from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import Machine
-from tests.support.mount.requests import acl_of, setattr_
+from tests.support.mount.requests import acl_of, setattr_, stat
 
 GAP = 70_000  # too large for ranges to be merged
 SET = {"SetAttributes": 1}
 VALIDITY_SIZE = 16  # bytes of a GETATTR reply that precede the attributes
 SIZE_MODE_OWNER = struct.Struct("=8xQ44xI4xII12x")  # of the attributes that end a reply
+CTIME = struct.Struct("=40xq8xI28x")
 
 
 @pytest.fixture
@@ -272,6 +273,52 @@ def test_a_queued_ctime_changes_the_result_of_no_request(here, cluster, monkeypa
     with cluster.client() as other:
         for case in product(REMOTE_CHANGES, [False, True]):
             assert results(*case, is_queued=True) == results(*case, is_queued=False), case
+
+
+def test_a_redundant_chmod_shows_the_status_that_confirmed_it(here, cluster):
+    node, handle = here.create("confirmed")
+    with cluster.client() as other:
+        other.write_at("/confirmed", 0, b"remote")
+    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    assert stat(here, node)["size"] == len(b"remote")
+    here.close(handle)
+
+
+def test_a_queued_ctime_does_not_replace_a_later_one_that_was_shown(here, cluster):
+    node, handle = here.create("later")
+    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    with cluster.client() as other:
+        other.chmod("/later", 0o600)
+    here.poll_feed()
+    shown = CTIME.unpack(here.ask(k.Lookup("later"))[-CTIME.size :])
+    here.ask(k.Fsync(handle))
+    assert CTIME.unpack(here.ask(k.GetAttributes(0, 0), node)[-CTIME.size :]) >= shown
+    here.close(handle)
+
+
+def test_a_ctime_that_cannot_be_committed_hides_no_remote_data(here, cluster, monkeypatch):
+    def refuse(*_arguments):
+        raise errors.DiskFull("the masters' disks are full")
+
+    node, handle = here.create("late")
+    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    with monkeypatch.context() as patch, cluster.client() as other:
+        patch.setattr("dfs.mount.data.commit.send_attributes", refuse)
+        here.ask(k.Release(handle))
+        other.write_at("/late", 0, b"remote")
+        reader = here.open(node, os.O_RDONLY)
+        assert here.ask(k.Read(reader, 0, 10)) == b"remote"
+    here.close(reader)
+
+
+def test_a_truncation_after_a_redundant_chown_removes_remote_data(here, cluster):
+    node, handle = here.create("cut")
+    here.ask(setattr_(k.SET_UID, uid=0), node)
+    with cluster.client() as other:
+        other.write_at("/cut", 0, b"remote")
+        here.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=3), node)
+        assert other.read_file("/cut")[1] == b"rem"
+    here.close(handle)
 
 
 def test_a_reader_builds_nothing_that_only_changes_need(here, monkeypatch):
