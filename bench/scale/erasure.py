@@ -62,7 +62,7 @@ class Span(NamedTuple):
     name: str
     offset: int
     length: int
-    is_decoded: bool
+    is_decoded: bool  # the masters list its decoders instead of its one replica
 
 
 def add_replicated(load: Load, chunks: ChunkMap) -> None:
@@ -181,7 +181,7 @@ def spans_of(client: DfsClient, name: str) -> Iterator[Span]:
         offset = 0
         while offset < file.size:
             located = extent_at(file, offset)
-            yield Span(name, offset, located.extent.length, len(located.replicas) == CODE.parity_count)
+            yield Span(name, offset, located.extent.length, len(located.extent.replicas) != 1)
             offset = located.end
 
 
