@@ -169,7 +169,7 @@ class Content:
     def has_writes(self) -> bool:
         """Whether a write, an append or a truncation is uncommitted."""
         with self._lock:
-            return self._layers.has_ranges or bool(self._layers.appended.data)
+            return self._layers.has_writes
 
     @property
     def has_dirty_data(self) -> bool:
@@ -273,7 +273,7 @@ class Content:
         """Return whether the uncommitted changes mean the same on any base. The caller holds the lock."""
         if (commit := self._commit) is None:
             return True
-        return not (commit.is_cut or commit.is_in_flight or (commit.yields and self._layers.has_changes))
+        return not (commit.is_cut or commit.is_in_flight or (commit.yields and self._layers.has_writes))
 
     def _follow(self, status: FileStatus) -> None:
         """Continue from a version that another client has committed. The caller holds the lock."""

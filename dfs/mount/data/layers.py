@@ -84,6 +84,10 @@ class Layers:
         return self.dirty.is_dirty or self.frozen is not None
 
     @property
+    def has_writes(self) -> bool:
+        return self.has_ranges or bool(self.appended.data)
+
+    @property
     def is_dirty(self) -> bool:
         return self.dirty.is_dirty or self.frozen is not None or self.new != NOTHING_NEW or bool(self.appended.data)
 

@@ -296,19 +296,25 @@ def test_a_queued_ctime_does_not_replace_a_later_one_that_was_shown(here, cluste
     here.close(handle)
 
 
-def test_a_ctime_that_cannot_be_committed_hides_no_remote_data(here, cluster, monkeypatch):
+@pytest.mark.parametrize("valid", [k.SET_MODE, k.SET_UID], ids=["chmod", "chown"])
+def test_attributes_that_cannot_be_committed_hide_no_remote_data(here, cluster, monkeypatch, valid):
     def refuse(*_arguments):
         raise errors.DiskFull("the masters' disks are full")
 
-    node, handle = here.create("late")
-    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    node, handle = here.create(name := f"late-{valid}")
+    here.ask(setattr_(valid, mode=0o644), node)
     with monkeypatch.context() as patch, cluster.client() as other:
         patch.setattr("dfs.mount.data.commit.send_attributes", refuse)
         here.ask(k.Release(handle))
-        other.write_at("/late", 0, b"remote")
-        reader = here.open(node, os.O_RDONLY)
-        assert here.ask(k.Read(reader, 0, 10)) == b"remote"
-    here.close(reader)
+        other.write_at(f"/{name}", 0, b"remote")
+        handle = here.open(node)
+        assert here.ask(k.Read(handle, 0, 10)) == b"remote"
+    opened = here.filesystem._files.by_handle(handle).content
+    with cluster.client() as other:
+        other.write_at(f"/{name}", 0, b"R")  # between a truncation's `Stat` and its commit
+        opened.truncate(0)
+        assert other.stat(f"/{name}").size == 0
+    here.close(handle)
 
 
 def test_a_truncation_after_a_redundant_chown_removes_remote_data(here, cluster):
