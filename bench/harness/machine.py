@@ -117,7 +117,8 @@ def noise_checked(name: str) -> Iterator[None]:
 
         before = probes()
         yield
-        reasons = verdict(before + probes())
+        after = probes()
+    reasons = verdict(before + after) or verdict([*before, after[-1]])  # a lasting slowdown raises the median of four
     print(
         noise_warning(name, reasons) if reasons else "The machine was quiet before and after the run.", file=sys.stderr
     )

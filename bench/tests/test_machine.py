@@ -43,13 +43,11 @@ def test_spread_sets_the_flag_and_tolerates_unsupported_file_systems(
     spread(tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("others", "stolen", "text"), [(0, 0, "was quiet"), (1, 0, "TOO NOISY"), (0, 0.2, "TOO NOISY")]
-)
-def test_a_benchmark_without_probes_is_checked_at_its_end(monkeypatch, capsys, others, stolen, text):
-    probe = Calibration("mirror", arithmetic_s=0.01, fsync_s=0.001, others=0.0, stolen=0.0, load=0.0)
-    monkeypatch.setattr(machine.Watch, "calibrate", lambda *_: probe)
+@pytest.mark.parametrize("change", [{}, {"others": 1}, {"stolen": 0.2}, {"arithmetic_s": 0.015}, {"fsync_s": 0.01}])
+def test_a_benchmark_without_probes_is_checked_at_its_end(monkeypatch, capsys, change):
+    probe = {"arithmetic_s": 0.01, "fsync_s": 0.001, "others": 0, "stolen": 0, "load": 0}
+    monkeypatch.setattr(machine.Watch, "calibrate", lambda _, name: Calibration(name, **probe))
     monkeypatch.setattr(machine, "settle", lambda _: None)
     with machine.noise_checked("mirror"):
-        probe = Calibration("mirror", arithmetic_s=0.01, fsync_s=0.001, others=others, stolen=stolen, load=0.0)
-    assert text in capsys.readouterr().err
+        probe |= change
+    assert ("TOO NOISY" if change else "was quiet") in capsys.readouterr().err
