@@ -1,0 +1,20 @@
+"""The commands of the README, the tutorial and the task pages work, and print what the pages show."""
+
+import pytest
+
+from tests.support.manual.pages import PAGES
+from tests.support.manual.shell import Unavailable, run_page
+
+NEEDS_OTHER_MACHINES = {"kubernetes"}  # `make kubernetes` tests these procedures
+
+
+@pytest.mark.no_pauses(reason="the pages show the output of a healthy cluster")
+@pytest.mark.parametrize("topic", sorted(PAGES.keys() - NEEDS_OTHER_MACHINES))
+def test_examples_print_what_the_page_shows(topic, tmp_path_factory):
+    try:
+        results = run_page(topic, tmp_path_factory.mktemp("page"))
+    except Unavailable as error:
+        pytest.skip(str(error))
+    assert results, "the page has no console block"
+    mismatches = [str(result) for result in results if not result.is_as_shown]
+    assert not mismatches, "".join(mismatches)

@@ -1,0 +1,1 @@
+"""Run the `console` blocks of the manual, and compare the shape of their output."""
