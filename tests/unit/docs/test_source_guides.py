@@ -1,4 +1,4 @@
-"""The functions in docs/internals/write-path.md and the paths in the tables of the source layout exist."""
+"""The guides to the source name existing functions and paths, and the architecture page links to all internals."""
 
 from __future__ import annotations
 
@@ -46,3 +46,9 @@ def test_layout_lists_every_package_and_only_existing_subpackages() -> None:
 def test_listed_modules_exist(page: str, package: str) -> None:
     names = [name for paths, _ in table_rows(page, f"Path in `{package}`") for name in _NAME.findall(paths)]
     assert not [name for name in names if not (ROOT / package / name).exists()]
+
+
+def test_architecture_links_to_every_other_internals_page() -> None:
+    page = ROOT / "docs/internals/architecture.md"
+    linked = set(re.findall(r"\]\(([\w-]+\.md)", page.read_text("utf-8")))
+    assert linked == {path.name for path in page.parent.glob("*.md") if path != page}
