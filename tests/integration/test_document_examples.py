@@ -1,4 +1,4 @@
-"""The Python examples in the README, the library reference and the fsspec guide run unmodified."""
+"""The Python examples in the README, the library reference and the Python guide run unmodified."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def examples(document: str) -> list[str]:
 
 def test_every_example_runs_twice_unmodified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found = {
-        document: examples(document) for document in ("README.md", "docs/reference/library.md", "docs/guide/fsspec.md")
+        document: examples(document) for document in ("README.md", "docs/reference/library.md", "docs/guide/python.md")
     }
     assert len(found["README.md"]) >= 1
     assert len(found["docs/reference/library.md"]) >= 5
-    assert len(found["docs/guide/fsspec.md"]) >= 7
+    assert len(found["docs/guide/python.md"]) >= 7
     with ClusterUnderTest(tmp_path) as cluster:
         monkeypatch.chdir(cluster.folder)
         Path("photo.jpg").write_bytes(bytes(range(256)) * 100)  # the file that the examples assume

@@ -1,4 +1,4 @@
-"""Runs commands, and the code blocks of the guide, in the namespaces that `run` has entered."""
+"""Runs commands, and the code blocks of the manual, in the namespaces that `run` has entered."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from pathlib import Path
 
 from dfs.testing.cluster import wait_until
 
-PAGE = Path(__file__).parents[3] / "docs/guide/existing-tools.md"
+DOCS = Path(__file__).parents[3] / "docs"
 SCRATCH = Path("/srv/scratch")
 TIMEOUT_S = 400  # for one script; NFS-Ganesha can refuse requests for 90 seconds after it starts
 
 
-def blocks(heading: str, page: Path = PAGE) -> list[str]:
+def blocks(page: str, heading: str) -> list[str]:
     """Return the fenced code blocks of a section of a page."""
-    section = page.read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = (DOCS / page).read_text("utf-8").split(f"## {heading}\n")[1].split("\n## ")[0]
     return re.findall(r"^```\w*\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
 
 

@@ -1,4 +1,4 @@
-"""One check for each recipe of docs/guide/offsite-s3.md. The store is a gateway that serves /store."""
+"""Checks of the manual's recipes for backups to an S3 store. The store is a gateway that serves /store."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.support.tools.guest import Guest
-from tests.support.tools.host import PAGE, SCRATCH, blocks, daemon, sh
+from tests.support.tools.host import SCRATCH, blocks, daemon, sh
 from tests.support.tools.recipes import DATA, OTHER, expect, failing
 
 PORT = 9000
@@ -18,8 +18,8 @@ ESCAPED_NAMES = ("new\nline", "return\r", "symbol␊", "slash／", "．")
 UNSUPPORTED_NAME = "quote\u201b"
 
 
-def _blocks(heading: str) -> list[str]:
-    found = blocks(heading, PAGE.with_name("offsite-s3.md"))
+def _blocks(page: str, heading: str) -> list[str]:
+    found = blocks(page, heading)
     return [block.replace("https://s3.example.com", f"http://127.0.0.1:{PORT}") for block in found]
 
 
@@ -32,10 +32,11 @@ def _store(key_name: str) -> Iterator[str]:
 
 
 def restic_s3(guest: Guest) -> None:
-    variables, prune, restore, _ = _blocks("restic")
+    variables, script, prune = _blocks("admin/backup.md", "Back up to S3 with restic")
+    restore, _ = _blocks("admin/backup.md", "Restore from restic")
     with _store("restic") as credentials:
         environment = credentials + variables
-        backup = environment + blocks("restic on a snapshot")[0]
+        backup = environment + script
         sh(f"""
             {environment} echo password >$RESTIC_PASSWORD_FILE; restic init
             mkdir {OTHER}/restic-s3; cd {OTHER}/restic-s3
@@ -51,7 +52,7 @@ def restic_s3(guest: Guest) -> None:
 
 
 def rclone_s3(guest: Guest) -> None:
-    configuration, first, script, later, restore, _ = _blocks("rclone")
+    configuration, first, script, later, restore, _ = _blocks("reference/backup.md", "rclone")
     (SCRATCH / "offsite.conf").write_text(configuration, "utf-8")
     (SCRATCH / "push-changes").write_text(script, "utf-8")
     directory, number = Path(OTHER, "rclone-s3"), 1

@@ -1,4 +1,4 @@
-"""One check for each section of docs/guide/existing-tools.md, including the limits that the section states.
+"""Checks of the manual's recipes for Samba, WebDAV, NFS, restic and LUKS, including their documented limits.
 
 The servers export /srv/dfs/projects. `OTHER` is the same directory on a second mount.
 """
@@ -12,6 +12,7 @@ from pathlib import Path
 from tests.support.tools.guest import DISK, HOST_ADDRESS, IMAGE, Guest
 from tests.support.tools.host import SCRATCH, blocks, daemon, sh, wait_for
 
+EXPORTS = "guide/exports.md"
 OTHER = "/mnt/other/projects"
 DATA = SCRATCH / "data"
 AS_USER = "setpriv --reuid=daemon --regid=daemon --clear-groups"
@@ -48,17 +49,18 @@ def samba(guest: Guest) -> None:
     def smbclient(commands: str) -> str:
         return f"smbclient //127.0.0.1/projects -U daemon%password -c '{commands}'"
 
-    Path("/etc/samba/smb.conf").write_text(blocks("Samba with previous versions")[0], "utf-8")
+    Path("/etc/samba/smb.conf").write_text(blocks(EXPORTS, "Share a directory over SMB")[0], "utf-8")
     sh("mkdir -p /run/samba /var/log/samba /var/lib/samba/private")
     sh("printf 'password\\npassword\\n' | smbpasswd -sa daemon")
     with daemon("smbd --foreground --no-process-group", port=445):
         sh(smbclient("mkdir smb; put data smb/new; rename smb/new smb/data; get smb/data back") + "; cmp data back")
         check_committed("smb/data")
 
+        sh("dfs snapshot create /projects every-5m-20200107-0005")
         sh("dfs snapshot schedule set /projects --hourly 24 --daily 7")
         wait_for("dfs snapshot ls | grep hourly- && dfs snapshot ls | grep daily-")
         versions = sh(smbclient("allinfo locked") + " | grep ^@GMT").split()
-        assert len(versions) == int(sh("dfs snapshot ls | grep -c ly-")), versions
+        assert len(versions) == int(sh("dfs snapshot ls | grep -c -e ly- -e every-")), versions
         get_deleted = "get @GMT-2020.01.06-00.00.00/old/deleted -"
         expect("NT_STATUS_OBJECT_PATH_NOT_FOUND", sh(failing(smbclient(get_deleted))))
         expect("first", sh(smbclient(f"mkdir old; {get_deleted}")))
@@ -86,7 +88,7 @@ def webdav(guest: Guest) -> None:
     curl = "curl -sS --fail -u alice:password"
     remote = f"--webdav-url {url} --webdav-user alice --webdav-pass $(rclone obscure password)"
     sh("htpasswd -bcB /srv/webdav.htpasswd alice password")
-    with daemon(blocks("WebDAV with rclone")[0].strip() + " 2>/var/log/rclone", port=8080):
+    with daemon(blocks(EXPORTS, "Serve a directory over WebDAV")[0].strip() + " 2>/var/log/rclone", port=8080):
         expect("401", sh(failing(f"curl -sS --fail {url}/denied")))
         sh(f"rclone {remote} copyto data :webdav:dav/new; rclone {remote} moveto :webdav:dav/new :webdav:dav/data")
         check_committed("dav/data")
@@ -104,7 +106,7 @@ def webdav(guest: Guest) -> None:
 
 
 def nfs(guest: Guest) -> None:
-    configuration, mount = blocks("NFS-Ganesha")
+    configuration, mount = blocks(EXPORTS, "Export a directory over NFS")
     Path("/etc/ganesha/ganesha.conf").write_text(configuration, "utf-8")
     sh("mkdir -p /run/ganesha /var/lib/nfs/ganesha")
     ganesha = "ganesha.nfsd -F -L /var/log/ganesha -f /etc/ganesha/ganesha.conf"
@@ -146,7 +148,7 @@ def nfs(guest: Guest) -> None:
 
 def restic(guest: Guest) -> None:
     environment = "export RESTIC_REPOSITORY=$PWD/repository RESTIC_PASSWORD_FILE=$PWD/password\n"
-    backup = environment + blocks("restic on a snapshot")[0]
+    backup = environment + blocks("admin/backup.md", "Back up to S3 with restic")[1]
     sh(f"""
         {environment} echo password >password; restic init
         mkdir {OTHER}/restic; cd {OTHER}/restic
@@ -163,7 +165,7 @@ def restic(guest: Guest) -> None:
 
 def luks(guest: Guest) -> None:
     variables = f"export DISK={DISK} KEY=/run/key DFS_CONFIG=/run/cluster/cluster.ini\n"
-    create = blocks("LUKS under the data directories")[0]
+    create = blocks("admin/security.md", "LUKS under the data directories")[0]
     reopen = "\n".join(line for line in create.splitlines() if line.startswith(("cryptsetup open", "mount")))
     close = "dfs down; umount /mnt/disk1; cryptsetup close disk1"
     guest.sh(f"""

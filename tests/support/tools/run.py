@@ -1,4 +1,4 @@
-"""Run the recipes of existing-tools.md and offsite-s3.md on a cluster in private mount, network and PID namespaces."""
+"""Run the manual's recipes for other tools on a cluster in private mount, network and PID namespaces."""
 
 from __future__ import annotations
 

@@ -1,0 +1,2 @@
+start_cluster
+dfs mkdir /projects
