@@ -21,7 +21,7 @@ from dfs.cli import exit_codes
 from dfs.cli.context import Cli
 from dfs.cli.output import escape_controls
 from dfs.cli.quantities import Seconds
-from dfs.cli.registry import ADVICE, ALIASES, COMMANDS, HIDDEN, NEVER_SUGGESTED
+from dfs.cli.registry import ADVICE, ALIASES, COMMANDS, HIDDEN, NEVER_SUGGESTED, SUBCOMMAND_ADVICE
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -41,6 +41,7 @@ Examples:
   dfs ls -lh /photos            list it
   dfs get /photos/cat.jpg .     download a file
   dfs status                    show the cluster's health
+  dfs help topics               list the guides
 """
 
 pass_cli = click.make_pass_decorator(Cli, ensure=True)
@@ -98,7 +99,7 @@ def human_option(function: F) -> F:
 # --- commands
 
 
-class _UsageErrorWithHint(click.UsageError):
+class UsageErrorWithHint(click.UsageError):
     """A usage error whose message already says what to type."""
 
 
@@ -115,8 +116,7 @@ class Command(click.Command):
     ) -> click.Context:
         """Record the command name for error messages before parsing the options."""
         if parent is not None:
-            prefix = f"{parent.info_name} " if parent.parent is not None else ""
-            parent.ensure_object(Cli).command = f"{prefix}{info_name}"
+            parent.ensure_object(Cli).command = f"{_full_name(parent)} {info_name}".lstrip()
         return super().make_context(info_name, args, parent, **extra)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -130,6 +130,26 @@ class Command(click.Command):
                 for index, argument in enumerate(args)
             ]
         return super().parse_args(ctx, args)
+
+    def get_short_help_str(self, limit: int = 0) -> str:  # noqa: ARG002
+        """Return the whole first sentence of the help, which click would truncate to `limit`."""
+        return self.short_help or re.split(r"(?<=[^.]\.) ", " ".join((self.help or "").split()), maxsplit=1)[0]
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """End the help with examples and topics. They are not wrapped, so that they can be copied."""
+        from dfs.cli.manual.examples import examples_of, topics_of
+
+        super().format_epilog(ctx, formatter)
+        name = _full_name(ctx)
+        with formatter.section("Examples"):
+            for purpose, line in examples_of(name).items():
+                formatter.write(f"  # {purpose}\n  {line}\n")
+        formatter.write(f"\nSee also: {', '.join(f'`dfs help {topic}`' for topic in topics_of(name))}\n")
+
+
+def _full_name(ctx: click.Context) -> str:
+    """Return the name of a context's command, such as `trash ls`, even if an alias was typed."""
+    return f"{_full_name(ctx.parent)} {ctx.command.name}".lstrip() if ctx.parent else ""
 
 
 def command(name: str, *, cls: type[Command] = Command, **attributes: Any) -> Callable[[Callable[..., Any]], Command]:
@@ -179,12 +199,16 @@ class SubcommandGroup(Command, click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve the subcommand, or fail with suggestions of similar names."""
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing and not args[0].startswith("-"):
-            hint = _hint(args[0], self.list_commands(ctx), 0.5) or f"see `dfs {ctx.info_name} --help`"
-            raise _UsageErrorWithHint(f"unknown command {args[0]!r}; {hint}", ctx)
+            hint = (
+                SUBCOMMAND_ADVICE.get(f"{_full_name(ctx)} {args[0]}")
+                or suggestion(args[0], self.list_commands(ctx), 0.5)
+                or f"see `dfs {_full_name(ctx)} --help`"
+            )
+            raise UsageErrorWithHint(f"unknown command {args[0]!r}; {hint}", ctx)
         return super().resolve_command(ctx, args)
 
 
-def _hint(word: str, names: Iterable[str], similarity: float) -> str:
+def suggestion(word: str, names: Iterable[str], similarity: float) -> str:
     """Return a "did you mean" hint with the commands that resemble `word`, or an empty string."""
     from difflib import get_close_matches
 
@@ -197,10 +221,7 @@ def _hint(word: str, names: Iterable[str], similarity: float) -> str:
 
 
 class _StdoutClosed(Exception):
-    """The reader closed stdout, as in `dfs cat big
-
-    head`; the command exits silently.
-    """
+    """The reader closed stdout, as in `dfs cat big | head`; the command exits silently."""
 
 
 class MainGroup(click.Group):
@@ -220,7 +241,7 @@ class MainGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name, *rest = args
-        if name[:1] == "-" and _is_command(name[1:]):
+        if name[:1] == "-" and is_command(name[1:]):
             name = name[1:]
         if name in ALIASES:
             name, *extra = ALIASES[name]
@@ -230,31 +251,34 @@ class MainGroup(click.Group):
             return name, command, rest
         if ctx.resilient_parsing:
             return None, None, rest
-        if (advice := ADVICE.get(name.lower())) is not None:
-            raise click.UsageError(f"unknown command {name!r}: {advice}", ctx)
-        hint = _hint(name, (*COMMANDS, *ALIASES, *HIDDEN), SIMILARITY_MIN) or "see `dfs --help`"
-        raise _UsageErrorWithHint(f"unknown command {name!r}; {hint}", ctx)
+        raise UsageErrorWithHint(_unknown_command(name), ctx)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Strip the leading dash from a command name, which click would otherwise parse as an option."""
         is_value = False
         for index, argument in enumerate(args):
             if not is_value and not argument.startswith("--"):
-                if argument.startswith("-") and _is_command(argument[1:]):
+                if argument.startswith("-") and is_command(argument[1:]):
                     args = [*args[:index], argument[1:], *args[index + 1 :]]
                 break
             is_value = not is_value and argument in _OPTIONS_WITH_VALUE
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
-            for name in filter(_is_command, args):
+            for name in filter(is_command, args):
                 _, command, _ = self.resolve_command(ctx, [name])
                 if command is not None and any(error.option_name in option.opts for option in command.params):
                     corrected = f"dfs {name} {error.option_name}"
-                    raise _UsageErrorWithHint(
+                    raise UsageErrorWithHint(
                         f"{error.option_name} must come after the command; did you mean {corrected}?", ctx
                     ) from None
             raise
+
+    def get_help(self, ctx: click.Context) -> str:
+        """Return one screen on a terminal, and otherwise the full help, which scripts parse."""
+        from dfs.cli.manual.overview import OVERVIEW
+
+        return OVERVIEW if sys.stdout.isatty() else super().get_help(ctx)
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by section from the registry, without importing them."""
@@ -310,7 +334,19 @@ class MainGroup(click.Group):
             cli.close()
 
 
-def _is_command(name: str) -> bool:
+def _unknown_command(name: str) -> str:
+    """Return the message for an unknown command, with advice, the topic of that name, or similar commands."""
+    from dfs.cli.manual.topics import all_topics
+
+    is_topic = name in all_topics()
+    see = f"see `dfs help {name}`" if is_topic else "see `dfs --help`"
+    if advice := ADVICE.get(name.lower()):
+        return f"unknown command {name!r}: {advice} ({see})"
+    hint = "" if is_topic else suggestion(name, (*COMMANDS, *ALIASES, *HIDDEN), SIMILARITY_MIN)
+    return f"unknown command {name!r}; {hint or see}"
+
+
+def is_command(name: str) -> bool:
     return name in COMMANDS or name in ALIASES or name in HIDDEN
 
 
@@ -336,7 +372,7 @@ def _message_and_code(cli: Cli, error: BaseException) -> tuple[str, int]:
         return "interrupted", exit_codes.EXIT_INTERRUPTED
     if isinstance(error, click.UsageError):
         text = escape_controls(error.format_message().replace(":\n\t", ": ").replace("\n\t", " ").rstrip("."))
-        if not isinstance(error, _UsageErrorWithHint) and "--help" not in text:  # click may suggest it itself
+        if not isinstance(error, UsageErrorWithHint) and "--help" not in text:  # click may suggest it itself
             text += f" (see `dfs {cli.command} --help`)" if cli.command else " (see `dfs --help`)"
         return text, exit_codes.EXIT_USAGE
     if isinstance(error, click.ClickException):

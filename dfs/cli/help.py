@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import platform
+import shutil
+import sys
+from collections.abc import Sequence
 from typing import ClassVar, Final
 
 import click
@@ -10,9 +14,18 @@ from click.shell_completion import BashComplete, CompletionItem, ShellComplete, 
 
 from dfs import __version__
 from dfs.cli import output
-from dfs.cli.group import command
+from dfs.cli.group import SIMILARITY_MIN, UsageErrorWithHint, command, is_command, suggestion
+from dfs.cli.manual.topics import LISTINGS, TASK_PARTS, Topic, all_topics, anchor, find_topic
+from dfs.cli.registry import ADVICE, COMMANDS
 
 COMPLETE_VARIABLE: Final = "_DFS_COMPLETE"
+PIPE_WIDTH: Final = 80
+WIDTH_MAX: Final = 100  # longer lines of prose are hard to read
+SUGGESTED_SECTIONS_MAX: Final = 5  # a word in more headings is too general to suggest them
+
+_MIRROR_ALIAS: Final = """\
+`dfs mirror` itself is an alias of `dfs sync`, which copies a directory between
+this machine and the cluster; see `dfs help sync`."""
 
 _BASH: Final = """\
 %(complete_func)s() {
@@ -66,28 +79,101 @@ def completion_command(ctx: click.Context, shell: str) -> None:
 
 
 def _complete(ctx: click.Context, _parameter: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """Complete a command name, or a subcommand of the preceding command."""
+    """Complete a command or a topic, or else a subcommand or a section of the preceding one."""
+    names = ctx.params.get("names") or ()
     about: click.Command | None = ctx.find_root().command
-    for name in ctx.params.get("names") or ():
+    for name in names:
         about = about.get_command(ctx, name) if isinstance(about, click.Group) else None
-    commands = about.list_commands(ctx) if isinstance(about, click.Group) else []
-    return [CompletionItem(name) for name in commands if name.startswith(incomplete)]
+    found = about.list_commands(ctx) if isinstance(about, click.Group) else []
+    if not names:
+        found += [*LISTINGS, *all_topics()]
+    elif about is None and len(names) == 1 and (topic := find_topic(names[0])):
+        found = [anchor(section.heading) for section in topic.sections()[1:]]
+    return [CompletionItem(name) for name in found if name.startswith(incomplete)]
 
 
 @command("help")
-@click.argument("names", nargs=-1, metavar="[COMMAND]...", shell_complete=_complete)
+@click.argument("names", nargs=-1, metavar="[COMMAND... | TOPIC [SECTION]]", shell_complete=_complete)
+@click.option("--all", "lists_all", is_flag=True, help="List all commands, global options, exit codes and guides.")
 @click.pass_context
-def help_command(ctx: click.Context, names: tuple[str, ...]) -> None:
-    """Show help for COMMAND (`help trash`, `help trash empty`), or list all commands."""
-    about = ctx.find_root()
+def help_command(ctx: click.Context, names: tuple[str, ...], lists_all: bool) -> None:
+    """Show the help of COMMAND, or the page of the manual about TOPIC.
+
+    Without arguments, list the everyday commands on a terminal, and all commands in a pipe. SECTION is one or more
+    words of a heading. On a terminal, a long page is shown with $PAGER (default: less).
+    """
+    root = ctx.find_root()
+    if lists_all and not names:
+        formatter = root.make_formatter()
+        root.command.format_help(root, formatter)
+        _page(f"{formatter.getvalue()}\n{_listing(root, LISTINGS['topics'])}")
+    elif names == ("mirror",):
+        click.echo(f"{_command_help(root, ('snapshot', 'pull'))}\n\n{_MIRROR_ALIAS}")
+    elif not names or is_command(names[0].removeprefix("-")):
+        click.echo(_command_help(root, names))
+    elif len(names) == 1 and names[0] in LISTINGS:
+        _page(_listing(root, LISTINGS[names[0]]))
+    elif topic := find_topic(names[0]):
+        _page(_topic_text(topic, names[1:]))
+    else:
+        raise UsageErrorWithHint(f"unknown command or topic {' '.join(names)!r}; {_hint(names)}")
+
+
+def _command_help(about: click.Context, names: Sequence[str]) -> str:
     for name in names:
         if not isinstance(about.command, click.Group):
-            see = f"see `dfs {about.info_name} --help`"
-            raise click.UsageError(f"{about.info_name!r} has no subcommands; {see}", ctx)
+            raise click.UsageError(f"{about.info_name!r} has no subcommands; see `{about.command_path} --help`")
         found, command, _ = about.command.resolve_command(about, [name])
         if command is not None:
             about = click.Context(command, info_name=found, parent=about)
-    click.echo(about.get_help())
+    return about.get_help()
+
+
+def _listing(ctx: click.Context, parts: Sequence[str]) -> str:
+    """Return the names and titles of the topics in `parts`."""
+    formatter, topics = ctx.make_formatter(), all_topics().values()
+    formatter.write_text("Read a topic with `dfs help TOPIC`.")
+    for part in parts:
+        with formatter.section(part):
+            formatter.write_dl([(topic.name, topic.title()) for topic in topics if topic.part == part])
+    others = [f"`dfs help {name}`" for name, listed in LISTINGS.items() if listed != parts]
+    return f"{formatter.getvalue()}\nMore topics: {', '.join(others)}"
+
+
+def _topic_text(topic: Topic, words: Sequence[str]) -> str:
+    """Return the rendered page, or only the sections that `words` select."""
+    from dfs.cli.manual.render import render
+
+    markdown = "\n".join(section.text for section in topic.search(words)) if words else topic.text()
+    if not markdown:
+        raise UsageErrorWithHint(f"{topic.name} has no section {' '.join(words)!r}; see `dfs help {topic.name}`")
+    columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else PIPE_WIDTH
+    return render(markdown, topic, min(columns, WIDTH_MAX))
+
+
+def _hint(words: Sequence[str]) -> str:
+    """Return the sections of task pages that `words` select, or else advice or similar names."""
+    topics = all_topics()
+    sections = [
+        f"`dfs help {name} {anchor(section.heading)}`"
+        for name, topic in topics.items()
+        if topic.part in TASK_PARTS
+        for section in topic.search(words)
+    ]
+    if 0 < len(sections) <= SUGGESTED_SECTIONS_MAX:
+        return f"see {' or '.join(sections)}"
+    hint = ADVICE.get(words[0].lower()) or suggestion(words[0], (*COMMANDS, *LISTINGS, *topics), SIMILARITY_MIN)
+    return f"{hint} (see `dfs help topics`)" if hint else "see `dfs help topics`"
+
+
+def _page(text: str) -> None:
+    """Print `text`, with a pager if it does not fit the terminal."""
+    if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
+        text = click.unstyle(text)
+    if sys.stdout.isatty() and len(text.splitlines()) >= shutil.get_terminal_size().lines:
+        click.echo_via_pager(text)
+    else:
+        click.echo(text)
 
 
 @command("version")

@@ -33,12 +33,8 @@ COMMANDS: Final[dict[str, Entry]] = {
         ("tree", "files.listing", "Print a directory tree."),
         ("find", "files.find", "Search a tree by name, type, size or age."),
         ("stat", "files.stat", "Show the metadata of a path."),
-        ("du", "files.usage", "Show the disk usage of paths."),
-        ("df", "files.usage", "Show the cluster's capacity and free space."),
-        ("count", "files.usage", "Count directories, files and bytes."),
         ("test", "files.stat", "Test a condition on a path and set the exit code."),
         ("checksum", "files.stat", "Print checksums of files."),
-        ("getfattr", "files.xattrs", "List extended attributes."),
     ),
     **_section(
         "Read and write",
@@ -58,53 +54,75 @@ COMMANDS: Final[dict[str, Entry]] = {
         ("rm", "files.move", "Move files or directories to the trash."),
         ("cp", "files.move", "Copy within the cluster, without transferring data."),
         ("mv", "files.move", "Move or rename."),
+        ("ln", "files.link", "Create hard or symbolic links."),
+        ("truncate", "files.content", "Shrink or extend files."),
+        ("concat", "files.content", "Concatenate files without copying data."),
+    ),
+    **_section(
+        "Attributes",
         ("touch", "files.attributes", "Set modification times or create empty files."),
         ("chmod", "files.permissions", "Set permissions."),
         ("chown", "files.permissions", "Set the owner and group."),
         ("chgrp", "files.permissions", "Set the group."),
-        ("ln", "files.link", "Create hard or symbolic links."),
+        ("getfattr", "files.xattrs", "List extended attributes."),
         ("setfattr", "files.xattrs", "Set or remove extended attributes."),
-        ("truncate", "files.content", "Shrink or extend files."),
-        ("concat", "files.content", "Concatenate files without copying data."),
-        ("compact", "files.content", "Defragment files by merging small extents."),
-        ("setrep", "files.attributes", "Set the replication factor."),
-        ("erasure", "files.erasure", "Store a directory with parity instead of replicas."),
+    ),
+    **_section(
+        "Snapshots and trash",
         ("snapshot", "files.snapshot", "Create, list, compare, restore and mirror snapshots."),
-        ("quota", "files.quota", "Limit the entries and bytes under a directory."),
         ("undelete", "files.trash", "Restore files or directories from the trash."),
         ("trash", "files.trash", "List or empty the trash."),
         ("expunge", "files.trash", "Empty the trash permanently."),
     ),
     **_section(
-        "Cluster",
-        ("serve", "serve", "Run a cluster, an S3 gateway and a dashboard in the foreground."),
-        ("up", "cluster.local", "Start a cluster on this machine."),
-        ("down", "cluster.local", "Stop the cluster on this machine."),
-        ("init", "cluster.install", "Write the configuration for a cluster on several machines."),
-        ("install", "cluster.install", "Install and start this machine's nodes with systemd."),
+        "Space",
+        ("df", "files.usage", "Show the cluster's capacity and free space."),
+        ("du", "files.usage", "Show the disk usage of paths."),
+        ("count", "files.usage", "Count directories, files and bytes."),
+        ("quota", "files.quota", "Limit the entries and bytes under a directory."),
+        ("setrep", "files.attributes", "Set the replication factor."),
+        ("erasure", "files.erasure", "Store a directory with parity instead of replicas."),
+        ("compact", "files.content", "Defragment files by merging small extents."),
+    ),
+    **_section(
+        "Mount, S3 and dashboard",
         ("mount", "mount", "Mount the cluster as a local file system."),
         ("umount", "mount", "Unmount the file system."),
         ("s3", "s3", "Serve the cluster's files to S3 clients."),
         ("s3-check", "cluster.s3_check", "Find the keys in a listing that the S3 gateway cannot store."),
         ("web", "web", "Serve a dashboard and a file browser."),
-        ("status", "cluster.status", "Show the health of masters and chunk servers."),
-        ("fsck", "cluster.fsck", "Check for missing, under-replicated and corrupt chunks."),
-        ("explain", "cluster.explain", "Explain where a path's data is stored and when it will be repaired."),
-        ("doctor", "cluster.doctor", "Check configuration, clocks, disks, ports, versions and quorum."),
-        ("key", "cluster.key", "Create, list, rotate and revoke access keys."),
+    ),
+    **_section(
+        "Run a cluster",
+        ("up", "cluster.local", "Start a cluster on this machine."),
+        ("down", "cluster.local", "Stop the cluster on this machine."),
+        ("serve", "serve", "Run a cluster, an S3 gateway and a dashboard in the foreground."),
+        ("init", "cluster.install", "Write the configuration for a cluster on several machines."),
+        ("install", "cluster.install", "Install and start this machine's nodes with systemd."),
         ("admin", "admin.commands", "Administer masters and chunk servers."),
-        ("secret", "cluster.secret", "Rotate the cluster secret."),
-        ("chaos", "cluster.chaos", "Inject faults and check that the cluster's guarantees hold."),
         ("master", "cluster.daemons", "Run one master in the foreground."),
         ("chunk", "cluster.daemons", "Run one chunk server in the foreground."),
     ),
     **_section(
-        "Settings and help",
+        "Check a cluster",
+        ("status", "cluster.status", "Show the health of masters and chunk servers."),
+        ("doctor", "cluster.doctor", "Check configuration, clocks, disks, ports, versions and quorum."),
+        ("fsck", "cluster.fsck", "Check for missing, under-replicated and corrupt chunks."),
+        ("explain", "cluster.explain", "Explain where a path's data is stored and when it will be repaired."),
+        ("chaos", "cluster.chaos", "Inject faults and check that the cluster's guarantees hold."),
+    ),
+    **_section(
+        "Access",
+        ("key", "cluster.key", "Create, list, rotate and revoke access keys."),
         ("login", "login", "Use an access key for later commands."),
         ("logout", "login", "Stop using the access key."),
+        ("secret", "cluster.secret", "Rotate the cluster secret."),
+    ),
+    **_section(
+        "Settings and help",
         ("config", "config", "Show or change your settings."),
         ("completion", "help", "Print the shell completion script."),
-        ("help", "help", "Show help for a command."),
+        ("help", "help", "Show help for a command or a topic."),
         ("version", "help", "Print the version."),
     ),
 }
@@ -157,16 +175,20 @@ _HEALTH: Final = "`dfs status` shows the cluster's health, and `dfs doctor` diag
 _NAMES: Final = "`dfs find / -name 'PART*'` searches by name"
 _PROGRAMS: Final = "`dfs cat FILE` prints a file; after `dfs mount MOUNTPOINT`, any program can open it"
 _SPACE: Final = "`dfs df -h` shows the cluster's free space, and `dfs du -h PATH` shows the usage of a path"
+_DOWNLOAD: Final = "`dfs get FILE` downloads a file, `dfs get -r` a directory"
+_MIRROR: Final = "`dfs snapshot pull` mirrors a directory of another cluster"
 _PIPES: Final = "use a pipe: `dfs cat FILE | {}`"
 
 # Command names from other tools that dfs does not have, and the hint to print for each.
 ADVICE: Final[dict[str, str]] = {
-    **dict.fromkeys(("download", "fetch", "pull"), "`dfs get FILE` downloads a file, `dfs get -r` a directory"),
+    **dict.fromkeys(("download", "fetch"), _DOWNLOAD),
+    "pull": f"{_DOWNLOAD}; {_MIRROR}",
     **dict.fromkeys(("upload", "store", "push"), "`dfs put FILE /` uploads a file, `dfs put -r` a directory"),
     **dict.fromkeys(("getfacl", "setfacl"), _ACLS),
     **dict.fromkeys(("link", "symlink"), _LINKS),
     **dict.fromkeys(("stop", "shutdown", "kill", "remove", "erase", "destroy", "unlink"), _NOT_SUGGESTED),
-    **dict.fromkeys(("restore", "recover", "undo"), _DELETED),
+    **dict.fromkeys(("restore", "recover"), f"{_DELETED}; if the masters lost data, run `dfs admin recover`"),
+    "undo": _DELETED,
     **dict.fromkeys(("health", "check", "repair"), _HEALTH),
     **dict.fromkeys(("search", "locate"), _NAMES),
     **dict.fromkeys(("open", "view"), _PROGRAMS),
@@ -176,10 +198,28 @@ ADVICE: Final[dict[str, str]] = {
     "distcp": "`dfs cp -r` copies within the cluster; `dfs sync` copies to or from this machine",
     "share": "`dfs key create NAME --path DIRECTORY --rights read,list` gives a user access to a directory",
     "edit": "`dfs get FILE`, edit it, then `dfs put -f FILE`",
-    "backup": "`dfs sync dfs:/ DIRECTORY` downloads all files; `dfs admin export FILE` saves the metadata",
+    "backup": (
+        f"{_MIRROR}; `dfs sync dfs:/ DIRECTORY` downloads all files; `dfs admin export FILE` saves the metadata"
+    ),
     "text": "`dfs cat FILE` prints a file without decoding it",
     "md5sum": "use `dfs checksum FILE`; --sha256 prints the format of sha256sum",
     "sha256sum": "`dfs checksum --sha256 FILE`",
     "start": "`dfs up` starts a cluster on this machine",
     "info": "`dfs stat PATH` describes a file, and `dfs status` describes the cluster",
+}
+
+_ADD_SERVER: Final = (
+    "add a [chunk:NAME] section to cluster.ini, then run `dfs up`, or `dfs install` on the new machine; "
+    "see `dfs help servers`"
+)
+_DRAIN: Final = (
+    "`dfs admin decommission NAME` drains a chunk server, and `dfs admin drain-disk NAME PATH` one of its disks; "
+    "see `dfs help servers`"
+)
+
+# Subcommands that users guess, and for which the most similar name would be the wrong suggestion.
+SUBCOMMAND_ADVICE: Final[dict[str, str]] = {
+    **{f"admin add-{name}": _ADD_SERVER for name in ("server", "node", "chunk", "chunk-server")},
+    **{f"admin {name}": _DRAIN for name in ("drain", "drain-server", "remove-server", "remove-node", "remove-disk")},
+    **dict.fromkeys(("admin add-disk", "admin replace-disk"), "see `dfs help servers disk`"),
 }

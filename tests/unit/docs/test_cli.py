@@ -28,7 +28,9 @@ def usage(*words: str, width: int = WIDTH) -> str:
         command = about.command.get_command(about, word)
         assert command is not None, words
         about = click.Context(command, info_name=word, parent=about)
-    return about.get_help().rstrip()
+    formatter = about.make_formatter()
+    about.command.format_help(about, formatter)  # `get_help` would return only the overview on a terminal
+    return formatter.getvalue().rstrip()
 
 
 def commands_of(block: str) -> list[tuple[str, ...]]:

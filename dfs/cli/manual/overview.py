@@ -1,0 +1,29 @@
+"""The short help that `dfs` prints on a terminal. With the next prompt, it fits 24 lines of 80 columns."""
+
+from __future__ import annotations
+
+from typing import Final
+
+OVERVIEW: Final = """\
+Usage: dfs [OPTIONS] COMMAND [ARGS]...
+
+Files:
+  ls, tree, find      List and search directories.
+  put, get, sync      Upload, download or synchronize files.
+  cat, head, tail     Print files.
+  mkdir, cp, mv, rm   Create directories; copy, move or remove files.
+  undelete, snapshot  Restore deleted files and earlier versions.
+  du, df              Show used and free space.
+  mount, umount       Use the cluster as a local directory.
+
+Cluster:
+  up, down            Start or stop a cluster on this machine.
+  status, doctor      Show the cluster's health, and diagnose problems.
+  s3, web             Run the S3 gateway or the dashboard.
+  key, login          Create an access key, or use one.
+
+Help:
+  dfs help tutorial   Start a cluster and store your first files.
+  dfs help topics     List the guides: backup, servers, users, upgrade and more.
+  dfs help COMMAND    Show the options and examples of a command.
+  dfs help --all      List all commands, global options and exit codes."""

@@ -1,0 +1,97 @@
+"""The pages under docs/ as help topics: their names, titles and sections.
+
+A task page is named after its file (`undo`), and any other page after its directory and file (`reference/mount`).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+_PACKAGE: Final = Path(__file__).resolve().parents[2]
+# The wheel has the pages inside the package (see pyproject.toml). An editable install reads those of the repository.
+DOCS: Final = _PACKAGE / "docs" if (_PACKAGE / "docs").is_dir() else _PACKAGE.parent / "docs"
+
+# The title of each part of the manual, and the patterns of its pages.
+TASK_PARTS: Final = {
+    "Getting started": ("tutorial.md", "concepts.md"),
+    "Using a cluster": ("guide/*.md",),
+    "Administration": ("admin/*.md",),
+}
+PARTS: Final = {**TASK_PARTS, "Reference": ("reference/*.md",), "Internals": ("internals/*.md",)}
+# The arguments of `dfs help` that list topics, and the parts that each one lists.
+LISTINGS: Final = {"topics": tuple(TASK_PARTS), "reference": ("Reference",), "internals": ("Internals",)}
+
+_CODE_OR_HEADING: Final = re.compile(r"^```(?s:.*?)^```$|^(#+) (.+)$", re.MULTILINE)
+
+
+def anchor(heading: str) -> str:
+    """Return the anchor by which Markdown links refer to a heading."""
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
+class Section(NamedTuple):
+    """A section of a page. `text` is its Markdown, including the heading and the subsections."""
+
+    heading: str
+    text: str
+
+
+class Topic(NamedTuple):
+    """One page of the manual."""
+
+    name: str
+    part: str
+    path: Path
+
+    def text(self) -> str:
+        return self.path.read_text("utf-8")
+
+    def title(self) -> str:
+        return self.text().partition("\n")[0].removeprefix("# ")
+
+    def sections(self) -> list[Section]:
+        """Return the sections of all levels. The first is the whole page."""
+        text = self.text()
+        headings = [match for match in _CODE_OR_HEADING.finditer(text) if match[1]]
+        sections = []
+        for index, heading in enumerate(headings):
+            ends = (later.start() for later in headings[index + 1 :] if len(later[1]) <= len(heading[1]))
+            sections.append(Section(heading[2], text[heading.start() : next(ends, None)]))
+        return sections
+
+    def search(self, words: Sequence[str]) -> list[Section]:
+        """Return the section whose heading or anchor is `words`, or else those whose heading has all of them.
+
+        A word may be abbreviated. The subsections of a match are not returned separately.
+        """
+        wanted, sections = anchor(" ".join(words)), self.sections()
+        if not wanted.strip("-"):
+            return []
+        if exact := [section for section in sections if anchor(section.heading) == wanted]:
+            return exact[:1]
+        found: list[Section] = []
+        for section in sections[1:]:
+            is_match = all(f"-{word}" in f"-{anchor(section.heading)}" for word in wanted.split("-"))
+            if is_match and not (found and section.text in found[-1].text):
+                found.append(section)
+        return found
+
+
+def all_topics() -> dict[str, Topic]:
+    """Return the topics by name, in the order of the manual."""
+    topics = (
+        Topic(path.stem if part in TASK_PARTS else f"{path.parent.name}/{path.stem}", part, path)
+        for part, patterns in PARTS.items()
+        for pattern in patterns
+        for path in sorted(DOCS.glob(pattern))
+    )
+    return {topic.name: topic for topic in topics}
+
+
+def find_topic(name: str) -> Topic | None:
+    """Return the first topic whose path ends in `name`, so that `limits` and `docs/admin/backup.md` work too."""
+    end = f"/{name.removesuffix('.md')}.md"
+    return next((topic for topic in all_topics().values() if topic.path.as_posix().endswith(end)), None)

@@ -1,0 +1,246 @@
+"""`dfs help`: the overview, summaries, examples, topics, and the messages that cite topics."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import os
+import pty
+import re
+import shlex
+import subprocess
+import sys
+import termios
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+import click
+import pytest
+from click.shell_completion import ShellComplete
+from click.testing import CliRunner, Result
+
+from dfs.cli.context import Cli
+from dfs.cli.group import cli, is_command
+from dfs.cli.manual.examples import EXAMPLES, examples_of, topics_of
+from dfs.cli.manual.render import render
+from dfs.cli.manual.topics import LISTINGS, Topic, all_topics
+from dfs.cli.registry import COMMANDS, HIDDEN
+
+ROOT = Path(__file__).parents[3]
+TOPICS = all_topics()
+
+
+def run(*arguments: str) -> Result:
+    return CliRunner().invoke(cli, arguments, obj=Cli())
+
+
+def on_terminal(*arguments: str, **environ: str) -> str:
+    """Return the output of dfs on a terminal of 24 lines and 80 columns, whose pager marks each line."""
+    controller, terminal = pty.openpty()
+    termios.tcsetwinsize(terminal, (24, 80))
+    environ = {"PATH": os.environ["PATH"], "TERM": "xterm", "PAGER": "sed s/^/paged:/", **environ}
+    line, shown = [sys.executable, "-m", "dfs", *arguments], b""
+    with subprocess.Popen(line, stdin=terminal, stdout=terminal, env=environ, cwd=ROOT) as process:
+        os.close(terminal)
+        with os.fdopen(controller, "rb", buffering=0) as screen, contextlib.suppress(OSError):  # EIO at the end
+            while piece := screen.read(4096):
+                shown += piece
+    assert process.returncode == 0
+    return shown.decode().replace("\r\n", "\n")
+
+
+def walk(name: str, command: click.Command) -> Iterator[tuple[str, click.Command]]:
+    yield name, command
+    for word, subcommand in getattr(command, "commands", {}).items():
+        yield from walk(f"{name} {word}", subcommand)
+
+
+EVERY_COMMAND = dict(pair for name in COMMANDS | HIDDEN for pair in walk(name, cli.get_command(None, name)))
+
+
+# --- commands
+
+
+@pytest.mark.parametrize("arguments", [(), ("help",), ("--help",)])
+def test_overview_fits_a_terminal_and_a_pipe_gets_all_commands(arguments):
+    shown = on_terminal(*arguments)
+    assert len(shown.splitlines()) < 24
+    assert max(map(len, shown.splitlines())) <= 80
+    assert "dfs help topics" in shown
+    assert "dfs help --all" in shown
+    named = {name for row in re.findall(r"^  (\w+(?:, \w+)+)  ", shown, re.MULTILINE) for name in row.split(", ")}
+    assert {"ls", "put", "up"} <= named <= set(COMMANDS)
+    assert re.findall(r"^  ([a-z][\w-]*)  ", run(*arguments).stdout, re.MULTILINE) == list(COMMANDS)
+
+
+def test_help_all_lists_everything_on_a_terminal():
+    shown = on_terminal("help", "--all")
+    assert not [name for name in (*COMMANDS, "--config", "130", "undo") if f"paged:  {name} " not in shown]
+
+
+@pytest.mark.parametrize("name", [name for name in EVERY_COMMAND if " " in name])
+def test_summary_of_a_subcommand_is_a_whole_sentence(name):
+    *group, word = name.split()
+    listing = run("help", *group).stdout.partition("\nCommands:")[2]
+    summary = re.search(rf"\n  {word}  +(.+(?:\n   .+)*)", listing)[1]
+    assert re.search(r"[^.]\.$", summary)
+    assert "".join(EVERY_COMMAND[name].help.split()).startswith("".join(summary.split()))
+
+
+def parse(arguments: list[str]) -> str:
+    """Parse a command line without running it, and return the name of its command."""
+    context, names = click.Context(cli, obj=Cli()), []
+    while True:
+        name, command, arguments = context.command.resolve_command(context, arguments)
+        names.append(name)
+        if not isinstance(command, click.Group):
+            with command.make_context(name, arguments, context):
+                return " ".join(names)
+        context = click.Context(command, context, name)
+
+
+@pytest.mark.parametrize("name", EVERY_COMMAND)
+def test_help_has_valid_examples_and_names_a_topic(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for file in ("ada.key", "site-a.key", "s3.crt", "s3.key", "metadata.jsonl", "settings.json"):
+        Path(file).touch()
+    Path("chaos-report").mkdir()
+    shown, parsed = run(*name.split(), "--help").stdout, []
+    for purpose, line in examples_of(name).items():
+        assert f"\n  # {purpose}\n  {line}\n" in shown
+        assert max(len(purpose) + 4, len(line) + 2) <= 80
+        parsed += [parse(shlex.split(call)) for call in re.findall(r"\bdfs ([^|&)]+)", line)]
+    assert any(f"{found} ".startswith(f"{name} ") for found in parsed), "add one to dfs/cli/manual/examples.py"
+    assert topics_of(name)
+    for topic in topics_of(name):
+        assert topic in TOPICS or topic in LISTINGS
+        assert f"`dfs help {topic}`" in shown
+
+
+def test_every_example_belongs_to_a_command():
+    assert set(EXAMPLES) <= set(EVERY_COMMAND)
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "text"),
+    [
+        ("ll --help", 0, "dfs ls -lht"),
+        ("admin tail --help", 0, "dfs admin seal /"),
+        ("help mount", 0, "Usage: dfs mount"),
+        ("help mirror", 0, "Usage: dfs snapshot pull"),
+        ("help mirror", 0, "alias of `dfs sync`"),
+        ("mirror --help", 0, "Usage: dfs sync"),
+        ("help docs/admin/recovery.md", 0, "\nOne disk\n"),
+        ("recover", 2, "`dfs admin recover`"),
+        ("pull", 2, "`dfs snapshot pull`"),
+        ("backup", 2, "`dfs snapshot pull`"),
+        ("backup", 2, "`dfs help backup`"),
+        ("upgrade", 2, "`dfs help upgrade`"),
+        ("admin add-server", 2, "[chunk:NAME]"),
+        ("admin drain c1", 2, "`dfs admin decommission NAME`"),
+        ("snapshot schedule xyzzy", 2, "`dfs snapshot schedule --help`"),
+        ("admin settings apply", 2, "`dfs admin settings apply --help`"),
+        ("help trash ls x", 2, "`dfs trash ls --help`"),
+        ("help bakup", 2, "did you mean backup"),
+        ("help uninstall", 2, "`dfs help upgrade uninstall"),
+        ("help recovery xyzzy", 2, "has no section 'xyzzy'"),
+        ("help ../README", 2, "`dfs help topics`"),
+        ("help '*'", 2, "`dfs help topics`"),
+        ("help ''", 2, "`dfs help topics`"),
+    ],
+)
+def test_guess_leads_to_the_right_help(line, code, text):
+    result = run(*shlex.split(line))
+    assert result.exit_code == code
+    assert text in (result.stderr if code else result.stdout)
+
+
+# --- topics
+
+
+def test_every_page_is_a_listed_topic_that_nothing_shadows():
+    assert {topic.path for topic in TOPICS.values()} == set(ROOT.glob("docs/**/*.md")) - {ROOT / "docs/README.md"}
+    assert not [name for name in TOPICS if is_command(name) or name in LISTINGS]
+    listed = "".join(word for name in LISTINGS for word in run("help", name).stdout.split())
+    assert not [name for name, topic in TOPICS.items() if name + topic.title().replace(" ", "") not in listed]
+
+
+@pytest.mark.parametrize("name", TOPICS)
+def test_topic_keeps_its_code_and_its_words(name):
+    shown, source = run("help", name).stdout, TOPICS[name].text()
+    assert "\x1b" not in shown
+    for block in re.findall(r"^```\w*\n(.*?)^```$", source, re.MULTILINE | re.DOTALL):
+        assert f"\n{block}" in shown
+    visible = re.sub(r"!\[[^\]]*\]\(.*?\)|\]\(.*?\)|<!--.*?-->|```\w+|&\w+;", " ", source, flags=re.DOTALL)
+    assert not set(re.findall("[A-Za-z]+", visible)) - set(re.findall("[A-Za-z]+", shown))
+
+
+@pytest.mark.parametrize(
+    ("markdown", "text"),
+    [
+        ("See [undo](../guide/undo.md).", "See undo (`dfs help undo`)."),
+        ("[Locks](../reference/mount.md#locks)", "Locks (`dfs help reference/mount locks`)"),
+        ("[Disk](#one-disk)", "Disk (`dfs help recovery one-disk`)"),
+        ("[It](../../LICENSE)", "It (LICENSE in the source tree)"),
+        ("[It](https://example.org/a#b)", "It (https://example.org/a#b)"),
+        ("**Before you remove it**, run `dfs ls -l /photos`.", "Before you remove it, run\n`dfs ls -l /photos`."),
+        ("2. Run:\n   ```sh\n   cat <<E\n   E\n   ```\n3. Wait.", "2. Run:\n\ncat <<E\nE\n\n3. Wait."),
+        ("|A|B|\n|-|-|\n|one|two|", "A    B\n---  ---\none  two"),
+        (f"|A|B|\n|-|-|\n|one|{'x' * 30} {'y' * 30}|", f"A: one\n  B: {'x' * 30}\n    {'y' * 30}"),
+    ],
+)
+def test_markdown_is_rendered_for_a_terminal(markdown, text):
+    assert click.unstyle(render(markdown, TOPICS["recovery"], 40)) == text
+
+
+def test_words_select_sections(tmp_path):
+    add, remove = "## Add a disk\n```sh\n# a comment\n```\n### Large disks\n", "## Remove a disk\n"
+    topic = Topic("page", "", tmp_path / "page.md")
+    topic.path.write_text(f"# About disks\n{add}{remove}## Other\n")
+    for words, texts in {"disk": [add, remove], "add-a-disk": [add], "Disk rem": [remove], "comment": []}.items():
+        assert [section.text for section in topic.search(words.split())] == texts
+
+
+def test_only_long_text_is_paged():
+    assert "paged:One disk\n" in on_terminal("help", "recovery")
+    assert "paged:" not in on_terminal("help", "recovery", LINES="5000")
+
+
+def test_topic_is_printed_without_a_pager_or_colours():
+    assert "\nOne disk\n" in on_terminal("help", "recovery", PAGER="", PATH="/nonexistent", NO_COLOR="1")
+
+
+def test_topics_and_sections_are_completed():
+    complete = ShellComplete(cli, {}, "dfs", "_DFS_COMPLETE").get_completions
+    assert [item.value for item in complete(["help"], "und")] == ["undelete", "undo"]
+    assert "one-disk" in [item.value for item in complete(["help", "recovery"], "one")]
+
+
+# --- messages
+
+
+@cache
+def messages() -> str:
+    """Return the help, the shipped configuration, and the string literals of dfs that may cite the manual."""
+    texts = [(ROOT / name).read_text("utf-8") for name in ("cluster.ini", "deploy/alert-rules.yml")]
+    texts += [command.help for command in EVERY_COMMAND.values()]
+    for path in ROOT.glob("dfs/**/*.py"):
+        if re.search("docs/|dfs help", source := path.read_text("utf-8")):
+            nodes = list(ast.walk(ast.parse(source)))
+            docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+            texts += [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+    return "\n".join(texts)
+
+
+def test_no_message_names_a_file_under_docs():
+    assert not re.findall(r".*docs/[\w/-]+\.md", messages())
+
+
+def test_cited_topics_and_sections_exist():
+    cited = set(re.findall(r"(?:'([^'\n]+)' in `?)?dfs help((?: [a-z][\w/-]*)+)", messages()))
+    assert ("One disk", " recovery") in cited
+    for heading, words in cited:
+        result = run("help", *words.split())
+        assert result.exit_code == 0, result.stderr
+        assert not heading or heading in result.stdout.splitlines(), words
