@@ -1,4 +1,5 @@
-# Prometheus alerting rules for dfs (docs/reference/metrics.md). Load this file with `rule_files` in prometheus.yml.
+# Prometheus alerting rules for dfs (see `dfs help reference/metrics`).
+# Load this file with `rule_files` in prometheus.yml.
 # The scrape job must be named "dfs". Severity "page" needs immediate action; "ticket" needs action within a day.
 
 groups:
@@ -52,14 +53,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "The masters went back in time; recent changes are missing and no replica is deleted"
-          action: "Keep all data directories, and run dfs admin recover; see docs/admin/recovery.md"
+          action: "Keep all data directories, and run dfs admin recover; see dfs help recovery"
       - alert: DfsMetadataMissing
         expr: max(dfs_health_findings{code="state_missing"}) > 0
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "The masters run without the metadata for the stored chunks"
-          action: "Store and erase nothing, and run dfs admin recover; see docs/admin/recovery.md"
+          action: "Store and erase nothing, and run dfs admin recover; see dfs help recovery"
       - alert: DfsNewerMetadataKept
         expr: max(dfs_health_findings{code="newer_copy_kept"}) > 0
         for: 1h
@@ -203,7 +204,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Disk {{ $labels.disk }} of {{ $labels.instance }} has failed"
-          action: "See 'One disk' in docs/admin/recovery.md"
+          action: "See 'One disk' in dfs help recovery"
       - alert: DfsNearlyFull
         expr: max(dfs_free_bytes) / max(dfs_capacity_bytes) < 0.1
         for: 30m

@@ -68,7 +68,7 @@ class DiskDrain:
         if not disk.is_usable():
             raise Conflict(
                 f"disk {disk.path} of chunk server {self._name} has failed and cannot be drained; its chunks are "
-                "re-replicated from other servers (see docs/admin/recovery.md)"
+                "re-replicated from other servers (see `dfs help recovery`)"
             )
         with self._lock:
             others = self._targets(disk)

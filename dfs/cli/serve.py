@@ -174,4 +174,4 @@ def _summary(config: ClusterConfig, endpoint: str, origin: str, link: str, *, ha
         yield "them with: dfs key create NAME --path / --rights read,list,write --env"
     if min(config.replication, len(config.chunk_servers)) <= 1:
         yield "Only one copy of the data is kept, so it is lost if this disk fails. Back it up, or add machines"
-        yield "(docs/guide/serve.md)."
+        yield "(see `dfs help one-machine`)."

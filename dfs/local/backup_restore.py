@@ -99,7 +99,7 @@ def choose(found: Search, wanted_id: str | None) -> m.BackupFile:
     unreachable = "; ".join(f"{name}: {reason}" for name, reason in found.unreachable.items())
     if not backups:
         what = "a metadata backup" if wanted_id is None else f"the backup {wanted_id!r}"
-        todo = f"start the unreachable servers ({unreachable})" if unreachable else "see docs/admin/recovery.md"
+        todo = f"start the unreachable servers ({unreachable})" if unreachable else "see `dfs help recovery`"
         raise NotFound(f"no chunk server has {what}; {todo}")
     newest = backups[0]
     if wanted_id is not None:

@@ -40,7 +40,7 @@ NOBODY: Final = 65534
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 SYSTEMD_MARKER: Final = Path("/run/systemd/system")  # see sd_booted(3)
 _NOT_DATA: Final = frozenset({"lost+found", "new-disk"})
-_REINSTALL: Final = "install dfs under /opt with the system's Python and umask 022 (see docs/admin/deploying.md)"
+_REINSTALL: Final = "install dfs under /opt with the system's Python and umask 022 (see `dfs help cluster`)"
 
 
 def obstacles(program: Sequence[str]) -> list[str]:

@@ -72,7 +72,7 @@ def cluster_ini(
     _check(name, masters, [*chunk_servers] * (len(data_dirs) if server_per_disk else 1), replication, data_dirs)
     lines = [
         "# The cluster configuration. All machines use the same file; `dfs install` starts each machine's nodes.",
-        "# Reference: docs/reference/configuration.md",
+        "# Reference: `dfs help reference/configuration`",
         "",
         "[cluster]",
         f"name = {name}",

@@ -187,7 +187,7 @@ class StateChecksums:
             self.on_outvoted(
                 f"the state of master {name} differs from that of {', '.join(quorum)} {found}, so {name} serves "
                 "nothing. The cause is faulty memory or a bug. To replace it, stop it, move its data_dir aside (do not "
-                "delete it), and start it again while all other masters are running (docs/admin/recovery.md)"
+                "delete it), and start it again while all other masters are running (see `dfs help recovery`)"
             )
         elif not self._awaited(own.index):
             before, self._dispute = self._dispute, ""

@@ -106,7 +106,7 @@ def _create(directory: Path) -> None:
     if _MINIO in names:
         raise ConfigError(
             f"{directory} holds MinIO's data, which dfs cannot read in place; use an empty directory, and copy the "
-            "objects (docs/guide/from-minio.md)"
+            "objects (see `dfs help from-minio`)"
         )
     if others := [name for name in names - _NO_DATA if not name.startswith(".")]:
         raise ConfigError(
@@ -133,7 +133,7 @@ def _prepare(config: ClusterConfig, *, accepts_copy: bool) -> Machine:
         raise ConfigError(
             f"{copies[0]} is a copy, and this cluster has grown beyond one machine, so the original may have newer "
             "data or still be running. If the original is gone for good, start once with --accept-copy "
-            "(docs/guide/serve.md)"
+            "(see `dfs help one-machine`)"
         )
     _check_files(machine, is_restored=bool(copies))
     _prepare_secret(machine)

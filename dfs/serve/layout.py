@@ -20,7 +20,7 @@ def first_config(ports: Sequence[int]) -> str:
     master, raft, chunk = (f"{LOOPBACK}:{port}" for port in ports)
     return f"""\
 # Written by `dfs serve`, which keeps your changes. It replaces the loopback ports if they are taken.
-# Reference: docs/reference/configuration.md. To add machines: docs/guide/serve.md
+# Reference: `dfs help reference/configuration`. To add machines: `dfs help one-machine`
 
 [cluster]
 name = dfs

@@ -260,7 +260,7 @@ def _common_server_id(directories: Sequence[DataDirectory], cluster: str) -> Ser
                 f"data directory {found.path} belongs to chunk server {found.identity.server_id}, but {first.path} to "
                 f"{first.identity.server_id}; check which disk is mounted where. To add the disk of a lost server to "
                 f"this one, run: {_touch_command(found.path, ADOPT_FILE)} (or the same in {first.path}, if that is "
-                "the added disk; see docs/admin/recovery.md)"
+                "the added disk; see `dfs help recovery`)"
             )
     if first is None or first.identity is None:
         server_id = new_server_id()
@@ -317,7 +317,7 @@ def _refuse_open_tails(found: DataDirectory, server_id: ServerId) -> None:
         raise ConfigError(
             f"data directory {found.path} cannot be adopted yet: it holds appended records that the masters look for "
             f"only on chunk server {found.identity.server_id}. Remove {ADOPT_FILE!r} from it, and run it as a chunk "
-            f"server of its own until {found.path / TAIL_DIRECTORY} is empty (see docs/admin/recovery.md)"
+            f"server of its own until {found.path / TAIL_DIRECTORY} is empty (see `dfs help recovery`)"
         )
 
 

@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from dfs.recovery.inventory import Inventory
     from dfs.recovery.plan import RecoveryPlan, RecoveryStep
 
-GUIDE = "docs/admin/recovery.md"
-
 
 @click.command("recover", cls=Command)
 @click.argument("paths", nargs=-1, type=click.Path(exists=True, path_type=Path), metavar="[EXPORT|DIRECTORY]...")
@@ -62,7 +60,7 @@ def admin_recover(cli: Cli, paths: tuple[Path, ...], name: str | None, as_json: 
     if wanted is None and (found.leader is None or found.unread):
         raise NotFound(
             "found no copy of the metadata that holds files; start the chunk servers and any master whose disk"
-            f" survives, mount the masters' disks, or name an export (see {GUIDE})"
+            " survives, mount the masters' disks, or name an export (see `dfs help recovery`)"
         )
 
 

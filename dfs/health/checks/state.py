@@ -21,7 +21,7 @@ from dfs.net.messages import LOST_TAILS_DIRECTORY, GetClusterStatusReply
 
 RECOVER_HINT: Final = (
     "run `dfs admin recover`, which changes nothing: it lists the copies of the metadata and the commands to run (see"
-    " docs/admin/recovery.md)"
+    " `dfs help recovery`)"
 )
 
 
@@ -60,7 +60,7 @@ def check_metadata(seen: Observation) -> Iterator[Finding]:
         what += "; it may recover the missing chunks" if cluster.space.missing else ""
         why = "its chunks are kept, so deleting older files frees no space, and a draining server may not finish"
         todo = (
-            "to return to it, run `dfs admin recover` (see docs/admin/recovery.md); to give it up, run"
+            "to return to it, run `dfs admin recover` (see `dfs help recovery`); to give it up, run"
             " `dfs admin accept-rollback`"
         )
         yield problem(Code.NEWER_COPY_KEPT, "masters", what, why, todo, summary=f"metadata: {what}; {todo}")

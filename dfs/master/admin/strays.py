@@ -40,7 +40,7 @@ from dfs.net.aio.server import RequestContext
 TAILS_PER_PAGE: Final = 16  # each needs a call to every server, and a seal
 STATE_MISSING: Final = (
     "the masters started with an empty state beside existing data, so their disks may not be mounted; run "
-    "`dfs admin recover` (see docs/admin/recovery.md)"
+    "`dfs admin recover` (see `dfs help recovery`)"
 )
 BACKUPS_UNKNOWN: Final = (
     "they may belong to a metadata backup on chunk servers that the leader has not asked yet. Start the stopped "

@@ -129,7 +129,7 @@ class Identity:
                 f"cluster.ini of master {self._name} lacks {sections} of this cluster, which would change the quorum "
                 "and could lose acknowledged changes. Restore the missing sections. Replace a lost machine under the "
                 "same master name; to reduce the number of masters, use `dfs admin remove-master` "
-                "(docs/admin/masters.md). If "
+                "(see `dfs help servers`). If "
                 "that was done while this master was stopped, start it once with the former sections"
             )
         had, wanted = len(self._required) + 1, len(self._listed)
@@ -234,6 +234,6 @@ def _growth_advice(had: int) -> str:
     if had == 1:
         return (
             "masters cannot be added to a single master by editing the file. Start it with the old cluster.ini, and "
-            "run `dfs admin add-master` (docs/admin/masters.md)"
+            "run `dfs admin add-master` (see `dfs help servers`)"
         )
     return "the existing masters would not form a quorum. Add two at most, start them, and wait until all are followers"

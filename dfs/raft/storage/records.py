@@ -36,7 +36,7 @@ MAGIC = b"dRj1"
 FORMAT_FIRST = 1  # segment format that feature level 1 can read (dfs.feature_level)
 FORMAT_NEWEST = 2  # same records, but the log may hold commands that feature level 1 cannot interpret
 
-RECOVER = "run `dfs admin recover`, which compares all copies of the metadata (docs/admin/recovery.md)"
+RECOVER = "run `dfs admin recover`, which compares all copies of the metadata (see `dfs help recovery`)"
 RECOVERY_ADVICE = (  # an old copy is worse than an empty directory: it has lost votes and acknowledged entries
     f"keep this data_dir, do not put an old copy in its place, and {RECOVER}"
 )
