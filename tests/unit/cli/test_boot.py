@@ -51,7 +51,7 @@ def test_unit_directives_are_in_the_unit_section() -> None:
 
 
 def test_boot_mount_waits_for_the_cluster() -> None:
-    (line,) = re.findall(r"^dfs:.*$", (ROOT / "docs" / "guide" / "mounting.md").read_text("utf-8"), re.MULTILINE)
+    (line,) = re.findall(r"^dfs:.* 0 0$", (ROOT / "docs" / "guide" / "mounting.md").read_text("utf-8"), re.MULTILINE)
     in_unit = re.findall(r" -o (\S+)", (ROOT / "deploy" / "dfs-mount@.service").read_text("utf-8"))
     for options in (line.split()[3], *in_unit):
         assert parse_options(options, MountOptions()).is_patient
