@@ -125,7 +125,7 @@ def _show(cli: Cli, keys: list[str], as_json: bool) -> None:
         rows = [(key, _text(value), source) for key, (value, source) in found.items()]
         if len(keys) > 1:
             rows += [(output.display(key), _text(value), "unknown setting, ignored") for key, value in others]
-        output.lines(output.table([("SETTING", "VALUE", "FROM"), *rows]))
+        output.lines(output.keyed_table([("SETTING", "VALUE", "FROM"), *rows]))
 
 
 def _overrides(cli: Cli) -> dict[str, tuple[Any, str]]:

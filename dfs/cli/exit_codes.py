@@ -11,7 +11,7 @@ from typing import Final
 import click
 
 from dfs import errors
-from dfs.cli.output import escape_controls
+from dfs.cli.output import escape_controls, notice
 from dfs.errors import DfsError, LocalError, TargetExists
 
 EXIT_OK: Final = 0
@@ -94,7 +94,7 @@ def report(command: str, text: str) -> None:
     from dfs.log import for_stderr
 
     sys.stdout.flush()
-    print(for_stderr(f"dfs: {command}: {text}" if command else f"dfs: {text}"), file=sys.stderr, flush=True)
+    notice(for_stderr(f"dfs: {command}: {text}" if command else f"dfs: {text}"))
 
 
 class Failures:

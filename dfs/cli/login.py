@@ -47,7 +47,7 @@ def login_command(cli: Cli, file: str) -> None:
     KeyFile(key, found.masters, record.root, record.name, record.expires_ms).write(copy, overwrite=True)
     _select(cli, copy, record.root)
     rights = ", ".join(KeyRights(record.rights).names)
-    output.line(f"logged in to cluster {key.cluster!r} as {record.name}: {rights} in {output.display(record.root)}")
+    output.message(f"logged in to cluster {key.cluster!r} as {record.name}: {rights} in {output.display(record.root)}")
     _warn_if_overridden(cli, KEY_FILE_VARIABLE, "DFS_CONFIG")
 
 
@@ -56,10 +56,10 @@ def login_command(cli: Cli, file: str) -> None:
 def logout_command(cli: Cli) -> None:
     """Stop using the access key of `dfs login`, and delete its saved copy. Existing mounts keep the key."""
     if cli.settings.key_file is None:
-        output.line("not logged in")
+        output.message("not logged in")
     else:
         _select(cli, None, paths.ROOT)
-        output.line("logged out")
+        output.message("logged out")
     _warn_if_overridden(cli, KEY_FILE_VARIABLE)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from dfs.cli.output import display, table
+from dfs.cli.output import display, keyed_table
 from dfs.documents import mirror_age_s, mirror_state
 from dfs.formatting import duration_text
 from dfs.net.messages import MirrorStatus
@@ -12,7 +12,7 @@ from dfs.net.messages import MirrorStatus
 
 def mirror_table(mirrors: Iterable[MirrorStatus], now_ms: int) -> Iterator[str]:
     header = "MIRROR", "STATE", "AGE", "MAX AGE", "SAVED", "SNAPSHOT", "SOURCE"
-    return table([header, *(_row(mirror, now_ms) for mirror in mirrors)], right=(2, 3, 4))
+    return keyed_table([header, *(_row(mirror, now_ms) for mirror in mirrors)], right=(2, 3, 4))
 
 
 def _row(mirror: MirrorStatus, now_ms: int) -> tuple[str, ...]:

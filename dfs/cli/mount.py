@@ -65,7 +65,7 @@ def mount_command(
         _show(mounts(), as_json=cli.wants_json(as_json))
         return
     if is_restart:
-        output.line(f"{output.display(str(mount_point))} is served by dfs {restart(mount_point)}")
+        output.message(f"{output.display(str(mount_point))} is served by dfs {restart(mount_point)}")
         return
     from dfs.mount.daemon import Task, check_mount_point, in_background, serve
     from dfs.mount.options import DEFAULT_LABEL, MountOptions, not_remountable, parse_options, split_source
@@ -108,7 +108,7 @@ def _warn(text: str) -> None:
 
 
 def _report_mounted(mount_point: Path) -> None:
-    output.line(f"{output.display(str(mount_point))} is mounted")
+    output.message(f"{output.display(str(mount_point))} is mounted")
     sys.stdout.flush()  # this process keeps running
 
 
@@ -140,7 +140,7 @@ def _show(found: list[Mount], *, as_json: bool) -> None:
         rows = [("SOURCE", "FOLDER"), *((output.display(i.source), output.display(str(i.mount_point))) for i in found)]
         output.lines(output.table(rows))
     else:
-        output.line("nothing is mounted; `dfs mount MOUNTPOINT` mounts the cluster")
+        output.message("nothing is mounted; `dfs mount MOUNTPOINT` mounts the cluster")
 
 
 @command("umount")

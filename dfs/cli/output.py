@@ -1,4 +1,8 @@
-"""Output formatting: escaped names, sizes, times, tables, columns and JSON."""
+"""Output formatting: escaped names, sizes, times, tables, columns and JSON.
+
+Messages and tables are fitted to the width of a terminal, and never changed in a pipe. Nothing is truncated. A name or
+command that is wider than the terminal gets no newline, so that it can still be copied.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ import sys
 import time
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, TextIO
 
 from dfs import documents, formatting
 from dfs.paths import decode_name, encode_name
@@ -28,6 +32,17 @@ _UNSAFE_JSON: Final = re.compile(f"(?!\n)[{_CONTROLS}]")  # a literal newline is
 _SHORT_ESCAPES: Final = {"\n": "\\n", "\t": "\\t", "\r": "\\r", "\\": "\\\\"}
 _COLOUR: Final = re.compile("\x1b\\[[0-9;]*m")
 COLOURS: Final = {"directory": "1;34", "good": "32", "doubtful": "33", "bad": "1;31"}
+LINE_WIDTH: Final = 80  # if the terminal does not report its width
+_GAP: Final = "  "  # between columns
+_ROW_INDENT: Final = 4  # of the lines that continue a table row
+# Spaces, and the text up to the next possible line break. Compiled on first use, because most commands wrap nothing.
+_WORD: Final = r"""(?x) (\ *) ((?:
+    `[^`]*`                                                     # a command
+    | (?<=:\ ) (?:dfs|install|pip|sed|sudo|systemctl) \ [^;]*   # a command after a colon
+    | (?<!\w) (?:'[^']*'|"[^"]*") (?!\w)                        # a quoted name
+    | \d \ (?:[KMGTP]iB|B|ms|s) \b                              # a number and its unit
+    | [^ ]
+)+)"""
 
 
 count_text = formatting.count_text  # re-exported, so that commands find all formatters here
@@ -120,20 +135,66 @@ def local_time(time_ms: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(time_ms / 1000))
 
 
-def sentence(text: str, indent: int = 0) -> str:
-    """Word-wrap `text` on a terminal, unless it contains a command that the user may want to copy."""
-    if "`" in text or not sys.stdout.isatty():
-        return text
-    import shutil
-    import textwrap
+def terminal_width(stream: TextIO) -> int | None:
+    """Return the number of columns of a terminal, which COLUMNS overrides, or None if `stream` is not a terminal."""
+    if not stream.isatty():
+        return None
+    chosen = os.environ.get("COLUMNS", "")
+    try:
+        return (chosen.isdecimal() and int(chosen)) or os.get_terminal_size(stream.fileno()).columns or LINE_WIDTH
+    except (OSError, ValueError):
+        return LINE_WIDTH
 
-    columns, margin = shutil.get_terminal_size().columns, " " * indent
-    wrapped = textwrap.wrap(text, columns, subsequent_indent=margin, break_long_words=False, break_on_hyphens=False)
-    return "\n".join(wrapped)
+
+def wrap(text: str, indent: int | None = None, stream: TextIO | None = None) -> str:
+    """Word-wrap `text` if `stream` (default: stdout) is a terminal. Commands and quoted names are never split.
+
+    Continuation lines are indented by `indent`, or else by two more than the line that they continue.
+    """
+    limit = terminal_width(stream or sys.stdout)
+    if limit is None:
+        return text
+    return "\n".join(part for one in text.split("\n") for part in _wrap_line(one, indent, limit))
+
+
+def _wrap_line(text: str, indent: int | None, limit: int) -> Iterator[str]:
+    if width(text) <= limit:
+        yield text
+        return
+    indent = len(text) - len(text.lstrip(" ")) + 2 if indent is None else indent
+    current = ""
+    for spaces, word in re.findall(_WORD, text):
+        if current and width(current + spaces + word) > limit:
+            yield current
+            current = _indented(word, indent, limit)
+        else:
+            current += spaces + word
+    yield current
+
+
+def _indented(text: str, indent: int, limit: int) -> str:
+    """Indent `text`, by less than `indent` if that makes it fit."""
+    room = limit - width(text)
+    return " " * (indent if room < 0 else min(indent, room)) + text
+
+
+def message(text: str, indent: int | None = None) -> None:
+    """Print prose to stdout, word-wrapped on a terminal."""
+    line(wrap(text, indent))
+
+
+def messages(texts: Iterable[str]) -> None:
+    for text in texts:
+        message(text)
+
+
+def notice(text: str) -> None:
+    """Print prose to stderr, word-wrapped on a terminal."""
+    print(wrap(text, stream=sys.stderr), file=sys.stderr, flush=True)
 
 
 def line(text: str = "") -> None:
-    """Print one line to stdout without flushing, so that long listings need few writes."""
+    """Print one line of data to stdout, unwrapped. It is not flushed, so that long listings need few writes."""
     if text.isascii() or not _BYTE.search(text):
         sys.stdout.write(text + "\n")
     elif sys.stdout.isatty():
@@ -154,12 +215,16 @@ def raw(name: str) -> None:
     sys.stdout.buffer.write(encode_name(for_terminal(name)) + b"\0")
 
 
-def table(rows: Sequence[Sequence[str]], right: Iterable[int] = ()) -> Iterator[str]:
-    """Yield aligned rows; the columns indexed in `right` are right-aligned, and the last column is not padded."""
+def table(rows: Sequence[Sequence[str]], right: Iterable[int] = (), *, ends_in_prose: bool = False) -> Iterator[str]:
+    """Yield aligned rows; the columns indexed in `right` are right-aligned, and the last column is not padded.
+
+    A row that is too wide for the terminal continues on an indented line. With `ends_in_prose`, the last column is
+    word-wrapped instead, except for cells that are paths.
+    """
     if not rows:
         return
-    to_right = frozenset(right)
-    widths = [max(width(row[index]) for row in rows) for index in range(len(rows[0]))]
+    to_right, widths, limit = frozenset(right), _column_widths(rows), terminal_width(sys.stdout)
+    last_start = _row_width([*widths[:-1], 0])
     for row in rows:
         cells = []
         for index, cell in enumerate(row):
@@ -168,7 +233,50 @@ def table(rows: Sequence[Sequence[str]], right: Iterable[int] = ()) -> Iterator[
                 cells.append(gap + cell)
             else:
                 cells.append(cell if index == len(row) - 1 else cell + gap)
-        yield "  ".join(cells) if row[-1] else "  ".join(cells).rstrip()
+        text = _GAP.join(cells) if row[-1] else _GAP.join(cells).rstrip()
+        if limit is None or width(text) <= limit:
+            yield text
+        elif ends_in_prose and not row[-1].startswith("/"):
+            yield from _wrap_line(text, last_start if last_start <= limit * 2 // 3 else _ROW_INDENT, limit)
+        else:
+            yield from _fold_row(cells, limit)
+
+
+def keyed_table(rows: Sequence[Sequence[str]], right: Iterable[int] = ()) -> Iterator[str]:
+    """Yield a `table` that has a header, and whose first column identifies each row.
+
+    If it is too wide for the terminal, it is split into several tables that each repeat the first column.
+    """
+    to_right, widths, limit = frozenset(right), _column_widths(rows), terminal_width(sys.stdout)
+    parts = [[0, 1]]
+    for index in range(2, len(widths)):
+        if limit is not None and _row_width([widths[i] for i in (*parts[-1], index)]) > limit:
+            parts.append([0])
+        parts[-1].append(index)
+    for part in parts:
+        if part is not parts[0]:
+            yield ""
+        yield from table([[row[i] for i in part] for row in rows], (n for n, i in enumerate(part) if i in to_right))
+
+
+def _column_widths(rows: Sequence[Sequence[str]]) -> list[int]:
+    return [max(width(row[index]) for row in rows) for index in range(len(rows[0]))]
+
+
+def _row_width(widths: Sequence[int]) -> int:
+    return sum(widths) + len(_GAP) * (len(widths) - 1)
+
+
+def _fold_row(cells: Sequence[str], limit: int) -> Iterator[str]:
+    """Break a row between its padded cells, so that continuation lines are aligned with each other too."""
+    current, indent = cells[0], 0
+    for cell in cells[1:]:
+        if indent + width(current + _GAP + cell) > limit:
+            yield _indented(current.rstrip(" "), indent, limit)
+            current, indent = cell, _ROW_INDENT
+        else:
+            current += _GAP + cell
+    yield _indented(current, indent, limit)
 
 
 def columns(names: Sequence[str], line_width: int) -> Iterator[str]:

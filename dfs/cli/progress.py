@@ -52,9 +52,11 @@ class Progress:
         """Print a line to stderr without corrupting the progress bar."""
         with self._lock:
             if self._bar is None:
-                print(text, file=sys.stderr, flush=True)
+                output.notice(text)
             else:
-                self._bar.console.print(text, markup=False, highlight=False, soft_wrap=True)
+                self._bar.console.print(
+                    output.wrap(text, stream=sys.stderr), markup=False, highlight=False, soft_wrap=True
+                )
 
     def _show_bar(self) -> None:
         from rich import progress
@@ -86,6 +88,6 @@ def waiting_printer(*, as_json: bool) -> Callable[[str], None]:
     def show(reason: str) -> None:
         if not as_json and reason != shown[0]:
             shown[0] = reason
-            print(f"waiting: {output.escape_controls(reason)}", file=sys.stderr, flush=True)
+            output.notice(f"waiting: {output.escape_controls(reason)}")
 
     return show

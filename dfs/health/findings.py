@@ -13,7 +13,7 @@ class Finding:
 
     `summary` is a phrase that names its subject, for lists such as the first line of `dfs status`. `node` is the name
     of the node that the finding is about, if there is exactly one. `cause` is the reason that the node reports for the
-    state of a disk.
+    state of a disk. `is_skipped` marks a check that could not run, which counts as OK.
     """
 
     code: Code | None
@@ -25,6 +25,7 @@ class Finding:
     summary: str = ""
     node: str = ""
     cause: str = ""
+    is_skipped: bool = False
 
     @property
     def level(self) -> Level:
@@ -48,6 +49,10 @@ class Finding:
 
 def ok(topic: str, where: str, what: str) -> Finding:
     return Finding(None, topic, where, what)
+
+
+def skipped(topic: str, where: str, what: str) -> Finding:
+    return Finding(None, topic, where, what, is_skipped=True)
 
 
 def problem(code: Code, where: str, what: str, why: str, todo: str, *, summary: str = "", node: str = "") -> Finding:

@@ -19,7 +19,7 @@ from dfs.clock import Deadline
 from dfs.config import ClusterConfig, MasterConfig, bind_addresses
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
 from dfs.formatting import shell_quote
-from dfs.local.health import masters_with_leader, wait_until_healthy
+from dfs.local.health import masters_with_leader, wait_until_healthy, wait_until_joined
 from dfs.local.log_reasons import exit_reason_in, group_by_message, join_failure_in
 from dfs.local.ports import other_port_prefix
 from dfs.local.process import ProcessIdentity, spawn
@@ -82,15 +82,21 @@ class LocalCluster:
         the other daemons running. For `wait_s` and `report`, see `wait_healthy`.
         """
         deadline = Deadline.after(wait_s)
+        started = self.start_all(self.names)
+        self.wait_healthy(deadline, report)
+        return started
+
+    def start_all(self, names: Collection[str]) -> list[str]:
+        """Start those of the named nodes that are not running, and return their names. Does not wait for them."""
+        self._check(*names)
         self._make_directories()
         with locked(self.config.run_dir):
             running = self.pids()
             self._make_secret(running)
-            started = [name for name in self.names if name not in running]
+            started = [name for name in self.names if name in names and name not in running]
             self._check_addresses([name for name in started if name not in self._launchers])
             for name in started:
                 self._start(name)
-        self.wait_healthy(deadline, report)
         return started
 
     def obstacle(self) -> str:
@@ -102,13 +108,14 @@ class LocalCluster:
             return error.message
         return ""
 
-    def down(self, grace_s: float = STOP_GRACE_S) -> list[str]:
-        """Stop every node with SIGTERM, then SIGKILL after `grace_s`; return the names of those that were running."""
+    def down(self, grace_s: float = STOP_GRACE_S, names: Collection[str] = ()) -> list[str]:
+        """Stop the named nodes (default: all) with SIGTERM, then SIGKILL after `grace_s`; return those that ran."""
+        self._check(*names)
         if not self.config.run_dir.exists() and not self.pids():
             return []
         self._make_directories()  # a /tmp cleaner may have removed them while the daemons were running
         with locked(self.config.run_dir):
-            return self._stop(reversed(self.names), grace_s)
+            return self._stop([name for name in reversed(self.names) if not names or name in names], grace_s)
 
     def start(self, name: str) -> int:
         """Start a node unless it is running, and return its pid. Does not wait for it to become healthy."""
@@ -145,15 +152,26 @@ class LocalCluster:
         While a master loads a large state, its progress is passed to `report`, and each advance restarts the timeout.
         With `must_settle`, also wait until the cluster is settled (dfs.local.health).
         """
+        wanted = [name for name in self.names if self.pid_path(name).exists()]
+        with self._watching(self.names, report) as check:
+            wait_until_healthy(self.config, wanted, deadline, check, must_settle=must_settle)
+
+    def wait_joined(self, names: Collection[str], deadline: Deadline, report: Callable[[str], None]) -> bool:
+        """Wait like `wait_healthy` for the named nodes only; return false if too few masters run to elect a leader."""
+        with self._watching(names, report) as check:
+            return wait_until_joined(self.config, names, self.pids(), deadline, check)
+
+    @contextlib.contextmanager
+    def _watching(self, names: Collection[str], report: Callable[[str], None]) -> Iterator[Callable[[], bool]]:
+        """Yield the `check` of a wait for the named nodes, and add the reasons in the logs to its timeout."""
         watch = StartupWatch((master.name for master in self.config.masters), self._log_since_start, report)
 
         def check() -> bool:
-            self._raise_if_died()
+            self._raise_if_died(names)
             return watch.has_advanced()
 
-        wanted = [name for name in self.names if self.pid_path(name).exists()]
         try:
-            wait_until_healthy(self.config, wanted, deadline, check, must_settle=must_settle)
+            yield check
         except DeadlineExceeded as error:
             with_leader = masters_with_leader(self.config)
             reasons = {name: text for name, text in self.log_reasons().items() if name not in with_leader}
@@ -185,12 +203,12 @@ class LocalCluster:
     def _log_since_start(self, name: str) -> str:
         return self.log_tail(name, REASON_TAIL_LINES, since=self._log_starts.get(name, 0))
 
-    def _raise_if_died(self) -> None:
-        """Raise `DfsError` if any node has exited, with each node's reason or the end of its log."""
-        if not self.died():
+    def _raise_if_died(self, names: Collection[str]) -> None:
+        """Raise `DfsError` if a named node has exited, with each node's reason or the end of its log."""
+        if set(names).isdisjoint(self.died()):
             return
         time.sleep(RELATED_EXITS_WAIT_S)
-        reasons = self.reasons()
+        reasons = {name: reason for name, reason in self.reasons().items() if name in names}
         first = f"{', '.join(reasons)} exited during cluster startup"
         if len(set(reasons.values())) == 1 and (reason := next(iter(reasons.values()))):
             raise DfsError(f"{first}: {reason}")
@@ -203,9 +221,10 @@ class LocalCluster:
                 lines.append(f"{name} logged no reason; last lines of {self.log_path(name)}:\n{words}")
         raise DfsError("\n".join([f"{first}:", *lines]))
 
-    def _check(self, name: str) -> None:
-        if name not in self.config.nodes:
-            raise InvalidArgument(f"{self.config.source} has no node {name!r}; it has {', '.join(self.names)}")
+    def _check(self, *names: str) -> None:
+        for name in names:
+            if name not in self.config.nodes:
+                raise InvalidArgument(f"{self.config.source} has no node {name!r}; it has {', '.join(self.names)}")
 
     def _make_directories(self) -> None:
         self.config.check_folders(*dict(self.config.misread_folders))
@@ -269,7 +288,7 @@ class LocalCluster:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
         return identity.pid
 
-    def _stop(self, names: Iterator[str] | list[str], grace_s: float) -> list[str]:
+    def _stop(self, names: Sequence[str], grace_s: float) -> list[str]:
         identities = {
             name: identity for name in names if (identity := ProcessIdentity.load(self.pid_path(name))) is not None
         }

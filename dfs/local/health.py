@@ -63,6 +63,54 @@ def wait_until_healthy(
             time.sleep(min(POLL_INTERVAL_S, deadline.remaining_s()))
 
 
+def wait_until_joined(
+    config: ClusterConfig,
+    wanted: Collection[str],
+    running: Collection[str],
+    deadline: Deadline,
+    check: Callable[[], bool],
+) -> bool:
+    """Wait like `wait_until_healthy` for some of the nodes that are `running` on this machine, and return true.
+
+    If too few masters run to elect a leader, wait only until the `wanted` nodes respond, and return false.
+    """
+    wait_s = deadline.remaining_s()
+
+    def pause(missing: str) -> None:
+        nonlocal deadline
+        if check():
+            deadline = Deadline.after(wait_s)
+        if deadline.has_passed:
+            raise DeadlineExceeded(f"{missing}; logs are in {config.run_dir}", missing=missing)
+        time.sleep(POLL_INTERVAL_S)
+
+    with DfsClient(ClusterAccess.from_config(config), timeout_s=_CALL_TIMEOUT_S) as client:
+        while silent := unresponsive_nodes(config, client, wanted):
+            pause("; ".join(f"{name} does not respond ({error})" for name, error in silent.items()))
+        responded_s = time.monotonic()
+        while True:
+            elapsed_s = time.monotonic() - responded_s
+            seen = observe(client, config, awaits_election=False)
+            voters = _expected_masters(config, seen, config.nodes)
+            present = voters & {*running, *(master.name for master in seen.masters)}
+            joining = {master.name for master in seen.masters if master.role == "joining"}  # these need all others
+            if present != voters and 2 * len(present - joining) <= len(voters):
+                return False
+            # Until the next heartbeat, the leader describes the disks of the server's previous process.
+            stale = [it.info.name for it in seen.servers if it.info.name in wanted and it.heartbeat_age_s > elapsed_s]
+            if not stale:
+                break
+            pause(f"the leader has no heartbeat from {', '.join(stale)}")
+    wait_until_healthy(config, wanted, deadline, check)
+    return True
+
+
+def unresponsive_nodes(config: ClusterConfig, client: DfsClient, names: Collection[str]) -> dict[str, DfsError]:
+    """Ping the named nodes, and return the errors by name."""
+    answers = client.inspection.ping((config.nodes[name].address for name in names), _CALL_TIMEOUT_S)
+    return {name: answer.error for name, answer in zip(names, answers, strict=True) if answer.error is not None}
+
+
 def _wait_for_assessment(config: ClusterConfig, client: DfsClient, deadline: Deadline) -> None:
     """A large cluster needs longer, which is no failure of its start."""
     while diagnose(observe(client, config)).select(ASSESSMENT_PENDING) and not deadline.has_passed:

@@ -60,7 +60,7 @@ def admin_backup(
         if as_json:
             output.print_json({"deleted": delete_id})
         else:
-            output.line(f"deleted backup {delete_id}")
+            output.message(f"deleted backup {delete_id}")
     else:
         _take_backup(cli, as_json=as_json)
 
@@ -71,4 +71,4 @@ def _take_backup(cli: Cli, *, as_json: bool) -> None:
         output.print_json(backup_json(status))
     elif status.newest is not None:
         size = output.size_text(status.newest.size)
-        output.line(f"stored backup {status.newest.id} ({size}) on {output.display(', '.join(status.servers))}")
+        output.message(f"stored backup {status.newest.id} ({size}) on {output.display(', '.join(status.servers))}")

@@ -52,7 +52,7 @@ def list_backups(cli: Cli, *, as_json: bool) -> None:
         )
         for it, names, chunks in backups
     ]
-    output.lines(output.table([("ID", "TAKEN", "SIZE", "CHUNK SERVERS", "FULLY RESTORABLE"), *rows], right=(2,)))
+    output.lines(output.keyed_table([("ID", "TAKEN", "SIZE", "CHUNK SERVERS", "FULLY RESTORABLE"), *rows], right=(2,)))
 
 
 def verify_backups(cli: Cli, backup_id: str | None, *, is_all: bool, as_json: bool) -> None:
@@ -66,7 +66,7 @@ def verify_backups(cli: Cli, backup_id: str | None, *, is_all: bool, as_json: bo
     for backup in backups:
         results.append(rehearse_backup(found, backup, cli.cluster_config(), key, Path(tempfile.gettempdir())))
         if not as_json:
-            output.lines(_result_lines(results[-1]))
+            output.messages(_result_lines(results[-1]))
     if as_json:
         output.print_json([_result_json(result) for result in results])
     if any(result.verdict != "restorable" for result in results):
@@ -79,7 +79,7 @@ def _search(cli: Cli) -> tuple[backup_restore.Search, ClusterKey]:
     found = backup_restore.search(config, key)
     for name, reason in found.unreachable.items():
         text = f"chunk server {name} was not searched for backups: {output.escape_controls(reason)}"
-        click.echo(f"dfs: {cli.command}: {text}", err=True)
+        output.notice(f"dfs: {cli.command}: {text}")
     return found, key
 
 
@@ -88,7 +88,7 @@ def _leaders_view(cli: Cli) -> tuple[KeptBackup, ...]:
         with DfsClient(cli.access()[0], timeout_s=cli.timeout_s or LEADER_TIMEOUT_S) as client:
             return client.cluster_status().backup.kept
     except DfsError as error:
-        click.echo(f"dfs: {cli.command}: no leader answered: {output.escape_controls(error.message)}", err=True)
+        output.notice(f"dfs: {cli.command}: no leader answered: {output.escape_controls(error.message)}")
         return ()
 
 

@@ -96,12 +96,12 @@ def admin_seal(cli: Cli, path: str, discard: bool, gives_up: bool, is_forced: bo
     if as_json:
         output.print_json({"path": path, **asdict(reply)})
     elif reply.outcome == "none":
-        output.line(f"{shown} has no open tail: all appended records are sealed")
+        output.message(f"{shown} has no open tail: all appended records are sealed")
     elif reply.outcome == "sealed":
-        output.line(f"{shown}: sealed {output.size_text(reply.length)} appended on {chain}")
+        output.message(f"{shown}: sealed {output.size_text(reply.length)} appended on {chain}")
     else:
         known = output.size_text(reply.reported_length) if reply.reported_length else "an unknown number of bytes"
-        output.line(f"{shown}: discarded {known} appended on {chain}; the file ends at its last sealed offset")
+        output.message(f"{shown}: discarded {known} appended on {chain}; the file ends at its last sealed offset")
 
 
 @admin_command.command("repack", cls=Command)
@@ -119,11 +119,11 @@ def admin_repack(cli: Cli, path: str, as_json: bool) -> None:
     if as_json:
         output.print_json(output.fields(report, "file_count size chunk_count conflict_count"))
     elif not report.chunk_count:
-        output.line("nothing to do: no chunk has enough dead bytes")
+        output.message("nothing to do: no chunk has enough dead bytes")
     else:
         moved = f"{output.count_text(report.file_count, 'file')} ({output.size_text(report.size)})"
         left = f"; skipped {report.conflict_count} that changed concurrently" if report.conflict_count else ""
-        output.line(f"moved {moved} out of {output.count_text(report.chunk_count, 'partly used chunk')}{left}")
+        output.message(f"moved {moved} out of {output.count_text(report.chunk_count, 'partly used chunk')}{left}")
 
 
 @admin_command.command("masters", cls=Command)
@@ -157,12 +157,12 @@ def admin_masters(cli: Cli, as_ini: bool, is_verify: bool, as_json: bool) -> Non
     else:
         header = ("NAME", "ROLE", "TERM", "COMMIT", "APPLIED", "LAG", "LEADER", "CHECKPOINT", "AGE", "SIZE", "UP")
         rows = [(*header, "ADDRESS", "RAFT ADDRESS"), *map(_master_row, found)]
-        output.lines(output.table(rows, right=(2, 3, 4, 5, 7, 8, 9, 10)))
+        output.lines(output.keyed_table(rows, right=(2, 3, 4, 5, 7, 8, 9, 10)))
         for error in errors:
-            click.echo(f"dfs: admin masters: {output.escape_controls(error.message)}", err=True)
+            output.notice(f"dfs: admin masters: {output.escape_controls(error.message)}")
     if errors and len(errors) == len(answers):
         if hint := cli.system_cluster_hint():
-            click.echo(f"dfs: admin masters: {hint}", err=True)
+            output.notice(f"dfs: admin masters: {hint}")
         raise click.exceptions.Exit(exit_code_of(errors[0]))
     if lead is None or errors or any(it.status is not None and it.status.excluded for it in answers):
         raise click.exceptions.Exit(EXIT_FAILED)
@@ -229,9 +229,9 @@ def admin_transfer_leader(cli: Cli, name: str | None, as_json: bool) -> None:
     if as_json:
         output.print_json({"old_leader": done.old, "leader": done.new, "duration_s": round(done.duration_s, 4)})
     elif done.old == done.new:
-        output.line(f"{done.new} is already the leader")
+        output.message(f"{done.new} is already the leader")
     else:
-        output.line(f"leadership transferred from {done.old} to {done.new} in {done.duration_s * 1000:.0f} ms")
+        output.message(f"leadership transferred from {done.old} to {done.new} in {done.duration_s * 1000:.0f} ms")
 
 
 @admin_command.command("checkpoint", cls=Command)
@@ -256,7 +256,7 @@ def admin_checkpoint(cli: Cli, name: str | None, is_all: bool, as_json: bool) ->
             written.append({"master": master, **output.fields(checkpoint, "index size"), "duration_s": duration_s})
             if not as_json:
                 size, duration = output.size_text(checkpoint.size), output.duration_text(checkpoint.duration_s)
-                output.line(f"{master}: checkpoint {checkpoint.index}, {size}, after {duration}")
+                output.message(f"{master}: checkpoint {checkpoint.index}, {size}, after {duration}")
     if as_json:
         output.print_json(written)
     failures.finish()
@@ -289,10 +289,10 @@ def admin_finish_upgrade(cli: Cli, is_plan: bool, as_json: bool) -> None:
     try:
         reply = before = admin.finish_upgrade(is_plan=True)
         if not as_json and not before.missing and before.level < LEVEL_TLS <= before.newest:
-            output.lines(plaintext_connection_lines(cli.client, cli.client_config()))
+            output.messages(plaintext_connection_lines(cli.client, cli.client_config()))
         if not is_plan and not _is_finished(before):
             if not as_json and not before.missing:
-                output.line(f"raising the feature level from {before.level} to {before.newest}; {IRREVERSIBLE}")
+                output.message(f"raising the feature level from {before.level} to {before.newest}; {IRREVERSIBLE}")
             deadline = Deadline.after(cli.timeout_s or UPGRADE_WAIT_S)
             reply = admin.finish_upgrade()
             while reply.level >= reply.newest and reply.missing and not deadline.has_passed:
@@ -307,7 +307,7 @@ def admin_finish_upgrade(cli: Cli, is_plan: bool, as_json: bool) -> None:
     if as_json:
         output.print_json({**asdict(reply), "is_finished": _is_finished(reply), "is_plan": is_plan})
     else:
-        output.lines(_upgrade_lines(before, reply, is_plan=is_plan))
+        output.messages(_upgrade_lines(before, reply, is_plan=is_plan))
     if not _is_finished(reply) and (reply.missing or not is_plan):
         raise click.exceptions.Exit(EXIT_FAILED)
 

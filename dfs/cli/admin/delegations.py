@@ -28,6 +28,6 @@ def admin_delegations(cli: Cli, as_json: bool) -> None:
             for one in entries
             for path in one.directories or ("-",)
         ]
-        output.lines(output.table([("DIRECTORY", "STATE", "CLIENT", "KEY", "CHANGED"), *rows]))
+        output.lines(output.keyed_table([("DIRECTORY", "STATE", "CLIENT", "KEY", "CHANGED"), *rows]))
     else:
-        output.line("no directory is delegated")
+        output.message("no directory is delegated")

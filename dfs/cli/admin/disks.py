@@ -53,16 +53,16 @@ def drain_disk(cli: Cli, name: str, path: str, is_plan: bool, is_cancel: bool, m
         facts = output.fields(disk, "path state left_count left_size is_blocked")
         output.print_json({"name": reply.name, **facts, "room": reply.room, "is_plan": is_plan})
     elif is_cancel:
-        output.line(f"{where} stays in service")
+        output.message(f"{where} stays in service")
     elif disk.state == "drained":
-        output.line(f"{where} is drained: {disk.reason}")
+        output.message(f"{where} is drained: {disk.reason}")
     elif is_plan and disk.is_leaving:
-        output.line(f"{where} is draining: {output.display(disk.reason)}")
+        output.message(f"{where} is draining: {output.display(disk.reason)}")
     elif is_plan:
-        output.line(f"{where}: {_work_text(reply)}; nothing was changed")
+        output.message(f"{where}: {_work_text(reply)}; nothing was changed")
     else:
-        output.line(f"{where} is draining: {_work_text(reply)}")
-        output.line("see `dfs status`, or wait with --wait; undo with --cancel")
+        output.message(f"{where} is draining: {_work_text(reply)}")
+        output.message("see `dfs status`, or wait with --wait; undo with --cancel")
 
 
 def _work_text(reply: DrainDiskReply) -> str:
@@ -79,7 +79,7 @@ def _wait_until_drained(servers: ServerAdmin, name: str, reply: DrainDiskReply) 
     def report(kind: str, text: str) -> None:
         if kind not in reported:
             reported.add(kind)
-            click.echo(f"waiting: {output.escape_controls(text)}", err=True)
+            output.notice(f"waiting: {output.escape_controls(text)}")
 
     while reply.disk.state != "drained":
         if not reply.disk.is_leaving:
@@ -131,7 +131,7 @@ def delete_strays(cli: Cli, is_plan: bool, yes: bool, is_forced: bool, as_json: 
         totals = {"is_plan": is_plan, "count": count, "size": size, "is_complete": is_complete}
         output.print_json({**totals, "servers": rows, "lost_tails": saved})
     else:
-        output.lines(_stray_lines(counts, is_plan=is_plan))
+        output.messages(_stray_lines(counts, is_plan=is_plan))
     if not (is_plan or is_complete):
         raise LocalError(
             "some strays may be left; correct any cause shown above, and run `dfs admin delete-strays` again later",
@@ -172,7 +172,7 @@ def _confirm(counts: Sequence[StrayCount]) -> None:
             EXIT_REFUSED,
         )
     for text in (*_stray_lines(counts, is_plan=True), STRAYS_WARNING):
-        click.echo(text, err=True)
+        output.notice(text)
     if not click.confirm("Delete the strays?", err=True):
         raise CommandError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
 

@@ -47,12 +47,12 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
             source = stack.enter_context(exports.leader_state(cli.client, file, Path(file).parent if is_file else None))
         else:
             exports.require_here(data_dir, cli.client_config)
-            source = exports.stopped_state(data_dir, lambda text: click.echo(f"dfs: {cli.command}: {text}", err=True))
+            source = exports.stopped_state(data_dir, lambda text: output.notice(f"dfs: {cli.command}: {text}"))
         target = stack.enter_context(_export_target(file))
         count, size = exports.write_export(source, cli.access()[0].cluster, target)
     if file != "-":
         records, name = output.count_text(count, "record"), output.display(file)
-        output.line(f"exported {records} of log index {source.log_index} to {name} ({output.size_text(size)})")
+        output.message(f"exported {records} of log index {source.log_index} to {name} ({output.size_text(size)})")
 
 
 @contextlib.contextmanager

@@ -126,9 +126,9 @@ def _report(cli: Cli, outcome: str, masters: MemberList, *, as_json: bool) -> No
         output.print_json({"version": masters.version, "masters": found})
         return
     voters = [member.name for member in masters.members if member.is_voter]
-    output.line(f"{outcome}; voting masters: {', '.join(voters)}")
+    output.message(f"{outcome}; voting masters: {', '.join(voters)}")
     if len(voters) % 2 == 0:
-        output.line(f"{len(voters)} masters survive no more failures than {len(voters) - 1}; add or remove one more")
+        output.message(f"{len(voters)} masters survive no more failures than {len(voters) - 1}; add or remove one more")
     config = cli.client_config()
     if config is not None and differences(config, masters):
-        output.line("when you have finished, update cluster.ini on all machines; see `dfs admin masters --ini`")
+        output.message("when you have finished, update cluster.ini on all machines; see `dfs admin masters --ini`")

@@ -13,7 +13,18 @@ from dfs.cli.cluster.erasure_status import erasure_lines
 from dfs.cli.cluster.status import healing_lines, mode_text
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
-from dfs.cli.output import count_text, display, duration_text, fields, line, local_time, print_json, size_text, utc_time
+from dfs.cli.output import (
+    count_text,
+    display,
+    duration_text,
+    fields,
+    line,
+    local_time,
+    message,
+    print_json,
+    size_text,
+    utc_time,
+)
 from dfs.client.servers import room
 from dfs.health.documents import erasure_json, healing_json, server_json
 from dfs.net.messages import GetClusterStatusReply
@@ -62,13 +73,13 @@ def admin_report(cli: Cli, only_live: bool, only_dead: bool, as_json: bool) -> N
         _print_rows([(topic.capitalize(), rest)])
     for server in shown:
         line()
-        line(f"{display(server.info.name)} ({server.info.address}, rack {server.info.rack})")
+        message(f"{display(server.info.name)} ({server.info.address}, rack {server.info.rack})")
         _print_rows(_server_rows(server, loads.get(server.info.server_id)), indent="  ")
 
 
 def _print_rows(rows: Iterable[tuple[str, str]], indent: str = "") -> None:
     for label, value in rows:
-        line(f"{f'{indent}{label}:':<{_LABEL_WIDTH}}{value}")
+        message(f"{f'{indent}{label}:':<{_LABEL_WIDTH}}{value}", _LABEL_WIDTH)
 
 
 def _work_json(load: ServerLoad | None) -> dict[str, Any] | None:

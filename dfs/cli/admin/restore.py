@@ -86,7 +86,9 @@ def admin_restore(cli: Cli, /, is_list: bool, backup_id: str | None, as_json: bo
         )
         return
     files = output.count_text(file_count, "file")
-    output.line(f"restored {', '.join(restored)} to {output.utc_time(backup.taken_ms)} (backup {backup.id}, {files})")
+    output.message(
+        f"restored {', '.join(restored)} to {output.utc_time(backup.taken_ms)} (backup {backup.id}, {files})"
+    )
     dialog.print_next(
         state, "restore the same backup", dialog.write.restore(backup.id, dialog.others, dialog.repeated_options)
     )
@@ -100,7 +102,7 @@ def _print_backups(found: Search, *, as_json: bool) -> None:
         (it.id, output.utc_time(it.taken_ms), output.human_size(it.size), ", ".join(found.servers_of(it)))
         for it in found.backups
     ]
-    output.lines(output.table([("ID", "TAKEN", "SIZE", "CHUNK SERVERS"), *rows], right=(2,)))
+    output.lines(output.table([("ID", "TAKEN", "SIZE", "CHUNK SERVERS"), *rows], right=(2,), ends_in_prose=True))
 
 
 @click.command("import", cls=Command)
@@ -126,9 +128,9 @@ def admin_import(cli: Cli, /, file: Path, is_verify: bool, **options: Any) -> No
     state = dialog.installation.import_export(file)
     for master in dialog.masters:
         size = sum(path.stat().st_size for path in master.data_dir.glob("raft/checkpoints/*"))
-        output.line(f"{master.name}: {output.size_text(size)} in {output.display(str(master.data_dir))}")
+        output.message(f"{master.name}: {output.size_text(size)} in {output.display(str(master.data_dir))}")
     files = output.count_text(state.parts.namespace.root.file_count, "file")
-    output.line(f"imported the state of {output.utc_time(state.parts.calendar_ms)} ({files})")
+    output.message(f"imported the state of {output.utc_time(state.parts.calendar_ms)} ({files})")
     path, write = shell_quote(str(file.absolute())), dialog.write
     commands = write.import_file(write.own_host, path, summarize(state.parts), dialog.others, dialog.repeated_options)
     dialog.print_next(state, "import the same file", commands)
@@ -140,7 +142,7 @@ def _verify_export(config: ClusterConfig, file: Path) -> None:
     from dfs.recovery.search import read_export_file
 
     result = rehearse(read_export_file(file), config, ClusterKey.load(config.secret_file, config.name))
-    output.lines(rehearsal_lines(result))
+    output.messages(rehearsal_lines(result))
     if not result.is_restorable:
         raise click.exceptions.Exit(EXIT_FAILED)
 
@@ -178,7 +180,7 @@ class _Dialog:
         return " --replace" if self.replaces else ""
 
     def say(self, text: str) -> None:
-        click.echo(f"dfs: {self.cli.command}: {output.escape_controls(text)}", err=True)
+        output.notice(f"dfs: {self.cli.command}: {output.escape_controls(text)}")
 
     def display(self, name: str) -> str:
         return output.display(name)
@@ -190,10 +192,10 @@ class _Dialog:
     def print_next(self, state: MasterState, task: str, commands: Sequence[MachineCommand]) -> None:
         from dfs.cli.cluster.key import disabled_keys_notice
 
-        output.lines(disabled_keys_notice(state.parts.keys))
+        output.messages(disabled_keys_notice(state.parts.keys))
         if self.others:
             names = ", ".join(master.name for master in self.others)
-            output.line(f"{task} for {names} before starting any master, if you have not yet:")
+            output.message(f"{task} for {names} before starting any master, if you have not yet:")
             output.lines(map(output.escape_controls, command_lines(commands, self.write)))
-        output.line(f"{'then ' if self.others else ''}start the masters:")
+        output.message(f"{'then ' if self.others else ''}start the masters:")
         output.lines(map(output.escape_controls, command_lines(self.write.start(self.config.masters), self.write)))

@@ -39,20 +39,22 @@ def admin_accept_rollback(cli: Cli, as_json: bool) -> None:
         return
     if rollback is not None:
         lost = output.local_time(rollback.lost_ms)
-        output.line(
+        output.message(
             f"accepted the masters' current state instead of the one of {lost}; writes and garbage collection resume"
         )
-        output.line("the access keys stay disabled until `dfs key enable`; review them with `dfs key ls`")
+        output.message("the access keys stay disabled until `dfs key enable`; review them with `dfs key ls`")
     elif reply.is_empty_start:
-        output.line("accepted the masters' new namespace; the chunks and backups of the earlier one are kept")
+        output.message("accepted the masters' new namespace; the chunks and backups of the earlier one are kept")
     elif reply.was_unconfirmed:
-        output.line("accepted the masters' current state without waiting for the chunk servers; writes resume")
+        output.message("accepted the masters' current state without waiting for the chunk servers; writes resume")
     elif not copies:
-        output.line("nothing to do: no rollback of the masters was detected, and no newer copy of the metadata is kept")
+        output.message(
+            "nothing to do: no rollback of the masters was detected, and no newer copy of the metadata is kept"
+        )
     for copy in copies:
-        output.line(f"gave up {output.escape_controls(copy.description)} (state of {output.utc_time(copy.time_ms)})")
+        output.message(f"gave up {output.escape_controls(copy.description)} (state of {output.utc_time(copy.time_ms)})")
     if copies:
-        output.line(
+        output.message(
             "the chunks of files that were deleted, overwritten or compacted since the restore are now collected, so a "
             "later restore of such a copy may have unreadable files"
         )

@@ -62,14 +62,14 @@ def decommission(cli: Cli, name: str, is_plan: bool, is_cancel: bool, must_wait:
         f" {output.count_text(reply.servers_left, 'other server')}, {_at_least(reply.eta_s)} at repair_rate"
     )
     if is_cancel:
-        output.line(f"{reply.name} stays in service")
+        output.message(f"{reply.name} stays in service")
     elif is_plan:
-        output.line(f"{reply.name}: {work}; nothing was changed")
+        output.message(f"{reply.name}: {work}; nothing was changed")
     elif reply.mode == "drained":
-        output.line(f"{reply.name} is drained: safe to power off; then `dfs admin remove {shell_quote(reply.name)}`")
+        output.message(f"{reply.name} is drained: safe to power off; then `dfs admin remove {shell_quote(reply.name)}`")
     else:
-        output.line(f"{reply.name} is draining: {work}")
-        output.line("see `dfs status`, or wait with --wait; undo with --cancel")
+        output.message(f"{reply.name} is draining: {work}")
+        output.message("see `dfs status`, or wait with --wait; undo with --cancel")
 
 
 @click.command("maintenance", cls=Command)
@@ -90,13 +90,15 @@ def maintenance(cli: Cli, switch: str, name: str, duration_s: float, as_json: bo
     if as_json:
         output.print_json(output.fields(reply, "name until_ms single_count"))
     elif not reply.until_ms:
-        output.line(f"{reply.name} is not in maintenance; its chunks are re-replicated if it stops responding")
+        output.message(f"{reply.name} is not in maintenance; its chunks are re-replicated if it stops responding")
     else:
-        output.line(f"{reply.name} is in maintenance until {output.local_time(reply.until_ms)}")
+        output.message(f"{reply.name} is in maintenance until {output.local_time(reply.until_ms)}")
         if reply.single_count:
             chunks = output.count_text(reply.single_count, "chunk")
             coded = ", or a member that their erasure group cannot spare" * _has_groups(cli)
-            output.line(f"{chunks} will be unreadable while this server is down: it has the only live replica{coded}")
+            output.message(
+                f"{chunks} will be unreadable while this server is down: it has the only live replica{coded}"
+            )
 
 
 @click.command("remove", cls=Command)
@@ -117,7 +119,7 @@ def remove(cli: Cli, name: str, is_forced: bool, as_json: bool) -> None:
         return
     lost = output.count_text(reply.lost_count, "chunk has", "chunks have")
     end = f"; {lost} no replica now{' and cannot be decoded' * _has_groups(cli)}" if reply.lost_count else ""
-    output.line(f"removed {reply.name} and {output.count_text(reply.replica_count, 'replica')}{end}")
+    output.message(f"removed {reply.name} and {output.count_text(reply.replica_count, 'replica')}{end}")
 
 
 @click.command("balance", cls=Command)
@@ -141,7 +143,7 @@ def balance(cli: Cli, is_plan: bool, is_stop: bool, threshold: float, as_json: b
         moves, eta_s = [asdict(move) for move in reply.moves], eta_json(reply.eta_s)
         output.print_json({"action": action, "balance": balance_json(reply.status), "moves": moves, "eta_s": eta_s})
     else:
-        output.lines(_balance_lines(action, reply, threshold))
+        output.messages(_balance_lines(action, reply, threshold))
 
 
 def _balance_lines(action: str, reply: BalanceServersReply, threshold: float) -> Iterator[str]:

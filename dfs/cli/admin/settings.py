@@ -57,7 +57,9 @@ def settings_save(cli: Cli, file: str, force: bool) -> None:
     with replacing(path, PRIVATE_MODE) as stream:
         stream.write(encode(settings))
     keys, directories = len(settings.keys), count_text(len(settings.directories), "directory", "directories")
-    output.line(f"saved {count_text(keys, 'access key')} and the settings of {directories} to {output.display(file)}")
+    output.message(
+        f"saved {count_text(keys, 'access key')} and the settings of {directories} to {output.display(file)}"
+    )
 
 
 @admin_settings.command("apply", cls=Command)
@@ -99,7 +101,7 @@ def settings_apply(
     steps = make_plan(saved, target, Consent(public=allow_public, revoked_keys=recreate_revoked))
     changes, errors = [step for step in steps if step.is_change], dict[tuple[str, str], str]()
     if not as_json:
-        output.lines(_plan_lines(steps))
+        output.messages(_plan_lines(steps))
         sys.stdout.flush()
     if changes and not is_plan:
         if key_dir is None and any(step.kind == KEY for step in changes):
@@ -110,7 +112,7 @@ def settings_apply(
             _prepare_key_dir(key_dir)
         errors = _apply(cli, Applier(cli.client, target, key_dir), changes)
         if not as_json:
-            output.line(f"applied {len(changes) - len(errors)} of {count_text(len(changes), 'change')}")
+            output.message(f"applied {len(changes) - len(errors)} of {count_text(len(changes), 'change')}")
     left = len(errors) + sum(step.action is Action.BLOCKED for step in steps)
     if as_json:
         fields = "action kind name description notes"
@@ -137,7 +139,7 @@ def _confirm(steps: Sequence[Step], *, shows_plan: bool) -> None:
             "refused: no terminal to ask for confirmation; review the plan, then use --yes", EXIT_REFUSED
         )
     for text in _plan_lines(steps) if shows_plan else ():
-        click.echo(text, err=True)
+        output.notice(text)
     if not click.confirm("Apply this plan?", err=True):
         raise CommandError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
 

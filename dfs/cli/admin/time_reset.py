@@ -30,13 +30,13 @@ def admin_reset_time(cli: Cli, plan: bool, as_json: bool) -> None:
         return
     now = output.local_time(reset.time_ms)
     if not reset.ahead_ms:
-        output.line(f"nothing to do: the cluster time is not ahead of the clocks, which agree on {now}")
+        output.message(f"nothing to do: the cluster time is not ahead of the clocks, which agree on {now}")
         return
     before, verb = output.local_time(reset.time_ms + reset.ahead_ms), "would set" if plan else "set"
-    output.line(f"{verb} the cluster time back by {rough_duration(reset.ahead_ms)}, from {before} to {now}")
+    output.message(f"{verb} the cluster time back by {rough_duration(reset.ahead_ms)}, from {before} to {now}")
     if reset.keys:
-        output.line(f"  access keys that {'would be' if plan else 'are'} valid again: {', '.join(reset.keys)}")
+        output.message(f"  access keys that {'would be' if plan else 'are'} valid again: {', '.join(reset.keys)}")
     if reset.schedule_count:
         schedules = count_text(reset.schedule_count, "snapshot schedule")
-        output.line(f"  {schedules} {'would resume' if plan else 'resumed'}")
-    output.line("  existing files and snapshots keep their times")
+        output.message(f"  {schedules} {'would resume' if plan else 'resumed'}")
+    output.message("  existing files and snapshots keep their times")

@@ -20,8 +20,8 @@ def verify_masters(cli: Cli, names: Mapping[str, str], *, as_json: bool) -> None
         output.print_json([asdict(it) for it in found])
     else:
         rows = [(it.name, it.result, str(it.index or "-"), it.checksum or "-") for it in found]
-        output.lines(output.table([("NAME", "RESULT", "INDEX", "CHECKSUM"), *rows], right=(2,)))
+        output.lines(output.keyed_table([("NAME", "RESULT", "INDEX", "CHECKSUM"), *rows], right=(2,)))
         for reason in (it.reason for it in found if it.reason):
-            click.echo(f"dfs: admin masters: {output.escape_controls(reason)}", err=True)
+            output.notice(f"dfs: admin masters: {output.escape_controls(reason)}")
     if any(it.result != "equal" for it in found):
         raise click.exceptions.Exit(EXIT_FAILED)

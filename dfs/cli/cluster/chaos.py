@@ -119,7 +119,7 @@ def chaos_plan(cli: Cli, /, as_json: bool, **options: Any) -> None:
         output.print_json(found.as_json())
     else:
         for text in found.lines():
-            output.line(text)
+            output.message(text)
     if found.refusals:
         raise click.exceptions.Exit(EXIT_REFUSED)
 
@@ -155,7 +155,7 @@ def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, directory: s
 
     def say(text: str) -> None:
         if as_json:
-            click.echo(output.escape_controls(text), err=True)
+            output.notice(output.escape_controls(text))
         else:
             _print([text])
 
@@ -169,13 +169,13 @@ def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, directory: s
         output.print_json({"outcome": report.outcome, "report": str(written)})
     else:
         _print(reports.lines(report))
-        output.line(f"report: {written}")
+        output.message(f"report: {written}")
     raise click.exceptions.Exit(reports.exit_code(report))
 
 
 def _print(lines: Iterable[str]) -> None:
     for text in lines:
-        output.line(output.escape_controls(text))
+        output.message(output.escape_controls(text))
 
 
 def _confirm(found: Any) -> None:
@@ -184,7 +184,7 @@ def _confirm(found: Any) -> None:
             "refused: no terminal to ask for confirmation; review `dfs chaos plan`, then use --yes", EXIT_REFUSED
         )
     for text in found.summary():
-        click.echo(output.escape_controls(text), err=True)
+        output.notice(output.escape_controls(text))
     if not click.confirm("Inject these faults?", err=True):
         raise CommandError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
 
@@ -252,7 +252,7 @@ def chaos_undo(is_list: bool, as_json: bool) -> None:
         for one in found:
             _print(one.lines(is_list=is_list))
         if not found:
-            output.line("nothing is left to undo")
+            output.message("nothing is left to undo")
     if any(one.failed for one in found):
         raise LocalError("some steps could not be undone; fix the errors above, then run `dfs chaos undo` again")
 
@@ -273,5 +273,5 @@ def chaos_report(directory: str, as_json: bool) -> None:
         sys.stdout.write((Path(directory) / report.JSON).read_text(encoding="utf-8"))
     else:
         _print(report.lines(found))
-        output.line(f"picture: {', '.join(map(str, written))}")
+        output.message(f"picture: {', '.join(map(str, written))}")
     raise click.exceptions.Exit(report.exit_code(found))

@@ -5,11 +5,11 @@ The checks are in dfs.health.checks.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -24,7 +24,7 @@ from dfs.health.checks.masters import MASTER_DISK
 from dfs.health.codes import Code, Level
 from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import diagnose
-from dfs.health.findings import Finding, ok, problem
+from dfs.health.findings import Finding, ok, problem, skipped
 from dfs.health.observation import Observation
 from dfs.local.cluster import LocalCluster, local_log_reasons
 from dfs.local.machine import inspect_machine, is_writable_by_others
@@ -46,34 +46,54 @@ def doctor_command(cli: Cli, quiet: bool, strict: bool, offline: bool, as_json: 
 
     This also works while the cluster is down. Disks and limits are checked locally, so run it on every machine. Each
     finding is OK, WARN or FAIL; problems come with their impact and a suggested fix. Exits with 1 if a check fails.
+
+    On a terminal, problems come first and the checks that passed are summarized; `dfs doctor | cat` lists them all.
     """
-    findings: list[dict[str, Any]] = []
+    findings: list[Finding] = []
+    is_terminal = sys.stdout.isatty()
     for finding in _run_checks(cli, offline=offline):
-        findings.append(finding.as_json())
-        if not as_json and not (quiet and finding.level is Level.OK):
+        findings.append(finding)
+        if not as_json and not is_terminal and not (quiet and finding.level is Level.OK):
             _show(finding)
-    found = Counter(finding["level"] for finding in findings)
-    counts = {level.value: found[level.value] for level in Level}
+    counts = {level.value: sum(finding.level is level for finding in findings) for level in Level}
     if as_json:
-        output.print_json({"counts": counts, "findings": findings})
+        output.print_json({"counts": counts, "findings": [finding.as_json() for finding in findings]})
     else:
+        if is_terminal:
+            _show_summary(findings, quiet=quiet, offline=offline)
         output.line(", ".join(f"{count} {level}" for level, count in counts.items()))
-    chosen_count = sum(finding["code"] == Code.CHUNKS_WITHOUT_REDUNDANCY.text for finding in findings)  # by `setrep 1`
+    chosen_count = sum(finding.code is Code.CHUNKS_WITHOUT_REDUNDANCY for finding in findings)  # by `setrep 1`
     if counts["FAIL"] or (strict and counts["WARN"] > chosen_count):
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED)
 
 
+def _show_summary(findings: Sequence[Finding], *, quiet: bool, offline: bool) -> None:
+    """Show failures, warnings and skipped checks, and then the topics that were checked without a problem."""
+    shown = [finding for level in (Level.FAIL, Level.WARN) for finding in findings if finding.level is level]
+    if not quiet:
+        shown += [finding for finding in findings if finding.is_skipped]
+    for finding in shown:
+        _show(finding)
+    if quiet:
+        return
+    troubled = {finding.topic for finding in findings if finding.level is not Level.OK}
+    if passed := dict.fromkeys(it.topic for it in findings if it.topic not in troubled and not it.is_skipped):
+        output.message(f"{_label(Level.OK)}  {', '.join(passed)}", 6)
+    if offline:
+        output.message("not checked with --offline: the running nodes and the data")
+
+
+def _label(level: Level) -> str:
+    return output.coloured(f"{level.value:<4}", _COLOUR[level])
+
+
 def _show(finding: Finding) -> None:
-    level = f"{finding.level.value:<4}"
     where, what = output.escape_controls(finding.where), output.escape_controls(finding.what)
-    text = f"{level}  {finding.topic:<8}  {where}: {what}"
-    if finding.level is Level.OK:  # warnings and failures may contain commands, which must not be wrapped
-        text = output.sentence(text, 16)
-    output.line(output.coloured(level, _COLOUR[finding.level]) + text.removeprefix(level))
+    output.message(f"{_label(finding.level)}  {finding.topic:<8}  {where}: {what}", 16)
     if finding.why:
-        output.line(output.sentence(f"      why: {finding.why}", 11))
+        output.message(f"      why: {finding.why}", 11)
     if finding.todo:
-        output.line(f"      do:  {finding.todo}")
+        output.message(f"      do:  {finding.todo}", 11)
 
 
 def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
@@ -87,7 +107,9 @@ def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
         config = cli.cluster_config()
     except DfsError as error:
         if path is None and cli.settings.masters:
-            yield ok("config", str(cli.settings_path), "no cluster.ini; using the master addresses from your settings")
+            yield skipped(
+                "config", str(cli.settings_path), "no cluster.ini; using the master addresses from your settings"
+            )
         elif path is None and (config := _unstarted()) is not None:
             yield _unstarted_finding(config)
             offline = True  # a different cluster may be listening on its addresses
@@ -117,7 +139,9 @@ def _check_access_key(cli: Cli, where: str, *, offline: bool) -> Iterator[Findin
     """Check a user's key file and whether the cluster accepts it. All other checks need the cluster secret."""
     try:
         access = cli.access()[0]
-        yield ok("key", where, f"a valid key file for cluster {access.cluster!r}; nodes are not checked with a key")
+        yield skipped(
+            "key", where, f"a valid key file for cluster {access.cluster!r}; nodes are not checked with a key"
+        )
         if not offline:
             key = cli.client.keys.own()
             yield ok(

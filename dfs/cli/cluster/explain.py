@@ -51,7 +51,7 @@ def explain_command(cli: Cli, path: str, as_json: bool) -> None:
     if as_json:
         output.print_json({"path": full, "state": state, "text": [text for text in lines if text], "chunks": chunks})
     else:
-        output.lines(output.sentence(text, len(text) - len(text.lstrip())) for text in lines)
+        output.lines(output.wrap(text, len(text) - len(text.lstrip())) for text in lines)
     if state == "unknown":
         raise click.exceptions.Exit(exit_codes.EXIT_NOT_FOUND)
 

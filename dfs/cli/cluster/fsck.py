@@ -108,10 +108,10 @@ def fsck_command(
     printer.summary(totals, is_verified=verify)
     if raised_count and not as_json:
         sys.stdout.flush()
-        click.echo(f"dfs: fsck: {count_text(raised_count, 'file is', 'files are')} {RAISED_GOAL}", err=True)
+        output.notice(f"dfs: fsck: {count_text(raised_count, 'file is', 'files are')} {RAISED_GOAL}")
     if singles.count and status.replication > 1 and not as_json:
         sys.stdout.flush()
-        click.echo(f"dfs: fsck: {singles.text(status.replication)}", err=True)
+        output.notice(f"dfs: fsck: {singles.text(status.replication)}")
     if any(count for problem, count in totals.problems.items() if problem is not Problem.MISPLACED):
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED if totals.is_readable else exit_codes.EXIT_DATA_MISSING)
 
@@ -153,7 +153,7 @@ class _Printer:
             for number, extent in enumerate(file.extents, file.first_extent):
                 verdict = verdicts[extent.chunk]
                 if self._chunks and (self._files or problems):
-                    output.line(f"  {number}. {self._chunk_text(verdict, extent.length)}")
+                    output.message(f"  {number}. {self._chunk_text(verdict, extent.length)}")
                 elif verdict.problems and not self._files:
                     output.line(f"{shown}: chunk {number} ({verdict.chunk.handle.hex()}) {verdict.words()}")
 
@@ -197,11 +197,11 @@ class _Printer:
             ("Misplaced chunks", totals.problems[Problem.MISPLACED]),
             ("Corrupt replicas", verified if is_verified else "not looked for (--verify does)"),
         ):
-            output.line(f"{label + ':':<{_LABEL_WIDTH}}{value}")
+            output.message(f"{label + ':':<{_LABEL_WIDTH}}{value}", _LABEL_WIDTH)
         output.line()
         loss = ": some blocks may be unreadable" if damaged else ""
         loss = ": bytes cannot be read" if totals.problems[Problem.MISSING] else loss
-        output.line(f"{output.display(self._root)} is {health}{loss}")
+        output.message(f"{output.display(self._root)} is {health}{loss}")
 
 
 class _JsonPrinter(_Printer):

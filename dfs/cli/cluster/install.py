@@ -88,17 +88,19 @@ def init_command(
         raise
     server_count = len(chunk_servers) * (len(disks) if server_per_disk else 1)
     nodes = f"{output.count_text(len(masters), 'master')}, {output.count_text(server_count, 'chunk server')}"
-    output.line(f"wrote {output.display(str(path))}: {nodes}")
-    output.line(f"wrote {output.display(str(secret_file))}: keep it private, it grants full access to the cluster")
+    output.message(f"wrote {output.display(str(path))}: {nodes}")
+    output.message(f"wrote {output.display(str(secret_file))}: keep it private, it grants full access to the cluster")
     if server_count > len(chunk_servers):
-        output.line(f"the chunk servers of each machine listen on ports {CHUNK_PORT} to {CHUNK_PORT + len(disks) - 1}")
-    output.line(f"\nnext, as root on each of {', '.join(dict.fromkeys([*masters, *chunk_servers]))}:")
+        output.message(
+            f"the chunk servers of each machine listen on ports {CHUNK_PORT} to {CHUNK_PORT + len(disks) - 1}"
+        )
+    output.message(f"\nnext, as root on each of {', '.join(dict.fromkeys([*masters, *chunk_servers]))}:")
     if path == configuration.SYSTEM_CONFIG:
         copy = f"scp -r {socket.gethostname()}:{path.parent} {path.parent.parent}/"
     else:
         copy = f"scp {shell_quote(f'{socket.gethostname()}:{path.parent}/cluster.*')} ."
     output.lines(output.table([(f"  {copy}", "# except on this machine"), ("  dfs install", "# start its nodes")]))
-    output.line("then check the cluster with `dfs status`")
+    output.message("then check the cluster with `dfs status`")
 
 
 @command("install")
@@ -141,15 +143,17 @@ def install_command(cli: Cli, names: tuple[str, ...], is_client: bool, no_start:
         _warn(warning)
     what = ", ".join(node.name for node in nodes) or "the client configuration"
     if not plan.steps:
-        output.line(f"nothing to do: already installed {what}")
+        output.message(f"nothing to do: already installed {what}")
     elif not dry_run:
         for node in install.wait_until_listening(plan.started):
             _warn(f"{node.name} does not listen on {node.address} yet; see `journalctl -u {unit_name(node)}`")
         is_held = no_start and nodes
         then = "`dfs install` starts them" if is_held else "`dfs status` shows the cluster once all masters are running"
-        output.line(f"installed {what}; {then}")
+        output.message(f"installed {what}; {then}")
         if source.source != wanted.config.source:
-            output.line(f"daemons and commands use the copies in {wanted.config.source.parent}; edit those from now on")
+            output.message(
+                f"daemons and commands use the copies in {wanted.config.source.parent}; edit those from now on"
+            )
 
 
 def _source_config(cli: Cli) -> ClusterConfig:
@@ -178,4 +182,4 @@ def _source_config(cli: Cli) -> ClusterConfig:
 
 
 def _warn(text: str) -> None:
-    click.echo(f"dfs: install: warning: {output.escape_controls(text)}", err=True)
+    output.notice(f"dfs: install: warning: {output.escape_controls(text)}")

@@ -141,7 +141,7 @@ def _undo_create(cli: Cli, name: str, key_id: bytes) -> None:
         with contextlib.suppress(NotFound):
             cli.client.keys.revoke(name, key_id=key_id)
     except DfsError:
-        click.echo(f"dfs: key: {name} may exist without a key file; run: dfs key revoke {shell_quote(name)}", err=True)
+        output.notice(f"dfs: key: {name} may exist without a key file; run: dfs key revoke {shell_quote(name)}")
 
 
 @key_command.command("rotate", cls=Command)
@@ -183,11 +183,11 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
                 keys.append(cli.client.keys.enable(name))
         if keys:
             for setting in _bucket_settings(cli, {key.key_id for key in keys}, only_active=True):
-                click.echo(f"dfs: key enable: {setting} is in effect", err=True)
+                output.notice(f"dfs: key enable: {setting} is in effect")
             cli.client.keys.wait_for_servers()
     finally:  # an error does not undo the keys that are already enabled
         if not as_json:
-            output.lines(f"enabled access key {key.name}" for key in keys)
+            output.messages(f"enabled access key {key.name}" for key in keys)
         elif keys or failures.count:
             output.print_json_array(map(key_json, keys))
     failures.finish()
@@ -213,11 +213,11 @@ def key_revoke(cli: Cli, name: str, as_json: bool) -> None:
     """Invalidate the key NAME permanently, close its connections and release its locks. Its files are kept."""
     key = cli.client.keys.revoke(name)
     for setting in _bucket_settings(cli, {key.key_id}):
-        click.echo(f"dfs: key revoke: {setting} depended on this key", err=True)
+        output.notice(f"dfs: key revoke: {setting} depended on this key")
     if as_json:
         output.print_json(key_json(key))
     else:
-        output.line(f"revoked access key {key.name}")
+        output.message(f"revoked access key {key.name}")
 
 
 @key_command.command("ls", cls=Command)
@@ -242,13 +242,15 @@ def key_ls(cli: Cli, with_revoked: bool, as_json: bool) -> None:
         )
         for key in keys
     ]
-    table = output.table([("NAME", "STATUS", "RIGHTS", "OWNER", "EXPIRES", "DIRECTORY"), *rows])
+    table = output.keyed_table([("NAME", "STATUS", "RIGHTS", "OWNER", "EXPIRES", "DIRECTORY"), *rows])
     output.lines(table if rows else ["there are no access keys"])
-    output.lines(disabled_keys_notice(keys))
+    output.messages(disabled_keys_notice(keys))
     own_ms = SYSTEM_CLOCK.wall_ms()
     if now_ms - own_ms > AHEAD_SHOWN_MS and (early := sum(key.status(own_ms) != key.status(now_ms) for key in keys)):
         why = f"the cluster time is {rough_duration(now_ms - own_ms)} ahead of this machine's clock"
-        output.line(f"{output.count_text(early, 'access key')} expired early: {why}; see `dfs admin reset-time --plan`")
+        output.message(
+            f"{output.count_text(early, 'access key')} expired early: {why}; see `dfs admin reset-time --plan`"
+        )
 
 
 def disabled_keys(keys: Iterable[KeyRecord]) -> list[str]:
@@ -302,7 +304,7 @@ def _report(key: KeyRecord, verb: str, target: Path | None, *, as_json: bool) ->
     if as_json or target is None:
         return
     until = f" until {output.local_time(key.expires_ms)}" if key.expires_ms else ""
-    output.line(
+    output.message(
         f"{verb} access key {key.name}: {', '.join(KeyRights(key.rights).names)} on {output.display(key.root)}{until}"
     )
-    output.line(f"give the key file to its user, who runs: dfs login {shell_quote(str(target))}")
+    output.message(f"give the key file to its user, who runs: dfs login {shell_quote(str(target))}")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -16,11 +18,12 @@ from dfs.cli.group import command, pass_cli
 from dfs.cli.quantities import Seconds
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.rpc.cluster_search import system_config
+from dfs.clock import Deadline
 from dfs.config import DEFAULT_CONFIG, load_config
-from dfs.errors import ConfigError, DfsError, LocalError
+from dfs.errors import ConfigError, DfsError, InvalidArgument, LocalError
 from dfs.formatting import shell_quote
 from dfs.local.cluster import LocalCluster
-from dfs.local.health import check_started, single_copy_notes
+from dfs.local.health import check_started, single_copy_notes, unresponsive_nodes
 from dfs.net.parts import NewAttributes
 
 WAIT: Final = (
@@ -40,28 +43,32 @@ next steps:
 
 
 @command("up")
+@click.argument("names", nargs=-1, metavar="[NODE]...")
 @click.option("--wait", "wait_s", type=Seconds(1, 3600), metavar="SECONDS", default=60.0, help=WAIT)
 @pass_cli
-def up_command(cli: Cli, wait_s: float) -> None:
-    """Start all nodes in cluster.ini on this machine and wait until they are healthy.
+def up_command(cli: Cli, names: tuple[str, ...], wait_s: float) -> None:
+    """Start the nodes in cluster.ini on this machine and wait until they are healthy.
 
     If there is no cluster.ini, a default one with 3 masters and 4 chunk servers on loopback is written to your data
     directory. Its path is saved in your settings, so later commands find the cluster from any directory. The cluster
     runs until `dfs down`.
+
+    A NODE is the name of a section of cluster.ini, such as m1 or c4. With names, only those nodes are started. If too
+    few masters run to elect a leader, the command says so and does not wait for one.
     """
-    path, is_new = _config_to_start(cli)
+    path, is_new = _config_to_start(cli, names)
     config = load_config(path)
     for warning in config.warnings:
-        click.echo(f"dfs: up: warning: {output.escape_controls(warning)}", err=True)
+        output.notice(f"dfs: up: warning: {output.escape_controls(warning)}")
     if is_new:
-        output.line(f"wrote {path}")
+        output.message(f"wrote {path}")
     local = LocalCluster(config)
+    if names:
+        _up_nodes(cli, path, local, [*dict.fromkeys(names)], wait_s)
+        return
     started_s = time.monotonic()
-    try:
-        started = _start(local, wait_s)
-    finally:
-        if local.pids():  # do not make a cluster the default if it never started
-            _remember(cli, path)
+    with _starting(cli, path, local):
+        started = local.up(wait_s, _report)
     with DfsClient(ClusterAccess.from_config(config)) as client:
         failed, notes = check_started(config, client), single_copy_notes(config, client)
         chown_root(client, os.geteuid(), os.getegid())
@@ -70,16 +77,40 @@ def up_command(cli: Cli, wait_s: float) -> None:
     nodes = f"{output.count_text(masters, 'master')}, {output.count_text(servers, 'chunk server')}"
     if started:
         duration = output.duration_text(time.monotonic() - started_s)
-        output.line(f"cluster {config.name!r} is up and {health} after {duration}: {nodes}")
+        output.message(f"cluster {config.name!r} is up and {health} after {duration}: {nodes}")
     else:
-        output.line(f"cluster {config.name!r} is already up and {health}: {nodes}")
-    output.lines(f"  {text}" for text in (*failed, *notes))
-    output.line(f"  configuration  {output.for_terminal(str(config.source))}")
-    output.line(f"  logs           {output.for_terminal(str(config.run_dir))}")
+        output.message(f"cluster {config.name!r} is already up and {health}: {nodes}")
+    output.messages(f"  {text}" for text in (*failed, *notes))
+    output.message(f"  configuration  {output.for_terminal(str(config.source))}")
+    output.message(f"  logs           {output.for_terminal(str(config.run_dir))}")
     if (key_file := cli.find_key_file()) is not None:
         hint = "`dfs logout`" if str(key_file) == cli.settings.key_file else "unsetting DFS_KEY_FILE"
-        output.line(f"  access key     {output.for_terminal(str(key_file))} (in use until {hint})")
-    output.line(NEXT_STEPS)
+        output.message(f"  access key     {output.for_terminal(str(key_file))} (in use until {hint})")
+    output.message(NEXT_STEPS)
+
+
+def _up_nodes(cli: Cli, path: Path, local: LocalCluster, names: Sequence[str], wait_s: float) -> None:
+    """Start the named nodes, and report the state of the whole cluster."""
+    config, deadline = local.config, Deadline.after(wait_s)
+    started = local.start_all(names)
+    with _starting(cli, path, local):
+        has_quorum = local.wait_joined(names, deadline, _report)
+    if started:
+        output.message(f"started {', '.join(started)}")
+    if running := [name for name in names if name not in started]:
+        output.message(f"already running: {', '.join(running)}")
+    with DfsClient(ClusterAccess.from_config(config)) as client:
+        absent = unresponsive_nodes(config, client, local.names)  # the leader notices a stopped server only later
+        state, details = "unavailable: too few masters are running to elect a leader", []
+        if has_quorum:
+            failed = check_started(config, client)
+            state = "up and degraded" if failed else "partly up" if absent else "up and healthy"
+            details = [*failed, *single_copy_notes(config, client)]
+            chown_root(client, os.geteuid(), os.getegid())
+    output.message(f"cluster {config.name!r} is {state}")
+    output.messages(f"  {text}" for text in details)
+    if absent:
+        output.message(f"  not responding: {', '.join(absent)}")
 
 
 def chown_root(client: DfsClient, uid: int, gid: int) -> None:
@@ -89,8 +120,8 @@ def chown_root(client: DfsClient, uid: int, gid: int) -> None:
         client.set_attributes("/", NewAttributes(uid=uid, gid=gid))
 
 
-def _config_to_start(cli: Cli) -> tuple[Path, bool]:
-    """Return the cluster.ini to start and whether this call created it."""
+def _config_to_start(cli: Cli, names: Sequence[str] = ()) -> tuple[Path, bool]:
+    """Return the cluster.ini to start and whether this call created it, which it does only without node `names`."""
     found = cli.find_node_config()
     is_chosen = configuration.find_config(cli.config, cli.environ, Path.cwd()) or cli.settings.config
     if found is not None and found == system_config() and not is_chosen:
@@ -109,6 +140,8 @@ def _config_to_start(cli: Cli) -> tuple[Path, bool]:
     path = default_config()
     if path.exists():
         return path, False
+    if names:
+        raise InvalidArgument("there is no cluster.ini yet; run `dfs up` without node names, or pass --config FILE")
     text = DEFAULT_CONFIG.read_text(encoding="utf-8")
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -127,8 +160,8 @@ def _remember(cli: Cli, path: Path) -> None:
         return
     if settings.config and os.access(settings.config, os.R_OK):
         before = output.display(settings.config)
-        click.echo(f"dfs: up: commands now use this cluster instead of {before}", err=True)
-        click.echo(f"dfs: up: to switch back: dfs config config {shell_quote(settings.config)}", err=True)
+        output.notice(f"dfs: up: commands now use this cluster instead of {before}")
+        output.notice(f"dfs: up: to switch back: dfs config config {shell_quote(settings.config)}")
     settings.config = str(path)
     settings.cwd = settings.previous_cwd = "/"
     try:
@@ -142,14 +175,20 @@ def _remember(cli: Cli, path: Path) -> None:
         )
 
 
-def _start(local: LocalCluster, wait_s: float) -> list[str]:
+def _report(text: str) -> None:
+    output.notice(f"dfs: up: {text}")
+
+
+@contextmanager
+def _starting(cli: Cli, path: Path, local: LocalCluster) -> Iterator[None]:
+    """Explain a failed start, and make the cluster the user's default if any of its nodes runs."""
     before = local.pids()
     try:
-        return local.up(wait_s, lambda text: click.echo(f"dfs: up: {text}", err=True))
+        yield
     except DfsError as error:
         first, _, rest = error.message.partition("\n")
         for text in rest.splitlines():  # the final log lines of daemons that exited
-            click.echo(f"  {output.escape_controls(text)}", err=True)
+            output.notice(f"  {output.escape_controls(text)}")
         above = "; see above" if rest else ""
         is_running = local.pids().keys() > before.keys()
         recovery_text = (
@@ -158,24 +197,43 @@ def _start(local: LocalCluster, wait_s: float) -> list[str]:
             else ""
         )
         raise type(error)(f"{first.rstrip(':')}{above}{recovery_text}", **error.details) from error
+    finally:
+        if local.pids():
+            _remember(cli, path)
 
 
 @command("down")
+@click.argument("names", nargs=-1, metavar="[NODE]...")
 @click.option("--grace", "grace_s", type=Seconds(0, 600), metavar="SECONDS", default=10.0, help=GRACE)
 @pass_cli
-def down_command(cli: Cli, grace_s: float) -> None:
-    """Stop the cluster's masters and chunk servers on this machine. The data stays on disk."""
+def down_command(cli: Cli, names: tuple[str, ...], grace_s: float) -> None:
+    """Stop the cluster's masters and chunk servers on this machine. The data stays on disk.
+
+    A NODE is the name of a section of cluster.ini, such as m1 or c4. With names, only those nodes are stopped, and
+    `dfs up NODE` starts them again.
+    """
     from dfs.mount.device import mounts
 
     config = cli.cluster_config()
+    if names:
+        _down_nodes(LocalCluster(config), [*dict.fromkeys(names)], grace_s)
+        return
     stopped = LocalCluster(config).down(grace_s)
     if stopped:
-        output.line(f"cluster {config.name!r} is down: stopped {', '.join(sorted(stopped))}")
+        output.message(f"cluster {config.name!r} is down: stopped {', '.join(sorted(stopped))}")
     else:
         hint = cli.local_config_hint()
-        output.line(f"cluster {config.name!r} is not running on this machine{f'; {hint}' if hint else ''}")
+        output.message(f"cluster {config.name!r} is not running on this machine{f'; {hint}' if hint else ''}")
     for found in mounts():
         if found.may_belong_to(config.name) and os.geteuid() in (0, found.user):
             directory = str(found.mount_point)
             hint = f"dfs umount {shell_quote(directory)}"
-            output.line(f"still mounted: {output.display(directory)} (to unmount: {hint})")
+            output.message(f"still mounted: {output.display(directory)} (to unmount: {hint})")
+
+
+def _down_nodes(local: LocalCluster, names: Sequence[str], grace_s: float) -> None:
+    stopped = local.down(grace_s, names)
+    if stopped:
+        output.message(f"stopped {', '.join(sorted(stopped))}; still running: {', '.join(local.pids()) or 'none'}")
+    if others := [name for name in names if name not in stopped]:
+        output.message(f"already stopped, or not started by `dfs up` on this machine: {', '.join(others)}")

@@ -45,4 +45,4 @@ def s3_check_command(listing: BinaryIO, listing_format: str) -> None:
         count += 1
     if count:
         raise CommandError(f"{count:,} of {len(sizes):,} keys cannot be stored", exit_codes.EXIT_FAILED)
-    output.line(f"all keys can be stored ({len(sizes):,} checked)")
+    output.message(f"all keys can be stored ({len(sizes):,} checked)")

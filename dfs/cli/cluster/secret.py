@@ -60,12 +60,12 @@ def secret_status(cli: Cli, as_json: bool) -> None:
         output.print_json({**_file_json(config.secret_file, rotation.secrets), "nodes": listed})
     else:
         states = ", ".join(f"{secret.number} {secret.state.value}" for secret in rotation.secrets)
-        output.line(f"{config.secret_file}: {states}")
+        output.message(f"{config.secret_file}: {states}")
         rows = [
             (name, str(numbers[0]) if numbers else "-", ",".join(map(str, sorted(numbers))) or "-", problem or "ok")
             for name, numbers, problem in nodes
         ]
-        output.lines(output.table([("NODE", "CURRENT", "ACCEPTED", "STATE"), *rows]))
+        output.lines(output.table([("NODE", "CURRENT", "ACCEPTED", "STATE"), *rows], ends_in_prose=True))
     if any(problem for _, _, problem in nodes):
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED)
 
@@ -146,7 +146,7 @@ def _save(config: ClusterConfig, found: Sequence[Secret], as_json: bool, done: s
     if as_json:
         output.print_json(_file_json(config.secret_file, found))
         return
-    output.line(done)
-    output.line(f"copy {config.secret_file} to all other nodes and clients, and check with `dfs secret status`")
+    output.message(done)
+    output.message(f"copy {config.secret_file} to all other nodes and clients, and check with `dfs secret status`")
     if then:
-        output.line(f"then run {then}")
+        output.message(f"then run {then}")

@@ -13,7 +13,7 @@ from dfs.cli.cluster.erasure_status import erasure_lines
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.mirror_table import mirror_table
-from dfs.cli.output import count_text, duration_text, size_text, table
+from dfs.cli.output import count_text, duration_text, keyed_table, size_text
 from dfs.erasure import UNREADABLE
 from dfs.formatting import shell_quote
 from dfs.health.checks.backups import backup_text
@@ -49,9 +49,11 @@ def status_command(cli: Cli, as_json: bool) -> None:
     if as_json:
         output.print_json({**status_json(diagnosis), "encryption": encryption_json(seen.encryption)})
     else:
-        output.lines(_lines(diagnosis, client.access.root))
+        output.messages(_lines(diagnosis, client.access.root))
+        if seen.mirrors:
+            output.lines(["", *mirror_table(seen.mirrors, seen.now_ms)])
         if seen.cluster is None and (hint := cli.system_cluster_hint()):
-            output.line(hint)
+            output.message(hint)
     raise click.exceptions.Exit(_exit_code(diagnosis))
 
 
@@ -87,9 +89,6 @@ def _lines(diagnosis: Diagnosis, root: str) -> Iterator[str]:
     yield from (output.escape_controls(note) for note in diagnosis.notes if note not in singles)
     if seen.encryption is not None:
         yield f"encryption: {seen.encryption.text}"
-    if seen.mirrors:
-        yield ""
-        yield from mirror_table(seen.mirrors, seen.now_ms)
 
 
 def _master_lines(seen: Observation) -> Iterator[str]:
@@ -101,7 +100,7 @@ def _master_lines(seen: Observation) -> Iterator[str]:
     rows += [
         (it.name, "refuses us" if it.is_refusal else "unreachable", "-", "-", "-", "-", "-") for it in seen.unresponsive
     ]
-    return table(rows, (2, 3, 6))
+    return keyed_table(rows, (2, 3, 6))
 
 
 def _server_lines(cluster: GetClusterStatusReply, *, uses_key: bool) -> Iterator[str]:
@@ -114,7 +113,7 @@ def _server_lines(cluster: GetClusterStatusReply, *, uses_key: bool) -> Iterator
             output.human_size(server.free),
         )
         rows.append((server.info.name, mode_text(server), heartbeat, *sizes, server.info.rack, server.info.address))
-    yield from table(rows, (2, 3, 4, 5))
+    yield from keyed_table(rows, (2, 3, 4, 5))
 
 
 def _files_text(space: SpaceStatus) -> str:

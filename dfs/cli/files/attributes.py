@@ -87,7 +87,7 @@ def setrep_command(
             count = cli.client.set_replication(operand.path, replication, recursive=recursive)
             changed.append({"path": operand.path, "replication": replication, "file_count": count})
             if not as_json:
-                output.line(f"{operand.shown}: {output.count_text(count, 'file')} set to replication {replication}")
+                output.message(f"{operand.shown}: {output.count_text(count, 'file')} set to replication {replication}")
     for one in changed if waits else ():
         with failures.catch():
             while not _has_replicas(cli, str(one["path"])):
@@ -122,4 +122,4 @@ def warn_of_replication(cli: Cli, replication: int | None) -> None:
         why = "these files, and files that share chunks with them, stay under-replicated until servers are added"
         if cli.find_key_file() is not None:
             why = "an access key is limited to one replica per server, or to the default replication if that is higher"
-        click.echo(f"dfs: {cli.command}: warning: {wanted} requested but {there}: {why}", err=True)
+        output.notice(f"dfs: {cli.command}: warning: {wanted} requested but {there}: {why}")

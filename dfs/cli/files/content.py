@@ -46,7 +46,7 @@ def concat_command(cli: Cli, paths: tuple[str, ...], keep: bool) -> None:
         with failures.catch():
             status = cli.client.concat(cli.resolve(paths[0]), sources, keep_sources=keep)
             count = output.count_text(len(sources), "file")
-            output.line(f"added {count}: {output.display(status.path)} has {output.size_text(status.size)}")
+            output.message(f"added {count}: {output.display(status.path)} has {output.size_text(status.size)}")
     failures.finish()
 
 
@@ -64,5 +64,5 @@ def compact_command(cli: Cli, paths: tuple[str, ...]) -> None:
         with failures.catch():
             before = cli.client.stat(operand.path).extent_count
             after = cli.client.compact(operand.path).extent_count
-            output.line(f"{operand.shown}: {output.count_text(before, 'extent')}, now {after}")
+            output.message(f"{operand.shown}: {output.count_text(before, 'extent')}, now {after}")
     failures.finish()

@@ -68,7 +68,7 @@ def erasure_set(cli: Cli, directory: str, code: Code, after_s: float, as_json: b
     if as_json:
         output.print_json({**erasure_policy_json(policy), "capacity": _capacity(code, status)[0]})
     else:
-        output.lines(_effect_lines(policy, code, status))
+        output.messages(_effect_lines(policy, code, status))
     if not code.covers(status.replication):
         command = f"dfs setrep -R {code.parity_count + 1} {shell_quote(path)}"
         cli.warn_once(
@@ -126,16 +126,17 @@ def erasure_ls(cli: Cli, directory: str | None, human: bool, as_json: bool) -> N
         output.lines(_policy_lines(policies, human=human))
     else:
         scope = "" if path == "/" else f" for {output.display(path)} or its subdirectories"
-        output.line(f"there are no erasure policies{scope}")
+        output.message(f"there are no erasure policies{scope}")
 
 
 def _policy_lines(policies: Sequence[ErasurePolicy], *, human: bool) -> Iterator[str]:
     yield from output.table([HEADER, *(_row(policy, human=human) for policy in policies)], right=range(1, 8))
     for policy in policies:
+        path = output.display(policy.path)
         if policy.is_missing:
-            yield f"{output.display(policy.path)}: no such directory; the policy applies once it is created"
+            yield output.wrap(f"{path}: no such directory; the policy applies once it is created")
         if policy.problem:
-            yield f"{output.display(policy.path)}: conversion is blocked: {output.escape_controls(policy.problem)}"
+            yield output.wrap(f"{path}: conversion is blocked: {output.escape_controls(policy.problem)}")
 
 
 def _row(policy: ErasurePolicy, *, human: bool) -> tuple[str, ...]:
@@ -168,11 +169,11 @@ def erasure_unset(cli: Cli, directory: str, as_json: bool) -> None:
         inherits = None if inherited is None else inherited.path
         output.print_json({"path": path, "inherits": inherits, "needed_size": needed, "free": free})
     elif inherited is not None:
-        output.line(f"{done}; it now inherits {inherited.code} from {output.display(inherited.path)}")
+        output.message(f"{done}; it now inherits {inherited.code} from {output.display(inherited.path)}")
     else:
-        output.line(f"{done}; coded files return to replication in the background")
+        output.message(f"{done}; coded files return to replication in the background")
         if needed:
-            output.line(f"replication needs up to {size_text(needed)} more; the cluster has {size_text(free)} free")
+            output.message(f"replication needs up to {size_text(needed)} more; the cluster has {size_text(free)} free")
     if removed is not None and needed and needed > free:
         command = f"dfs erasure set {shell_quote(path)} {removed.code} --after {_delay_text(removed.after_s)}"
         cli.warn_once(f"the replicas may fill the cluster; add space, or restore the policy with `{command}`")

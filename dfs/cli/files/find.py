@@ -125,7 +125,7 @@ def find_command(
     codes = [failure["code"] for failure in failures.kept]
     if codes == ["not_found"] and len(paths) == 1 and not (conditions or "/" in paths[0]):
         command = f"dfs find -name {shell_quote(paths[0])}"
-        click.echo(f"dfs: {cli.command}: `{command}` searches for that name recursively", err=True)
+        output.notice(f"dfs: {cli.command}: `{command}` searches for that name recursively")
     failures.finish()
 
 

@@ -22,7 +22,6 @@ from dfs.net.parts import FileStatus, Kind
 from dfs.paths import PATH_DEPTH_MAX, decode_name
 
 LONG_ROWS: Final = 1000  # rows aligned together; larger directories are printed in batches
-LINE_WIDTH: Final = 80  # fallback if the terminal width is unknown
 Entry = tuple[Operand, FileStatus]
 
 
@@ -169,7 +168,7 @@ def _print(entries: Iterable[Entry], style: Style, *, shows_paths: bool) -> None
     elif style.form == "lines":
         output.lines(output.display(name(*entry)) for entry in entries)
     elif style.form == "columns":
-        line_width = shutil.get_terminal_size((LINE_WIDTH, 24)).columns
+        line_width = shutil.get_terminal_size((output.LINE_WIDTH, 24)).columns
         names = [(output.display(name(*entry)), entry[1].kind) for entry in entries]
         shown = [output.coloured(text, "directory") if kind is Kind.DIRECTORY else text for text, kind in names]
         output.lines(output.columns(shown, line_width))

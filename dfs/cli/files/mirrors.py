@@ -35,7 +35,7 @@ def mirrors_command(cli: Cli, directory: str | None, as_json: bool) -> None:
         output.lines(mirror_table(mirrors, now_ms) if mirrors else ["there are no mirrors"])
         for mirror in mirrors:
             missing = () if mirror.is_promoted else mirror.missing
-            output.lines(
+            output.messages(
                 output.escape_controls(f"missing {shown(join(mirror.directory, it.path))}: {it.reason or UNRECORDED}")
                 for it in missing
             )

@@ -69,7 +69,7 @@ def rm_command(
                 raise _directory_error(error, operand, recursive) from error
             removed.append(_removal(operand, reply))
             if not as_json and not quiet:
-                output.line(_removal_text(operand, reply, grace))
+                output.message(_removal_text(operand, reply, grace))
     if as_json:
         output.print_json(removed)
     failures.finish()

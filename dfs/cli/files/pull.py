@@ -170,9 +170,9 @@ def _print(
     elif not quiet:
         amounts = f"{output.count_text(result.change_count, 'change')}, {output.size_text(result.received_size)}"
         pulled = f"pulled {name} ({amounts} in {output.duration_text(seconds)})"
-        output.line(pulled if result.is_new else f"the source's newest snapshot is already here: {name}")
+        output.message(pulled if result.is_new else f"the source's newest snapshot is already here: {name}")
         if is_verified and not result.differences:
-            output.line(f"verified {name}")
+            output.message(f"verified {name}")
         output.lines(f"removed {output.display(removed)}" for removed in result.removed)
     sys.stdout.flush()
 
@@ -236,9 +236,9 @@ def promote_command(cli: Cli, directory: str, as_json: bool) -> None:
         output.print_json(dataclasses.asdict(done))
     else:
         last = f"; the last pulled snapshot is {output.display(done.snapshot)} of {output.local_time(done.taken_ms)}"
-        output.line(f"promoted {output.display(path)}{last if done.snapshot else ''}")
+        output.message(f"promoted {output.display(path)}{last if done.snapshot else ''}")
         if done.rolled_back_to:
-            output.line(f"rolled back an unfinished pull to snapshot {output.display(done.rolled_back_to)}")
+            output.message(f"rolled back an unfinished pull to snapshot {output.display(done.rolled_back_to)}")
     if done.snapshot:
         _warn_if_changed(cli, path, done.snapshot)
     elif not done.rolled_back_to:

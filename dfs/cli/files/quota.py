@@ -66,7 +66,7 @@ def _print_one(quota: QuotaStatus, as_json: bool) -> None:
         names = f"{quota.names_used} of {output.count_text(quota.names, 'name')}"
     used, limit = output.size_text(quota.stored_size_used), output.size_text(quota.stored_size)
     stored = f"{used} of {limit} with replicas" if quota.stored_size else f"{used} with replicas, no limit"
-    output.line(f"{output.display(quota.path)}: {names}; {stored}")
+    output.message(f"{output.display(quota.path)}: {names}; {stored}")
 
 
 @quota_command.command("ls", cls=Command)

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import click
 
+from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import Failures
 from dfs.cli.group import command, pass_cli, stale_option
@@ -236,4 +237,4 @@ def _follow(cli: Cli, operand: Operand, position: int, pause_s: float) -> None:
                 position = 0
             where = f"byte {position} on" if position else "its start"
             how = "" if position else " by a shorter file"
-            click.echo(f"dfs: tail: {operand.shown} was replaced{how}; printing from {where}", err=True)
+            output.notice(f"dfs: tail: {operand.shown} was replaced{how}; printing from {where}")

@@ -92,7 +92,7 @@ def schedule_rm(cli: Cli, directory: str, as_json: bool) -> None:
         return
     for one in removed:
         kept = output.count_text(one.snapshot_count, "snapshot")
-        output.line(f"removed the {one.period} schedule of {output.display(one.directory)}; kept {kept}")
+        output.message(f"removed the {one.period} schedule of {output.display(one.directory)}; kept {kept}")
 
 
 def _print(schedules: Sequence[ScheduleStatus], as_json: bool) -> None:
@@ -114,4 +114,4 @@ def _print(schedules: Sequence[ScheduleStatus], as_json: bool) -> None:
     output.lines(table if rows else ["there are no snapshot schedules"])
     for one in schedules:
         if one.error:
-            output.line(f"{output.display(one.directory)} ({one.period}): {output.escape_controls(one.error)}")
+            output.message(f"{output.display(one.directory)} ({one.period}): {output.escape_controls(one.error)}")

@@ -55,7 +55,7 @@ def snapshot_create(cli: Cli, directory: str, name: str | None, as_json: bool) -
         return
     path = output.display(cli.client.snapshots.path(made.directory, made.name))
     files = output.count_text(made.file_count, "file")
-    output.line(f"created {path} ({files}, {output.size_text(made.size)}, shared with the directory)")
+    output.message(f"created {path} ({files}, {output.size_text(made.size)}, shared with the directory)")
 
 
 @snapshot_command.command("ls", cls=Command)
@@ -94,7 +94,7 @@ def snapshot_ls(cli: Cli, directory: str | None, as_versions: bool, human: bool,
         _print_versions(cli, path, human, as_json)
         return
     else:
-        output.line("there are no snapshots")  # scripts compare this line
+        output.message("there are no snapshots")  # scripts compare this line
     if above is not None:
         listing = f"`{versions.list_command(path)}` lists all versions"
         report(cli.command, f"{output.display(path)} is in {versions.snapshot_text(above)}; {listing}")
@@ -126,7 +126,7 @@ def _print_versions(cli: Cli, path: str, human: bool, as_json: bool) -> None:
         elif earlier:
             report(cli.command, "no earlier version is fully readable at present")
     elif not below:
-        output.line(f"{output.display(path)} is not in the trash; {versions.no_snapshot_text(cli.client)}")
+        output.message(f"{output.display(path)} is not in the trash; {versions.no_snapshot_text(cli.client)}")
 
 
 @snapshot_command.command("du", cls=Command)
@@ -159,8 +159,8 @@ def snapshot_du(cli: Cli, directory: str | None, human: bool, as_json: bool) -> 
     if rows:
         output.lines([*output.table([header, *rows], right=(1, 2, 3, 4)), ""])
     elif space.entries:
-        output.line(f"there are no snapshots at or below {output.display(root)}")
-    output.lines(map(output.sentence, _space_lines(space)) if space.entries else ["there are no snapshots"])
+        output.message(f"there are no snapshots at or below {output.display(root)}")
+    output.messages(_space_lines(space) if space.entries else ["there are no snapshots"])
 
 
 def _space_lines(space: SnapshotSpace) -> Iterator[str]:
@@ -262,7 +262,7 @@ def snapshot_restore(cli: Cli, directory: str, name: str, inner: str | None, no_
     safety_name = "" if no_safety else name_for_now("before-restore-")
     status = cli.client.snapshots.restore(path, name, _relative(cli, path, name, inner or ""), safety_name=safety_name)
     kept = f"; the previous state is in snapshot {output.display(safety_name)}" if safety_name else ""
-    output.line(f"restored {output.display(status.path)} from snapshot {output.display(name)}{kept}")
+    output.message(f"restored {output.display(status.path)} from snapshot {output.display(name)}{kept}")
 
 
 def _relative(cli: Cli, directory: str, name: str, inner: str) -> str:
@@ -292,5 +292,5 @@ def snapshot_rm(cli: Cli, directory: str, names: tuple[str, ...]) -> None:
     for name in names:
         with failures.catch():
             removed = cli.client.snapshots.remove(path, name)
-            output.line(f"removed {output.display(cli.client.snapshots.path(removed.directory, removed.name))}")
+            output.message(f"removed {output.display(cli.client.snapshots.path(removed.directory, removed.name))}")
     failures.finish()

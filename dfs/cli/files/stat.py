@@ -74,7 +74,8 @@ def stat_command(cli: Cli, paths: tuple[str, ...], form: str | None, as_json: bo
         for index, (operand, status) in enumerate(found):
             if index:
                 output.line()
-            output.lines(output.table([*_facts(operand, status), *_quota_facts(cli, operand, status)]))
+            rows = [*_facts(operand, status), *_quota_facts(cli, operand, status)]
+            output.lines(output.table(rows, ends_in_prose=True))
     failures.finish()
 
 

@@ -55,7 +55,7 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
                 raise NotFound(f"{error}{recovery_hint(cli.client, path)}") from error
             restored.append(output.file_json(status, status.path))
             if not as_json:
-                output.line(_restored_text(status.path, len(entries)))
+                output.message(_restored_text(status.path, len(entries)))
     if as_json:
         output.print_json(restored)
     failures.finish()
@@ -108,7 +108,7 @@ def trash_ls(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
     if rows:
         output.lines(output.table([("ID", "DELETED", "EXPIRES", "TYPE", "SIZE", "PATH"), *rows], right=(0, 4)))
     else:
-        output.line("the trash is empty" if root == "/" else f"nothing from {output.display(root)} is in the trash")
+        output.message("the trash is empty" if root == "/" else f"nothing from {output.display(root)} is in the trash")
 
 
 @trash_command.command("empty", cls=Command)
@@ -146,7 +146,7 @@ def _empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
         output.print_json({"entry_count": count, "size": size})
     elif count or not failures.count:
         entries = output.count_text(count, "trash entry", "trash entries")
-        output.line(f"released {entries}, {output.size_text(size)}{grace_text(cli) if size else ''}")
+        output.message(f"released {entries}, {output.size_text(size)}{grace_text(cli) if size else ''}")
     failures.finish()
 
 

@@ -122,7 +122,7 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
     files = "files", space.live_size, f"{count_text(space.file_count, 'file')} (size without replicas)"
     if uses_key:
         output.lines(output.table([(files[0], size(files[1]), files[2])], right=(1,)) if space.inode_count else [])
-        output.line("an access key sees only the usage of its own directory, and only with the list right")
+        output.message("an access key sees only the usage of its own directory, and only with the list right")
         return
     entries, snapshots = count_text(space.trash_count, "entry", "entries"), count_text(space.snapshot_count, "snapshot")
     chunks, garbage = count_text(space.chunk_count, "chunk"), count_text(space.garbage_count, "chunk")
@@ -144,12 +144,15 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
         ("unfinished", space.unclaimed_stored_size, f"{kept} of active uploads, or interrupted ones awaiting cleanup"),
         *_disk_rows(disk_usage(status, capacity - free)),
     )
-    output.lines(output.table([(label, size(value), text) for label, value, text in what_fills_them], right=(1,)))
+    breakdown = [(label, size(value), text) for label, value, text in what_fills_them]
+    output.lines(output.table(breakdown, right=(1,), ends_in_prose=True))
     if away := [server for server in status.servers if server.state == "dead"]:
         stored = output.size_text(sum([server.stored_size for server in away]))
-        output.line(f"\nthe rows include dead chunk servers, which have {stored} of the chunks, but USED does not")
+        output.message(f"\nthe rows include dead chunk servers, which have {stored} of the chunks, but USED does not")
     if status.erasure.saved_size > 0:
-        output.line(f"\nerasure coding saves {output.size_text(status.erasure.saved_size)} compared with replication")
+        output.message(
+            f"\nerasure coding saves {output.size_text(status.erasure.saved_size)} compared with replication"
+        )
 
 
 def _disk_rows(usage: dict[str, int]) -> list[tuple[str, int, str]]:

@@ -16,6 +16,7 @@ from typing import Any, BinaryIO, Final
 import click
 
 from dfs import paths as path_rules
+from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.files.attributes import warn_of_replication
 from dfs.cli.files.trash import grace_text
@@ -151,14 +152,14 @@ def _report_deleted_space(cli: Cli) -> None:
         if space.trash_size:
             size = size_text(space.trash_size)
             hint = "`dfs expunge` empties it and reports when the space will be freed"
-            click.echo(f"dfs: {cli.command}: the trash holds {size}: {hint}", err=True)
+            output.notice(f"dfs: {cli.command}: the trash holds {size}: {hint}")
         elif space.garbage_stored_size:
             size = size_text(space.garbage_stored_size)
             when = grace_text(cli, is_garbage=True)
-            click.echo(f"dfs: {cli.command}: {size} of deleted data is still on disk{when}", err=True)
+            output.notice(f"dfs: {cli.command}: {size} of deleted data is still on disk{when}")
         if space.snapshot_count:
             hint = "`dfs snapshot du` shows how much each holds"
-            click.echo(f"dfs: {cli.command}: snapshots keep the space of deleted files: {hint}", err=True)
+            output.notice(f"dfs: {cli.command}: snapshots keep the space of deleted files: {hint}")
 
 
 def _exists(cli: Cli, path: str) -> bool:

@@ -77,7 +77,7 @@ class Run(Transfer):
                 parts.append(f"- {tally.skipped_count} skipped")
             if self.failures.count:
                 parts.append(f"- {self.failures.count} failed")
-            output.line(f"{done} {' '.join(parts)}")
+            output.message(f"{done} {' '.join(parts)}")
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from dfs.formatting import NAMES_MAX, count_text, names_text, shell_quote, size_
 from dfs.health.checks.masters import check_master_space
 from dfs.health.checks.nodes import PLAINTEXT_RISK
 from dfs.health.codes import Code
-from dfs.health.findings import Finding, ok, problem
+from dfs.health.findings import Finding, ok, problem, skipped
 from dfs.net.parts import ServerInfo
 
 SYNC_FAST_S = 10e-6  # no medium persists a write faster, so a cache must be acknowledging early
@@ -224,10 +224,10 @@ def _check_directory(directory: DirectoryFacts, config: ClusterConfig) -> Iterat
         )
         return
     if not directory.exists:
-        yield ok("disk", where, "does not exist yet; the daemon creates it at its first start")
+        yield skipped("disk", where, "does not exist yet; the daemon creates it at its first start")
         return
     if directory.is_foreign:
-        yield ok("disk", where, "not checked: owned by another user; run as root to check it")
+        yield skipped("disk", where, "not checked: owned by another user; run as root to check it")
         return
     if directory.error or not directory.is_writable:
         why = "the daemon cannot start, or stops using this disk"
@@ -295,7 +295,7 @@ def _check_fsync(directory: DirectoryFacts, where: str) -> Finding:
         why = f"the disk's cache is never flushed: {lost}"
         return problem(Code.FSYNC_NOT_DURABLE, where, f"mounted with {bad[0]}", why, "remount without this option")
     if directory.sync_s is None:
-        return ok("fsync", where, "not measured: the file system does not support O_TMPFILE")
+        return skipped("fsync", where, "not measured: the file system does not support O_TMPFILE")
     rate = f"a write with fsync takes {_latency_text(directory.sync_s)}"
     limit_s = SYNC_FAST_SPINNING_S if directory.is_spinning else SYNC_FAST_S
     if directory.sync_s < limit_s:

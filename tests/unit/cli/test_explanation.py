@@ -9,7 +9,6 @@ import textwrap
 import msgspec
 import pytest
 
-from dfs.cli import output
 from dfs.cli.cluster.explanation import (
     Earlier,
     Facts,
@@ -266,17 +265,3 @@ def test_holes_are_not_counted_as_chunks() -> None:
     assert lines[0].startswith("/f is a file of 9.0 MiB in 2 chunks and 2 holes, last changed")
     assert lines[2].startswith("All 2 chunks (2.0 MiB): ")
     assert explain_file(status, [], known)[0].startswith("/f is a file of 9.0 MiB in 0 chunks and 4 holes, ")
-
-
-def test_terminal_output_wraps_sentences_but_not_commands(monkeypatch: pytest.MonkeyPatch) -> None:
-    text = "OK    disk  m1: the disk of /srv/dfs-data has 67.8 GiB of 252.0 GiB free"
-    assert output.sentence(text, 12) == text, "piped output is not wrapped"
-    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-    monkeypatch.setenv("COLUMNS", "40")
-    assert output.sentence(text, 12).splitlines() == [
-        "OK    disk  m1: the disk of",
-        "            /srv/dfs-data has 67.8 GiB",
-        "            of 252.0 GiB free",
-    ]
-    command = "Next: `dfs undelete /a/long/path` can restore it until 2026-12-24"
-    assert output.sentence(command, 2) == command

@@ -1,0 +1,90 @@
+"""Messages and tables fit a terminal without losing or splitting anything, and are unchanged in a pipe."""
+
+import contextlib
+import io
+import random
+
+import pytest
+
+from dfs.cli import output
+
+NODES = [("NAME", "LAG", "ADDRESS", "RAFT ADDRESS"), ("m1", "0", "one.example:7401", "one.example:7411")]
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+@contextlib.contextmanager
+def terminal(columns):
+    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(Terminal()) as screen:
+        patch.setenv("COLUMNS", str(columns))
+        yield screen
+
+
+def test_a_pipe_has_no_width(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "10")
+    rows = ["NAME  LAG  ADDRESS           RAFT ADDRESS", "m1      0  one.example:7401  one.example:7411"]
+    with contextlib.redirect_stdout(io.StringIO()):
+        assert [*output.table(NODES, (1,))] == [*output.keyed_table(NODES, (1,))] == rows
+        assert [*output.table(NODES, (1,), ends_in_prose=True)] == rows
+        assert output.wrap(rows[1]) == rows[1]
+
+
+def test_redirected_stderr_is_not_wrapped_beside_a_terminal():
+    with terminal(10), contextlib.redirect_stderr(io.StringIO()) as log:
+        output.notice("an error is one line")
+    assert log.getvalue() == "an error is one line\n"
+
+
+@pytest.mark.parametrize("columns", ["", "0", "-1", "wide"])
+def test_an_unknown_width_is_80(columns):
+    with terminal(columns) as screen:
+        assert output.terminal_width(screen) == 80
+
+
+@pytest.mark.parametrize(
+    "whole", ["`dfs undelete /a`", "'/my old  files'", '"it\'s a name"', "67.8 GiB", "install -d /a && touch /a/b"]
+)
+def test_commands_names_and_sizes_are_never_split(whole):
+    for columns in range(5, 60):
+        with terminal(columns):
+            assert whole in output.wrap(f"the server's advice is: {whole}; then restart it")
+
+
+def test_apostrophes_are_not_quotes():
+    with terminal(20):
+        assert output.wrap("the leader's and the masters' states") == "the leader's and the\n  masters' states"
+
+
+def test_a_keyed_table_repeats_its_first_column():
+    with terminal(30):
+        assert [*output.keyed_table(NODES, (1,))] == [
+            "NAME  LAG  ADDRESS",
+            "m1      0  one.example:7401",
+            "",
+            "NAME  RAFT ADDRESS",
+            "m1    one.example:7411",
+        ]
+
+
+def test_a_long_name_moves_to_the_next_line_and_prose_wraps_in_its_column():
+    rows = [("first", "short"), ("second", "a few more words")]
+    with terminal(20):
+        assert [*output.table(rows)] == ["first   short", "second", "    a few more words"]
+        assert [*output.table(rows, ends_in_prose=True)] == ["first   short", "second  a few more", "        words"]
+
+
+@pytest.mark.parametrize("layout", [output.table, output.keyed_table])
+def test_generated_tables_keep_every_cell_and_fit_unless_one_cell_is_too_wide(layout):
+    rand = random.Random(1)
+    for _ in range(200):
+        columns, count = rand.randint(20, 100), rand.randint(2, 8)
+        rows = [[f"<{r} {c}{rand.choice('x語') * rand.randrange(20)}>" for c in range(count)] for r in range(3)]
+        cells = {cell for row in rows for cell in row}
+        with terminal(columns):
+            lines = [*layout(rows)]
+        assert all(cell in "\n".join(lines) for cell in cells)
+        for line in lines:
+            assert output.width(line) <= columns or (line.strip() in cells and output.width(line.strip()) > columns)
