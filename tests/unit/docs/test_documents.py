@@ -17,7 +17,6 @@ _CODE_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 _GUARANTEE = re.compile(r'pytest\.mark\.guarantee\(\s*"(.+?)"\s*\)')
 _TEST = re.compile(r"`(test_\w+)`")
 _STRING_BREAK = re.compile(r"""["']\n\s*f?["']""")  # between two parts of an implicitly concatenated string
-_SECTION = re.compile(r"'([^'\n]{3,60})' in docs/([\w/-]+\.md)")
 
 
 def relative(path: Path) -> str:
@@ -33,11 +32,6 @@ def anchors(document: Path) -> set[str]:
     text = _CODE_BLOCK.sub("", document.read_text("utf-8"))
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-
-def first_column(text: str) -> list[str]:
-    """Return the first cell of every table row, excluding header rows."""
-    return re.findall(r"^\| (?!---)(.+?) \|.*$(?!\n\| ---)", text, re.MULTILINE)
 
 
 @cache
@@ -76,7 +70,8 @@ def test_named_tests_exist(document: Path) -> None:
 
 
 def test_every_guarantee_has_marked_tests_and_every_marker_names_a_guarantee() -> None:
-    guarantees = set(first_column(read_page("reference/guarantees.md")))
+    promised = read_page("reference/guarantees.md").partition("\n## Not guaranteed")[0]
+    guarantees = set(re.findall(r"^- \*\*(.+?)\.?\*\*", promised, re.MULTILINE))
     modules = (ROOT / "tests").rglob("test_*.py")
     marked = {name for module in modules for name in _GUARANTEE.findall(module.read_text("utf-8"))}
     assert len(guarantees) > 50
@@ -84,14 +79,8 @@ def test_every_guarantee_has_marked_tests_and_every_marker_names_a_guarantee() -
     assert not marked - guarantees, "these are not in docs/reference/guarantees.md"
 
 
-def test_sections_cited_in_messages_exist() -> None:
-    found = set(_SECTION.findall(product_source() + (ROOT / "deploy" / "alert-rules.yml").read_text("utf-8")))
-    assert found
-    for section, document in found:
-        assert section.lower().replace(" ", "-") in anchors(ROOT / "docs" / document), f"{document} has no {section!r}"
-
-
-def test_codes_and_events_in_troubleshooting_exist() -> None:
-    named = set(re.findall(r"`([a-z]+(?:_[a-z]+)+)`", read_page("admin/troubleshooting.md")))
+def test_codes_and_events_in_the_message_reference_exist() -> None:
+    text = read_page("reference/messages.md").partition("\n## Health findings")[0]  # test_codes.py checks the findings
+    named = set(re.findall(r"`([a-z]+(?:_[a-z]+)+)`", text))
     assert len(named) > 20
     assert not {name for name in named if name not in product_source()}

@@ -1,4 +1,4 @@
-"""docs/reference/health.md and the alert rules agree with the codes of the health model."""
+"""docs/reference/messages.md and the alert rules agree with the codes of the health model."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def columns(code: Code) -> tuple[str, ...]:
 
 
 def test_table_lists_every_code_with_its_severity_and_consumers() -> None:
-    table = (ROOT / "docs/reference/health.md").read_text("utf-8").partition("## Codes")[2].partition("\n## ")[0]
+    table = (ROOT / "docs/reference/messages.md").read_text("utf-8").partition("## Codes")[2].partition("\n## ")[0]
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines() if line.startswith("| `")]
     assert [tuple(row[:-1]) for row in rows] == [columns(code) for code in Code]
     assert all(row[-1] for row in rows)
