@@ -11,18 +11,18 @@ from bench.harness.figures import Figure
 
 WIDTH: Final = 120
 S3_SECTION: Final = "<!-- `python -m bench s3 --page` generates the next section. `make performance` keeps it. -->"
-HAND_WRITTEN: Final = "<!-- The sections below are written by hand. `make performance` keeps them. -->"
+HAND_WRITTEN: Final = "<!-- The sections below are not generated. `make performance` keeps them. -->"
 
 
 def rate_cell(figure: Figure | None) -> str:
     if figure is None:
         return ""
     low, median, high = map(_rounded, (min(figure.samples), figure.median, max(figure.samples)))
-    return f"{median} {figure.unit}/s ({low} to {high})"
+    return f"{median} {figure.unit}/s ({low}-{high})"
 
 
 def ratio_cell(ratios: Sequence[float]) -> str:
-    return f"**{statistics.median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})" if ratios else ""
+    return f"**{statistics.median(ratios):.2f}** ({min(ratios):.2f}-{max(ratios):.2f})" if ratios else ""
 
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

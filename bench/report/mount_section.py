@@ -51,7 +51,7 @@ def section(report: Report, chart: str) -> str:
         "By default, dfs fsyncs data and metadata before it acknowledges them.",
         (
             f"With `{RELAXED_OPTIONS}`, changes become durable in the background, and `open` can use cached metadata. "
-            "`fsync` and locks keep their guarantees. See [Write-back](../guide/write-back.md)."
+            "`fsync` and locks keep their guarantees. See [Write-back](mount.md#write-back)."
         ),
         (
             "MooseFS does not sync to disk by default, even when a program calls `fsync`, so its acknowledged writes "

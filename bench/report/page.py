@@ -25,6 +25,11 @@ from bench.workloads import trees
 from dfs.config import MIB
 
 GROUPS: Final = ("bulk", "tree", "calls")  # the groups that contain the page's workloads
+INTRODUCTION: Final = (
+    "This page has the measured speed of the [mount](#mount), the [client library](#client-library) and the "
+    "[S3 gateway](#s3), the results at [scale](#scale), and the costs of [erasure coding](#erasure-coding), "
+    "[TLS](#tls) and [small overwrites](#aging). [Reliability](reliability.md) has the duration of a failover."
+)
 
 
 class Row(NamedTuple):
@@ -98,7 +103,8 @@ def write(report: Report, path: Path) -> None:
 
 def page(report: Report, mount: str = "") -> str:
     """Return the page as Markdown. `mount` is the text of its Mount section."""
-    blocks = ["# Performance", mount, *_library_section(report), *_memory_section(report), *_method_section(report)]
+    library = [*_library_section(report), *_memory_section(report), *_method_section(report)]
+    blocks = ["# Performance", paragraph(INTRODUCTION), mount, *library]
     return "\n\n".join(filter(None, blocks)) + "\n"
 
 

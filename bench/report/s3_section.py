@@ -27,7 +27,7 @@ def write(report: Report, path: Path) -> None:
 
 def section(report: Report) -> str:
     summary = (
-        "The [S3 gateway](../guide/s3.md) and the other servers run with their clients on one machine: "
+        "The [S3 gateway](s3.md) and the other servers run with their clients on one machine: "
         f"{machine_line(report.machine)}. Each cell shows the median of {report.options['rounds']} rounds, with the "
         "minimum and maximum in parentheses. Rates for several clients are totals. The ratio compares dfs with the "
         "peer that has the highest median in that row; above 1, dfs is faster."

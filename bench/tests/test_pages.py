@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import asdict
 from pathlib import Path
 from xml.etree import ElementTree as ET
@@ -16,6 +17,7 @@ from bench.report import mount_section, page, s3_section
 from bench.report.markdown import HAND_WRITTEN, S3_SECTION
 from bench.workloads import everyday
 
+PUBLISHED = Path(__file__).parents[2] / "docs/reference/performance.md"
 MACHINE = Machine(2, "a processor", 8 << 30, "6.1.0", "ext4", "3.11.2")
 OWN = Figure("delayed", Key(everyday.UNTAR, "dfs"), "files", (2_001.0, 3_004.0, 400.0))
 PEER = Figure("delayed", Key(everyday.UNTAR, "peer"), "files", (1_000.5, 2_000.0, 400.0))
@@ -40,8 +42,8 @@ def test_row_shows_medians_ranges_and_the_median_of_per_round_ratios() -> None:
     assert "0.52 ms" in round_trip
     heading, _, row = table.splitlines()
     assert heading == "| Job | OtherFS 1.0 | Default | Ratio | `close=async,nocto` | Ratio |"
-    assert "| 1,000 files/s (400 to 2,000) | 2,000 files/s (400 to 3,000) | **1.50** (1.00 to 2.00) |" in row
-    assert row.endswith("| 4,000 files/s (800 to 6,000) | **3.00** (2.00 to 4.00) |")
+    assert "| 1,000 files/s (400-2,000) | 2,000 files/s (400-3,000) | **1.50** (1.00-2.00) |" in row
+    assert row.endswith("| 4,000 files/s (800-6,000) | **3.00** (2.00-4.00) |")
     assert mount_section.summary_table(report(OWN, ASYNC, PEER)).endswith("| 1.50 | 3.00 |")
 
 
@@ -68,7 +70,7 @@ def test_chart_is_linked_and_reproducible(tmp_path: Path) -> None:
 
 
 def test_regeneration_keeps_the_other_sections_of_the_real_page(tmp_path: Path) -> None:
-    published = (Path(__file__).parents[2] / "docs/reference/performance.md").read_text(encoding="utf-8")
+    published = PUBLISHED.read_text(encoding="utf-8")
     kept = published[published.index(S3_SECTION if S3_SECTION in published else HAND_WRITTEN) :]
     mount = published[published.index("## Mount") : published.index("\n\n## Client library")]
     path = tmp_path / "page.md"
@@ -76,6 +78,17 @@ def test_regeneration_keeps_the_other_sections_of_the_real_page(tmp_path: Path) 
     for _ in range(2):
         page.write(report(OWN), path)
         assert path.read_text(encoding="utf-8") == f"{page.page(report(OWN), mount)}\n{kept}"
+
+
+def test_published_page_has_the_text_of_the_generators() -> None:
+    published = PUBLISHED.read_text(encoding="utf-8")
+    measured = report(OWN, ASYNC, PEER)
+    generated = page.page(measured, mount_section.section(measured, "performance.svg"))
+    generated += f"\n{S3_SECTION}\n\n{s3_section.section(s3_report(1.0, 2.0, 3.0))}\n\n{HAND_WRITTEN}"
+    from_the_report = "|", "OtherFS", "a processor", "abc1234", "0.52 ms", "starts requests for"
+    blocks = [block for block in re.split(r"\n\n|\n- ", generated) if not any(map(block.count, from_the_report))]
+    assert len(blocks) > 20
+    assert not [block for block in blocks if block not in published]
 
 
 @pytest.mark.parametrize("write", [page.write, mount_section.write, s3_section.write])
@@ -102,8 +115,8 @@ def s3_report(*own: float) -> Report:
 def test_s3_row_compares_each_round_with_the_peer_that_has_the_highest_median() -> None:
     heading, _, row = s3_section.results_table(s3_report(100.0, 800.0, 150.0)).splitlines()
     assert heading == "| Request | Clients | dfs | Steady 1.0 | Erratic 2.0 | Ratio |"
-    assert row.startswith("| GET 1 MiB | 8 | 150 MiB/s (100 to 800) | 200 MiB/s (100 to 400) |")
-    assert row.endswith("| **1.50** (0.50 to 2.00) |")
+    assert row.startswith("| GET 1 MiB | 8 | 150 MiB/s (100-800) | 200 MiB/s (100-400) |")
+    assert row.endswith("| **1.50** (0.50-2.00) |")
 
 
 @pytest.mark.parametrize("hand_written", ["", f"\n{HAND_WRITTEN}\n\n## Scale\n"])
