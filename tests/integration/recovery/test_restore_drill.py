@@ -1,4 +1,4 @@
-"""Each documented backup method restores into a new cluster exactly what the table in docs/guide/backups.md says."""
+"""Each documented backup method restores into a new cluster exactly what docs/reference/backup.md says."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from types import SimpleNamespace
 import pytest
 
 from dfs.testing.cluster import WAIT_S, wait_until
-from tests.support.deployment.guide import blocks
+from tests.support.deployment.guide import BACKUP_REFERENCE, blocks
 from tests.support.in_process.site import public_policy
 from tests.support.mount.fuse_mounts import require_permission, why_not_mountable
-from tests.support.restore.methods import BACKUPS, METHODS, SETTINGS
+from tests.support.restore.methods import METHODS, SETTINGS
 from tests.support.restore.samples import PART, complete, fill, observe
 from tests.support.restore.sites import create_serve_directory, memory_site, served_site
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.long
 
 def table() -> dict[str, dict[str, str]]:
     """Return the cells by method and row."""
-    section = BACKUPS.read_text("utf-8").split("\n## What each method restores\n\n")[1].split("\n\n")[0]
+    section = BACKUP_REFERENCE.read_text("utf-8").split("\n## What each method restores\n\n")[1].split("\n\n")[0]
     (_, *methods), _, *rows = ([it.strip(" *") for it in line.split("|")[1:-1]] for line in section.splitlines())
     return {method: {row[0]: row[column] for row in rows} for column, method in enumerate(methods, 1)}
 
@@ -105,7 +105,7 @@ def set_policy(site, document):
 @pytest.mark.parametrize("tool", ["rsync", "cp", "tar"])
 def test_a_restore_in_place_does_not_bring_back_a_deleted_policy(base, tmp_path, tool):
     require(*METHODS[tool][1])
-    documented = ["\n".join(lines) for lines in blocks(tool, BACKUPS)]
+    documented = ["\n".join(lines) for lines in blocks(tool, BACKUP_REFERENCE)]
     unguarded = [re.sub(r"getfattr .*|--(filter|xattrs-exclude)='.*?'", "", script) for script in documented]
     with memory_site(tmp_path.resolve() / "site") as site:
         site.run("dfs key create app --path /projects --rights read,list,write -o app.key")

@@ -40,7 +40,7 @@ except OSError as error:
 """
 
 
-def recover(site: Site, on: int, arguments: str = "", section: str = "the-metadata") -> Advice:
+def recover(site: Site, on: int, arguments: str = "", section: str = "recover-the-metadata") -> Advice:
     (line,) = (line for block in blocks(section) for line in block if line.startswith("dfs admin recover"))
     return Advice(site.type(site.machines[on], f"{line} {arguments}".strip()))
 
@@ -85,13 +85,13 @@ class Drill:
         return self.site.wait_for(self.site.machines[on], line, text)
 
     def block(self, on: int, section: str, index: int = 0, **names: str) -> str:
-        """Type an `sh` block of recovery.md, with the names in the example replaced by others."""
+        """Type a block of recovery.md, with the names in the example replaced by others."""
         lines = blocks(section)[index]
         for old, new in names.items():
             lines = [line.replace(old, new) for line in lines]
         return "".join(self.type(on, line) for line in lines)
 
-    def recover(self, on: int, arguments: str = "", section: str = "the-metadata") -> Advice:
+    def recover(self, on: int, arguments: str = "", section: str = "recover-the-metadata") -> Advice:
         return recover(self.site, on, arguments, section)
 
     def follow(self, commands: Iterable[Command], on: int = 1) -> str:

@@ -6,7 +6,12 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-GUIDE = Path(__file__).parents[3] / "docs/admin/recovery.md"
+from tests.support.manual.pages import examples_in
+
+DOCS = Path(__file__).parents[3] / "docs"
+GUIDE = DOCS / "admin/recovery.md"
+BACKUP_GUIDE = DOCS / "admin/backup.md"
+BACKUP_REFERENCE = DOCS / "reference/backup.md"
 
 
 def table_sections() -> list[str]:
@@ -16,11 +21,17 @@ def table_sections() -> list[str]:
 
 
 def blocks(anchor: str, page: Path = GUIDE) -> list[list[str]]:
-    """Return the lines of each `sh` block between the heading with this anchor and the next heading."""
+    """Return the command lines of each `sh` or `console` block between the heading with this anchor and the next."""
     _, *parts = re.split(r"^##+ (.*)\n", page.read_text("utf-8"), flags=re.MULTILINE)
     anchors = [re.sub(r"[^\w -]", "", title).lower().replace(" ", "-") for title in parts[::2]]
-    found = re.findall(r"```sh\n(.*?)\n *```", parts[1::2][anchors.index(anchor)], re.DOTALL)
-    return [[line.strip() for line in block.splitlines()] for block in found]
+    found = re.findall(r" *```(?:sh|console)\n.*?\n *```", parts[1::2][anchors.index(anchor)], re.DOTALL)
+    return [_command_lines(block) for block in found]
+
+
+def _command_lines(block: str) -> list[str]:
+    if examples := examples_in(block):
+        return [re.sub(r"\\\n *", "", example.command) for example in examples]
+    return [line.strip() for line in block.splitlines()[1:-1]]
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from tests.support.deployment.drill import CLIENT, MASTERS, Drill
 
-MOVE = "a-machine-but-not-its-disks"
+MOVE = "move-disks-to-another-machine"
 
 
 def _store_on_c3(drill: Drill) -> str:
@@ -61,7 +61,7 @@ def server_replaced(drill: Drill) -> None:
     with drill.holding(_store_on_c3(drill)):
         drill.replace_machine(3, keeps_disks=False)
         drill.store()
-        drill.block(3, "a-chunk-server")
+        drill.block(3, "replace-a-lost-chunk-server")
         drill.site.wait_healthy()
     drill.until(CLIENT, "dfs status | grep -c '^c3'", "1")
 
@@ -70,7 +70,7 @@ def server_removed(drill: Drill) -> None:
     _store_on_c3(drill)
     _lose_server(drill, 3)
     drill.until(CLIENT, "dfs fsck /", "/ is healthy")
-    drill.block(1, "a-chunk-server", 1)
+    drill.block(1, "replace-a-lost-chunk-server", 1)
     with drill.site.edited_config(r"\[chunk:c3\][^\[]*", "", *MASTERS, CLIENT):
         drill.check()
     _install_empty_server(drill, 3)
@@ -105,7 +105,7 @@ def disks_adopted(drill: Drill) -> None:
                 (machines[3].root / old / "dfs").rename(machines[2].root / new / "dfs")
             drill.block(2, MOVE, 0, disk1="disk3", disk2="disk4")
             drill.block(2, MOVE, 2)
-        drill.block(1, "a-chunk-server", 1)
+        drill.block(1, "replace-a-lost-chunk-server", 1)
         _install_empty_server(drill, 3)
         drill.check()
         for disk in ("disk3", "disk4"):
@@ -121,9 +121,9 @@ def every_replica(drill: Drill) -> None:
     assert path in lost
     explanation = drill.client.run(f"dfs explain {path}", check=False).stdout
     assert {"c1", "c3"} <= set(re.findall(r"\w+", explanation)), explanation
-    drill.block(1, "a-chunk-server", 1, c3="c1")  # c3 may still return
+    drill.block(1, "replace-a-lost-chunk-server", 1, c3="c1")  # c3 may still return
     drill.refused(1, "dfs admin remove c3", "--force")
-    drill.block(1, "every-replica")
+    drill.block(1, "find-unreadable-files")
     for number in (1, 3):
         _install_empty_server(drill, number)
     drill.until(CLIENT, "dfs status | grep -c '^c. *alive'", "3")
@@ -145,4 +145,4 @@ def every_replica_of_a_tail(drill: Drill) -> None:
     for number in MASTERS:
         drill.type(number, f"systemctl start dfs-chunk@c{number}")
     drill.until(CLIENT, "dfs cat /log", "there is no tail")
-    drill.block(1, "every-replica", 1, **{"/logs/events": "/log"})
+    drill.block(1, "find-unreadable-files", 1, **{"/logs/events": "/log"})

@@ -15,7 +15,7 @@ def deleted_files(drill: Drill) -> None:
     shutil.copy(f"{drill.expected}{drill.store_around_backup()[1]}/large", drill.expected / "reports/march.txt")
     drill.type(CLIENT, "dfs put -r expected/reports /; dfs rm /reports/march.txt")
     drill.assert_missing("/reports/march.txt")
-    drill.block(1, "deleted-files")
+    drill.block(1, "restore-deleted-files")
 
 
 def power_failure(drill: Drill) -> None:
@@ -37,7 +37,7 @@ def one_master(drill: Drill) -> None:
         drill.masters("start", 2)
         drill.until(2, "systemctl show --property=SubState dfs-master@m2", "auto-restart")
         drill.store()
-        drill.block(2, "one-master")
+        drill.block(2, "replace-a-lost-master")
         drill.site.wait_healthy()
     assert drill.site.masters()["m2"] == "follower"
     drill.type(2, "rmdir /var/lib/dfs/m2/lost+found")
@@ -50,10 +50,10 @@ def most_masters(drill: Drill) -> None:
         drill.lose_state(2)
         drill.replace_machine(1, keeps_disks=True)
         drill.until(CLIENT, "dfs doctor", "dfs admin recover")
-        drill.block(1, "a-machine-but-not-its-disks", 0)
+        drill.block(1, "move-disks-to-another-machine", 0)
         for number in (1, 2):
-            drill.block(number, "the-metadata")
-        drill.block(1, "the-metadata", 1)
+            drill.block(number, "recover-the-metadata")
+        drill.block(1, "recover-the-metadata", 1)
         advice = drill.recover(1)
         assert (advice.state_of("m3"), advice.state_of(backup), advice.state_of("m1")) == ("newest", "older", "empty")
         drill.follow(advice.first)  # m2, on another machine, may only be stopped
@@ -74,7 +74,7 @@ def all_masters(drill: Drill) -> None:
     with drill.holding(f"{kept}/large"), drill.holding(f"{lost}/large", "ESTALE"):
         drill.lose_state(*MASTERS)
         for number in MASTERS:
-            drill.block(number, "the-metadata")
+            drill.block(number, "recover-the-metadata")
         advice = drill.recover(2)
         assert advice.state_of(backup) == "newest"
         assert "dfs key enable" in drill.follow(advice.commands, 2)
@@ -87,7 +87,7 @@ def all_masters(drill: Drill) -> None:
 
 def _delete_strays(drill: Drill) -> None:
     drill.until(CLIENT, "dfs status", "dfs admin delete-strays")
-    drill.block(1, "after-a-restore-or-import")
+    drill.block(1, "check-the-cluster-after-a-restore", 2)
     drill.until(CLIENT, "dfs status | grep -c strays", "0")
 
 
@@ -103,7 +103,7 @@ def unmounted_disks(drill: Drill) -> None:
         drill.until(CLIENT, "dfs status", "the masters' disks are missing")
         assert "only unmounted" in drill.recover(1).text
         for number in MASTERS:
-            drill.block(number, "unmounted-disks", m1=f"m{number}")
+            drill.block(number, "mount-missing-master-disks", m1=f"m{number}")
         drill.site.wait_healthy()
     drill.check()
     drill.masters("stop")
@@ -141,8 +141,8 @@ def _files(directories: list[Path]) -> set[Path]:
 
 def rollback_undone(drill: Drill) -> None:
     _roll_back(drill, keeps_copy=True)
-    assert "a newer copy is not in this list" in drill.recover(2, section="rollback").text
-    advice = drill.recover(2, "/srv/newer", "rollback")
+    assert "a newer copy is not in this list" in drill.recover(2, section="undo-or-accept-a-rollback").text
+    advice = drill.recover(2, "/srv/newer", "undo-or-accept-a-rollback")
     assert advice.state_of("/srv/newer") == "newest"
     drill.follow(advice.commands, 2)
     drill.type(2, "rm -r /srv/newer")
@@ -150,10 +150,10 @@ def rollback_undone(drill: Drill) -> None:
 
 def rollback_accepted(drill: Drill) -> None:
     drill.forget(_roll_back(drill, keeps_copy=False))
-    advice = drill.recover(1, section="rollback")
+    advice = drill.recover(1, section="undo-or-accept-a-rollback")
     assert not advice.steps
-    assert blocks("rollback")[1][0] in advice.text
-    drill.block(1, "rollback", 1)
+    assert blocks("undo-or-accept-a-rollback")[1][0] in advice.text
+    drill.block(1, "undo-or-accept-a-rollback", 1)
     _delete_strays(drill)
 
 
@@ -172,7 +172,7 @@ def master_differs(drill: Drill) -> None:
     assert "dfs admin recover" in status
     assert len(set(re.findall(r"digest (\w+)", status))) == 2
     drill.store()
-    advice = drill.recover(1, section="a-master-that-differs")
+    advice = drill.recover(1, section="repair-a-master-that-differs")
     assert advice.state_of("m3") == "older"
     assert {command.host for command in advice.commands} == {drill.site.machines[3].address}
     drill.follow(advice.commands)
@@ -185,4 +185,4 @@ def secret(drill: Drill) -> None:
     drill.type(2, "rm /etc/dfs/cluster.secret; systemctl restart dfs-master@m2 dfs-chunk@c2")
     drill.refused(2, "dfs install", "copy it from")
     drill.until(CLIENT, "dfs status", "master m2 does not answer")
-    drill.block(2, "the-secret")
+    drill.block(2, "restore-the-cluster-secret")

@@ -1,4 +1,4 @@
-"""The mistakes of "If a step goes wrong" in docs/admin/recovery.md. Each scenario ends in the newest state."""
+"""The mistakes of "If a step goes wrong" in docs/reference/backup.md. Each scenario ends in the newest state."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def _leave_only_m3(drill: Drill) -> tuple[str, str]:
     drill.until(3, "dfs admin recover | grep '^m3 '", "newest")
     drill.lose_state(1, 2)
     for number in (1, 2):
-        drill.block(number, "the-metadata")
+        drill.block(number, "recover-the-metadata")
     return backup, newest
 
 
@@ -87,7 +87,7 @@ def repeated_steps(drill: Drill) -> None:
     """Every command is run twice. Later, one machine's commands are run again, and then all of them."""
     _leave_only_m3(drill)
     for number in (1, 2):
-        assert "nothing to do" in drill.block(number, "the-metadata")
+        assert "nothing to do" in drill.block(number, "recover-the-metadata")
     commands = drill.recover(1).commands
     assert drill.recover(1).commands == commands
     for command in commands:
@@ -243,7 +243,7 @@ def diverged_master_returns(drill: Drill) -> None:
     drill.follow(Advice(drill.type(1, other)).commands)
     drill.type(CLIENT, f"dfs put -r saved {later}; rm -r saved")
     drill.until(CLIENT, "dfs status", "is newer than the restored state")
-    drill.block(1, "after-a-restore-or-import")
+    drill.block(1, "check-the-cluster-after-a-restore", 2)
     advice = drill.recover(1)
     assert ("directory", "given up") in advice.copies.values()
     assert "Warning" not in advice.text

@@ -100,7 +100,7 @@ def restore(site: Site, masters: dict[str, int]) -> None:
     for name, machine in machines.items():
         site.type(machine, f"systemctl stop dfs-master@{name}; rm -r /var/lib/dfs/{name}")
     for machine in machines.values():
-        for line in blocks("the-metadata")[0]:
+        for line in blocks("recover-the-metadata")[0]:
             site.type(machine, line)
     follow(site, recover(site, min(masters.values())).commands)
     site.wait_healthy()

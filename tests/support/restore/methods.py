@@ -12,23 +12,20 @@ import shutil
 from contextlib import contextmanager
 from functools import partial
 
-from tests.support.deployment.guide import GUIDE, blocks
+from tests.support.deployment.guide import BACKUP_GUIDE, BACKUP_REFERENCE, DOCS, blocks
 from tests.support.frontends.s3 import new_credentials, running_gateway
 from tests.support.frontends.serve import CHOSEN
 from tests.support.mount.fuse_mounts import cut
 from tests.support.restore.sites import memory_site, served_site
 
-DOCS = GUIDE.parents[1]
-BACKUPS, OFFSITE = DOCS / "guide/backups.md", DOCS / "guide/offsite-s3.md"
-
 
 def confirmed(lines):
-    return [f"{line} --yes" if " apply " in line else line for line in lines]
+    return [f"{line} --yes" if " apply " in line and "--plan" not in line else line for line in lines]
 
 
 @contextmanager
 def archive(source, scratch):
-    back_up, (*extract, start) = blocks("back-up-move-and-restore", DOCS / "guide/serve.md")
+    back_up, (*extract, start) = blocks("back-up-move-and-restore", DOCS / "admin/one-machine.md")
     assert source.serve.stop() == 0
     source.shell(*back_up, *extract, cwd=scratch)
     with served_site(scratch / start.removeprefix("dfs serve ")) as target:
@@ -37,33 +34,43 @@ def archive(source, scratch):
 
 @contextmanager
 def mirror(source, scratch):
-    at_source, at_target = blocks("set-up", DOCS / "admin/mirror.md")[:2]
-    once, regularly, pull_settings = blocks("prepare")
+    at_source, at_target = blocks("mirror-to-a-second-site", BACKUP_GUIDE)
+    once, regularly, pull_settings = blocks("mirror-the-settings", BACKUP_GUIDE)
     source.run(*at_source, *once, *regularly)
     source.run("dfs snapshot create /projects newest", "dfs snapshot create /settings newest")  # as the schedules will
     with memory_site(scratch / "new") as target:
         for name in "mirror.key", "mirror-settings.key":
             shutil.copy(source.folder / name, target.folder)
         target.run(*at_target, *pull_settings)
-        target.run(*blocks("fail-over")[0])
+        target.run(*blocks("fail-over-to-the-mirror")[0])
         yield target
 
 
 def finish_failover(_source, target):
-    for lines in blocks("fail-over")[1:]:
+    for lines in blocks("fail-over-to-the-mirror")[1:]:
         target.run(*confirmed(lines))
 
 
 def copy_settings(source, target):
-    save, apply = blocks("settings", BACKUPS)
+    _, save = blocks("back-up-the-whole-cluster", BACKUP_GUIDE)
+    _, plan, apply = blocks("restore-into-a-new-cluster", BACKUP_GUIDE)
     source.run(*save)
     shutil.copy(source.folder / "site.json", target.folder)
-    target.run("dfs mkdir /settings", *confirmed(apply))  # the mirror's test gives the source that directory
+    target.run(*plan, *confirmed(apply))
+
+
+def sync(source, scratch):
+    back_up = blocks("back-up-the-whole-cluster", BACKUP_GUIDE)[0]
+    restore = blocks("restore-into-a-new-cluster", BACKUP_GUIDE)[0]
+    return _local_copy(back_up, restore, source, scratch)
+
+
+def tool_on_a_mount(anchor, source, scratch):
+    return _local_copy(*blocks(anchor, BACKUP_REFERENCE), source, scratch)
 
 
 @contextmanager
-def local_copy(anchor, source, scratch):
-    back_up, restore = blocks(anchor, BACKUPS)
+def _local_copy(back_up, restore, source, scratch):
     source.shell(*back_up, cwd=scratch)
     with memory_site(scratch / "new") as target:
         target.shell(*restore, cwd=scratch)
@@ -72,8 +79,8 @@ def local_copy(anchor, source, scratch):
 
 @contextmanager
 def restic(source, scratch):
-    (back_up,) = blocks("restic-on-a-snapshot", DOCS / "guide/existing-tools.md")
-    *_, restore, move = blocks("restic", OFFSITE)
+    _, back_up, _ = blocks("back-up-to-s3-with-restic", BACKUP_GUIDE)
+    restore, move = blocks("restore-from-restic", BACKUP_GUIDE)
     environ = {**os.environ, "RESTIC_REPOSITORY": scratch / "repository", "RESTIC_PASSWORD": "password"}
     (scratch / "backup").mkdir()
     try:
@@ -94,7 +101,7 @@ def _gateway(site):
 @contextmanager
 def _rclone_store(scratch):
     """Run an S3 store, and yield a function that returns rclone's environment for a gateway and its credentials."""
-    remotes = "".join(re.findall(r"```ini\n(.*?)```", OFFSITE.read_text("utf-8"), re.DOTALL))
+    remotes = "".join(re.findall(r"```ini\n(.*?)```", BACKUP_REFERENCE.read_text("utf-8"), re.DOTALL))
     with memory_site(scratch / "store", is_mounted=False) as site, _gateway(site) as (store, store_credentials):
 
         def environment(gateway=store, credentials=store_credentials):
@@ -109,8 +116,8 @@ def _rclone_store(scratch):
 
 @contextmanager
 def rclone_on_a_mount(source, scratch):
-    first, later, restore, move = blocks("rclone", OFFSITE)
-    script = re.search(r"```bash\n(.*?)```", OFFSITE.read_text("utf-8"), re.DOTALL)[1]
+    first, later, restore, move = blocks("rclone", BACKUP_REFERENCE)
+    script = re.search(r"```bash\n(.*?)```", BACKUP_REFERENCE.read_text("utf-8"), re.DOTALL)[1]
     (source.folder / "push-changes").write_text(script.replace("/srv/dfs", str(source.mount_point)), "utf-8")
     with _rclone_store(scratch) as environment, memory_site(scratch / "new") as target:
         source.shell(*first, environ=environment())
@@ -124,7 +131,7 @@ def rclone_on_a_mount(source, scratch):
 
 @contextmanager
 def rclone_through_s3(source, scratch):
-    back_up, restore = blocks("rclone-through-the-gateway", OFFSITE)
+    back_up, restore = blocks("rclone-through-the-gateway", BACKUP_REFERENCE)
     with _rclone_store(scratch) as environment, memory_site(scratch / "new") as target:
         source.shell(*back_up, environ=environment(source.serve.gateway, CHOSEN))
         with _gateway(target) as (gateway, credentials):
@@ -135,10 +142,10 @@ def rclone_through_s3(source, scratch):
 # By the headings of the table: the method, and the programs that it needs. The archive stops the source, so it is last.
 METHODS = {
     "Mirror": (mirror, ()),
-    "`dfs sync`": (partial(local_copy, "dfs-sync"), ()),
-    "rsync": (partial(local_copy, "rsync"), ("rsync",)),
-    "cp": (partial(local_copy, "cp"), ("cp", "getfattr", "setfattr")),
-    "tar": (partial(local_copy, "tar"), ("tar",)),
+    "`dfs sync`": (sync, ()),
+    "rsync": (partial(tool_on_a_mount, "rsync"), ("rsync",)),
+    "cp": (partial(tool_on_a_mount, "cp"), ("cp", "getfattr", "setfattr")),
+    "tar": (partial(tool_on_a_mount, "tar"), ("tar",)),
     "restic": (restic, ("restic", "getfattr", "setfattr")),
     "rclone on a mount": (rclone_on_a_mount, ("rclone",)),
     "rclone through S3": (rclone_through_s3, ("rclone",)),

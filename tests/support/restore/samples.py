@@ -1,4 +1,4 @@
-"""Fill /projects with a sample for each row of the table in docs/guide/backups.md, and read the samples back.
+"""Fill /projects with a sample for each row of the table in docs/reference/backup.md, and read the samples back.
 
 No sample has a default value, so a restored one is equal to its original only if the backup has kept it.
 """

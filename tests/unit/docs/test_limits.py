@@ -1,4 +1,4 @@
-"""The limits in docs/reference/limits.md and the ports in docs/admin/deploying.md equal those in the source."""
+"""The limits in docs/reference/limits.md and the ports in docs/admin/cluster.md equal those in the source."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_limits_equal_their_constants() -> None:
 
 
 def test_firewall_table_has_the_default_ports() -> None:
-    section = (DOCS / "admin/deploying.md").read_text("utf-8").partition("\n## Network\n")[2]
+    section = (DOCS / "admin/cluster.md").read_text("utf-8").partition("\n## Network\n")[2]
     options = [*s3_command.params, *web_command.params]
     listening = [option.default for option in options if option.name == "listen"]
     expected = [MASTER_PORT, RAFT_PORT, CHUNK_PORT, *(int(address.rpartition(":")[2]) for address in listening)]

@@ -8,8 +8,8 @@ import pytest
 from dfs.errors import InvalidArgument
 from dfs.site_settings.document import decode, encode
 
-MANUAL = (Path(__file__).parents[3] / "docs/admin/settings.md").read_text("utf-8")
-EXAMPLE = re.search(r"```json\n(.*?)```", MANUAL, re.DOTALL)[1]
+MANUAL = (Path(__file__).parents[3] / "docs/reference/backup.md").read_text("utf-8")
+EXAMPLE = re.search(r"```json\n(.*?)```", MANUAL.partition("### The settings file")[2], re.DOTALL)[1]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

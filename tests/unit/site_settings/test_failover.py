@@ -1,23 +1,23 @@
-"""The procedures of "A whole site" in docs/admin/recovery.md, typed as they are printed."""
+"""The manual's procedures to set up a mirror, fail over and fail back, typed as they are printed."""
 
 import re
 import shutil
 
 import pytest
 
-from tests.support.deployment.guide import GUIDE, blocks
+from tests.support.deployment.guide import BACKUP_GUIDE, BACKUP_REFERENCE, blocks
 from tests.support.in_process.mirror import picture
 from tests.support.in_process.site import LIFECYCLE, new_site, public_policy
 
 
 def confirmed(lines, options=""):
-    return [f"{line} --yes {options}" if " apply " in line else line for line in lines]
+    return [f"{line} --yes {options}" if " apply " in line and "--plan" not in line else line for line in lines]
 
 
 @pytest.mark.parametrize("is_new", [False, True], ids=["old cluster", "new cluster"])
 def test_the_manual_fails_over_and_back_with_the_settings(a, b, tmp_path, is_new):
-    at_source, at_target = blocks("set-up", GUIDE.with_name("mirror.md"))[:2]
-    once, regularly, pull_settings = blocks("prepare")
+    at_source, at_target = blocks("mirror-to-a-second-site", BACKUP_GUIDE)
+    once, regularly, pull_settings = blocks("mirror-the-settings", BACKUP_GUIDE)
     a.client.put(bytes(500_000), "/projects/large", parents=True)
     a.run(
         "dfs key create app --path /projects --rights read,list,write -o app.key", "dfs quota set /projects --bytes 1G"
@@ -32,7 +32,7 @@ def test_the_manual_fails_over_and_back_with_the_settings(a, b, tmp_path, is_new
     b.run(*pull_settings)
     a.client.put(b"only at A", "/projects/late")
 
-    for lines in blocks("fail-over"):
+    for lines in blocks("fail-over-to-the-mirror"):
         b.run(*confirmed(lines))
     assert b.saved() == a.saved()
     assert b.s3("keys/app.key", "PUT", "/projects/new", b"at B")[0] == 200
@@ -42,7 +42,7 @@ def test_the_manual_fails_over_and_back_with_the_settings(a, b, tmp_path, is_new
     b.run("dfs key create newcomer --path /projects --rights read -o newcomer.key")
 
     with new_site(tmp_path / "new") as new:
-        home, steps = new if is_new else a, blocks("fail-back")
+        home, steps = new if is_new else a, blocks("fail-back", BACKUP_REFERENCE)
         a.run("dfs snapshot schedule rm /projects")
         b.run(*steps[0])
         shutil.copy(b.folder / "keys/mirror.key", home.folder / "back.key")
@@ -72,9 +72,9 @@ def test_the_manual_fails_over_and_back_with_the_settings(a, b, tmp_path, is_new
             assert found.pop("")[0][:4] == expected[""][0][:4]  # the bucket settings differ in their keys
             assert found == {path: it for path, it in expected.items() if path}
 
-    b.run(*blocks("fail-over")[0])
+    b.run(*blocks("fail-over-to-the-mirror")[0])
     assert b.s3(None, "GET", "/projects/last")[0] == 403
-    b.run(*blocks("fail-over")[1], *confirmed(blocks("fail-over")[2], "--recreate-revoked"))
+    b.run(*blocks("fail-over-to-the-mirror")[1], *confirmed(blocks("fail-over-to-the-mirror")[3], "--recreate-revoked"))
     assert b.s3(None, "GET", "/projects/last") == (200, b"last")
 
 
@@ -99,7 +99,7 @@ def test_the_buckets_of_a_mirror_of_the_root_keep_their_names(a, b):
     a.s3("m.key", "PUT", "/web?policy", public_policy("web"))
     a.run("dfs snapshot create / s", "dfs admin settings save ../../site.json")
     b.run(f"dfs snapshot pull --from {a.folder}/m.key / /mirrors/site-a", "dfs snapshot promote /mirrors/site-a")
-    b.run(re.search(r"`(dfs mv [^`]*site-a[^`]*)`", GUIDE.read_text("utf-8"))[1], input="n\n")
+    b.run(re.search(r"`(dfs mv [^`]*site-a[^`]*)`", BACKUP_REFERENCE.read_text("utf-8"))[1], input="n\n")
     assert bytes(b.client.read_file("/notes")[1]) == b"of B"
     b.run("dfs admin settings apply ../../site.json --key-dir k --yes --allow-public")
     assert b.s3(None, "GET", "/web/f") == (200, b"x")
