@@ -1,4 +1,4 @@
-# dfs on one machine, with one copy of the data; see docs/guide/container.md. In the root of the repository:
+# dfs on one machine, with one copy of the data; see docs/admin/one-machine.md. In the root of the repository:
 #
 #     docker build --tag dfs --file deploy/Containerfile .
 #     export DFS_S3_ACCESS_KEY_ID=admin DFS_S3_SECRET_ACCESS_KEY=...

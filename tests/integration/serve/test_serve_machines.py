@@ -1,4 +1,4 @@
-"""`dfs serve` with bad options, as PID 1, next to its copy, and grown to three machines as docs/guide/serve.md says."""
+"""`dfs serve` with bad options, as PID 1, next to its copy, and grown to three machines as the manual says."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.frontends.certificate import write_certificate
 from tests.support.frontends.s3 import error_code
 from tests.support.frontends.serve import CHOSEN, running_serve
 
-GUIDE = Path(__file__).parents[3] / "docs/guide/serve.md"
+GUIDE = Path(__file__).parents[3] / "docs/admin/one-machine.md"
 OBJECTS = {f"{size}-bytes": random.Random(size).randbytes(size) for size in (10, 100_000, 3_000_000)}
 
 needs_root = pytest.mark.skipif(not is_permitted(), reason="namespaces need root and iproute2")

@@ -1,4 +1,4 @@
-"""The image under podman, with the commands of docs/guide/container.md. Only run.py can run these tests."""
+"""The image under podman, with the commands of docs/admin/one-machine.md. Only run.py can run these tests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dfs.testing.cluster import wait_until
 from tests.support.container.image import ROOT
 from tests.support.deployment.guide import blocks
 
-GUIDE = ROOT / "docs/guide/container.md"
+GUIDE = ROOT / "docs/admin/one-machine.md"
 KEY_ID, SECRET = "admin", "choose-a-long-secret"  # those of the guide
 WAIT_S = 120
 SOCKET = Path("/run/podman.sock")
@@ -62,8 +62,9 @@ def wait_healthy(name: str = "dfs") -> None:
 
 
 def start(options: str = "", volume: str = "dfs-data") -> None:
-    """Run the guide's first command with more options or another volume."""
-    shell(documented("run-it").replace("--detach", f"--detach {options}").replace("dfs-data", volume))
+    """Run the guide's `docker run` with more options or another volume."""
+    command = documented("run-it-in-a-container", 1)
+    shell(command.replace("--detach", f"--detach {options}").replace("dfs-data", volume))
     wait_healthy()
 
 
@@ -143,7 +144,7 @@ def test_objects_and_credentials_outlive_the_container():
 
 def test_commands_and_the_dashboard_work():
     start()
-    output = shell(documented("run-it", 1))
+    output = shell(documented("run-it-in-a-container", 2))
     assert re.search(r"\bm1\b.*leader", output)
     assert "http://localhost:7480/#login=" in output
     assert "http://localhost:7480/#login=" in shell("docker logs dfs")
@@ -226,7 +227,7 @@ def test_root_file_system_can_be_read_only():
     start("--read-only --read-only-tmpfs=false --cap-drop ALL --security-opt no-new-privileges")  # no /tmp either
     assert "Read-only" in shell("! docker exec dfs touch /tmp/file")
     store(client())
-    shell(documented("run-it", 1))
+    shell(documented("run-it-in-a-container", 2))
     shell("docker exec dfs dfs admin backup")
     stop()
 
@@ -234,12 +235,12 @@ def test_root_file_system_can_be_read_only():
 def test_volume_is_restored_from_tar():
     start()
     store(client())
-    shell(documented("back-up-and-restore"))
+    shell(documented("back-up-a-container"))
     wait_healthy()
     store(client(), "later")
     shell("docker rm --force dfs; docker volume rm dfs-data")
 
-    shell(documented("back-up-and-restore", 1))
+    shell(documented("back-up-a-container", 1))
     start(volume="dfs-restored")
     assert contents(client()) == OBJECTS
     assert [bucket["Name"] for bucket in client().list_buckets()["Buckets"]] == ["photos"]
@@ -253,7 +254,7 @@ def test_lost_metadata_is_recovered_in_a_temporary_container():
     shell("docker exec dfs dfs admin backup; docker rm --force dfs")
     shell("docker run --rm --volume dfs-data:/data --entrypoint rm dfs -r /data/m1")
     assert "dfs admin recover" in refusal("dfs-data")
-    recover = documented("back-up-and-restore", 2)
+    recover = documented("back-up-a-container", 2)
     shell(recover.replace("admin recover", re.search(r"(?m)^ +dfs (admin restore .*)", shell(recover))[1]))
     start()
     shell("docker exec dfs dfs key enable s3-admin")
@@ -274,12 +275,12 @@ def test_bind_mount_of_another_user_is_refused_with_the_remedy(tmp_path):
 
     start("--user 1234:1234", volume=str(directory))
     assert contents(client()) == OBJECTS
-    shell(documented("run-it", 1))
+    shell(documented("run-it-in-a-container", 2))
 
 
 def test_volume_of_minio_is_refused_and_unchanged():
     shell("docker run --rm --user 0 --volume old:/data --entrypoint mkdir dfs /data/.minio.sys /data/photos")
-    assert "from-minio.md" in refusal("old")
+    assert "dfs help from-minio" in refusal("old")
     assert shell("docker run --rm --volume old:/data --entrypoint ls dfs -A /data").split() == [".minio.sys", "photos"]
 
 
@@ -288,7 +289,7 @@ def test_tls_and_its_health_check():
         openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -addext subjectAltName=DNS:localhost \
             -keyout tls/key.pem -out tls/certificate.pem
         chown -R 10001 tls""")
-    shell(documented("tls"))
+    shell(documented("serve-https"))
     wait_healthy()
     store(client(url="https://localhost:9000", verify="tls/certificate.pem"))
     stop()
@@ -328,7 +329,7 @@ def test_compose_file_keeps_objects_across_down_and_up(program, docker_api, monk
     if not shutil.which(program):
         pytest.skip(f"needs {program}")
     monkeypatch.chdir(ROOT)
-    up = documented("compose").replace("docker compose", program)
+    up = documented("use-docker-compose").replace("docker compose", program)
     assert "MINIO_ROOT_PASSWORD" in shell(f"unset DFS_S3_SECRET_ACCESS_KEY; ! {up}")
 
     shell(up)

@@ -1,4 +1,4 @@
-"""A network of test machines, and the procedures of docs/admin/deploying.md and docs/admin/masters.md on it.
+"""A network of test machines, and the procedures of docs/admin/cluster.md and docs/admin/servers.md on it.
 
 Two things differ from real machines. The machines share /opt and /usr/local, so the package is installed once, from
 downloaded wheels. And no SSH server runs, so `scp` is performed as `cp` between their root directories.
@@ -21,6 +21,7 @@ from pathlib import Path
 from dfs.errors import DeadlineExceeded
 from dfs.testing.cluster import wait_until
 from tests.support.chaos.namespaces import Namespaces
+from tests.support.deployment.guide import blocks
 from tests.support.deployment.machine import CommandFailed, Machine
 
 ROOT = Path(__file__).parents[3]
@@ -41,10 +42,9 @@ def _show(printed: str) -> str:
 
 
 def documented_commands() -> tuple[list[str], list[str]]:
-    """Return the commands of deploying.md for the first machine, and for each other machine."""
-    text = (ROOT / "docs/admin/deploying.md").read_text("utf-8")
-    first, other = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
-    return first.splitlines(), other.splitlines()
+    """Return the commands of cluster.md for the first machine, and for each other machine."""
+    first, other, _checks = blocks("install-on-several-machines", ROOT / "docs/admin/cluster.md")
+    return "\n".join(first).replace("\\\n", "").splitlines(), other
 
 
 def prepare_software(directory: Path) -> dict[str, Path]:
