@@ -35,7 +35,7 @@ from tests.support.frontends.web import chromium
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 WAIT_S = 60
-GUIDE = Path(__file__).parents[3] / "docs/guide/s3-browsers.md"
+GUIDE = Path(__file__).parents[3] / "docs/guide/s3-web.md"
 DATA = random.Random(0).randbytes(3 * 1024 * 1024)
 IMAGE = '<svg xmlns="http://www.w3.org/2000/svg" width="3" height="2"/>'
 FORM = {"Content-Type": CONTENT_TYPE}

@@ -1,0 +1,4 @@
+start_cluster
+mkdir photos
+echo report >report.pdf
+echo cat >photos/cat.jpg
