@@ -166,12 +166,6 @@ class Content:
             return self._layers.has_changes
 
     @property
-    def has_writes(self) -> bool:
-        """Whether a write, an append or a truncation is uncommitted."""
-        with self._lock:
-            return self._layers.has_writes
-
-    @property
     def has_dirty_data(self) -> bool:
         """Whether there are uncommitted changes other than a truncation to size 0."""
         with self._lock:
@@ -282,6 +276,15 @@ class Content:
         self._layers.set_base(status)
         self._reader.file = None
         self._refresh_record()
+
+    def catch_up(self, status: FileStatus) -> None:
+        """Commit the changes that have kept `update` from following `status`, so that the size includes its data.
+
+        The part that a failed commit has stored needs none: a program must be able to truncate what exceeds its quota.
+        """
+        is_behind = version_of(status) > version_of(self._layers.base)
+        if is_behind and self._commit is not None and status.size > self._commit.history.tried_size:
+            self.commit()
 
     def refresh(self) -> FileStatus:
         """Locate the current version for reading, and return its status."""
@@ -507,9 +510,12 @@ class Content:
             self.require_usable()
             is_plain = not new.xattrs and new != NOTHING_NEW
             seems_redundant = is_plain and self.is_new and is_redundant(layers.base, new)
-            if (is_plain and layers.has_changes) or (seems_redundant and new.mode is None):  # a chown, as in SQLite
+            may_wait = (is_plain and layers.has_changes) or (seems_redundant and new.mode is None)  # SQLite's chown
+            if may_wait and (new.mode, new.uid, new.gid) == (None, None, None):
                 layers.queue(new)
                 return
+        if may_wait and self._queue_access(new, commit):
+            return
         if seems_redundant and self._queue_ctime_instead(new):
             return
         with commit.lock:
@@ -522,19 +528,45 @@ class Content:
                 raise
             self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
 
+    def _queue_access(self, new: NewAttributes, commit: Commit) -> bool:
+        """Queue a mode or an owner with the values that it replaces. Return False if nothing is left to wait for.
+
+        A `Stat` orders it among the changes of other clients. A new file saves that round trip unless the feed has
+        reported a change, and the clock then orders those that it has not reported yet.
+        """
+        layers = self._layers
+        with commit.lock:
+            if layers.new.seen is not None and commit.state is not State.NORMAL:
+                self.commit()  # the failed attempt may still be applied, and would look like another client's change
+            is_new = self.is_new
+            if is_new and not layers.base.size and not self.is_appended and self.is_current:
+                status, time_us = layers.base, time.time_ns() // 1000
+            else:
+                status = self._fetch_status()
+                time_us = status.ctime_us
+            with self._lock:
+                self.require_usable()
+                if is_queued := is_new or layers.has_changes:
+                    layers.queue_access(new, status, time_us)
+                return is_queued
+
+    def _fetch_status(self) -> FileStatus:
+        asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
+        self.update(status, asked_s)
+        self._nodes.cache_change(self.node, status, asked_s)
+        return status
+
     def _queue_ctime_instead(self, new: NewAttributes) -> bool:
         """Queue a change of only the ctime if the masters have these attributes already. Return whether it is queued.
 
         rsync sets the mode that it has created a file with. A `Stat` orders that among the changes of other clients
-        without a Raft entry. A queued mode would overwrite a later change instead.
+        without a Raft entry.
         """
         if self._client.delegations.fence():  # the masters check the token only in a mutation
             return False
         if not self._client.adapter.has_inodes:  # the commit would fail if another client deleted the file
             return False
-        asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
-        self.update(status, asked_s)
-        self._nodes.cache_change(self.node, status, asked_s)
+        status = self._fetch_status()
         with self._lock:
             self.require_usable()
             if is_queued := self.is_new and is_redundant(status, new):

@@ -25,7 +25,8 @@ from dfs.mount.data.append_buffer import AppendBuffer
 from dfs.mount.data.memory import Memory
 from dfs.mount.handover.state import FileJournal
 from dfs.mount.status import with_mtime
-from dfs.net.parts import FileStatus, NewAttributes
+from dfs.net.parts import FileStatus, NewAttributes, SeenAttributes
+from dfs.net.queued_attributes import still_valid
 
 NOTHING_NEW: Final = NewAttributes()
 ONLY_CTIME: Final = NewAttributes(creator=(0, 0))  # can be queued; the masters ignore the creator of an existing file
@@ -99,7 +100,8 @@ class Layers:
 
     def dirty_status(self) -> FileStatus:
         """Return the status with the uncommitted changes applied."""
-        size, new, base = self.size, self.new, self.base
+        size, base = self.size, self.base
+        new = self.new if self.new.seen is None else still_valid(self.new, base, base.ctime_us)
         mtime_ns = (self.mtime_ns or base.mtime_ns) if new.mtime_us is None else new.mtime_us * 1000
         kept = min(self.dirty.kept, (self.frozen or self.dirty).kept, base.size - base.hole_size)
         return structs.replace(
@@ -157,6 +159,12 @@ class Layers:
         self.new, self._changed_us = _merged(self.new, new), time.time_ns() // 1000
         self.journal.save_state()
         self.dirty_since_s = self.dirty_since_s or time.monotonic()
+
+    def queue_access(self, new: NewAttributes, status: FileStatus, time_us: int) -> None:
+        """Queue a mode or an owner, ordered after `status` and after the changes of other clients up to `time_us`."""
+        seen = SeenAttributes(status.mode, status.uid, status.gid, time_us)
+        self.new = structs.replace(still_valid(self.new, status, status.ctime_us), seen=seen)
+        self.queue(new)
 
     def queue_ctime(self) -> None:
         """Queue a change of only the ctime, and show that time with the base."""

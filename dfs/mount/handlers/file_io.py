@@ -60,10 +60,11 @@ class FileIo:
         }
 
     def _refreshed(self, handle: int) -> OpenFile:
-        """Return an open file, after fetching its current size unless it is being written on a current base."""
+        """Return an open file, after fetching its current size."""
         file, asked_s = self._files.by_handle(handle), time.monotonic()
-        if not (file.content.has_writes and file.content.is_current):
-            file.content.update(self._names.status(file.node), asked_s)
+        status = self._names.status(file.node)
+        file.content.update(status, asked_s)
+        file.content.catch_up(status)
         return file
 
     def _get_attributes(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
@@ -153,6 +154,7 @@ class FileIo:
             content.add_writer(session_of(caller.pid))
             if is_killing:
                 self._files.drop_privileges(caller, node)
+            content.catch_up(status)
             self._resize(content, size)
             content.commit_truncation()
         finally:

@@ -178,13 +178,14 @@ def test_the_data_of_a_failed_commit_survives_a_crash(first: Server, monkeypatch
 def test_a_successor_truncates_the_data_of_an_unanswered_commit(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     _, handle = first.create("unanswered")
     first.write(handle, b"abc")
-    apply = first.client.committer.apply
+    apply, before = first.client.committer.apply, first.client.lookup("/unanswered")
 
     def lose_reply(*arguments: Any, **named: Any) -> Any:
         apply(*arguments, **named)
         raise errors.DeadlineExceeded("no answer came")
 
     monkeypatch.setattr(first.client.committer, "apply", lose_reply)
+    monkeypatch.setattr(first.client, "lookup", lambda _path: before)  # the truncation's `Stat` overtakes the commit
     monkeypatch.setattr(type(first.handover.calls), "last_status", None)  # the journal has not seen it either
     with pytest.raises(errors.DeadlineExceeded):
         first.ask(k.Flush(handle))

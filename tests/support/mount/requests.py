@@ -14,8 +14,10 @@ from dfs.mount.fuse.error_numbers import error_number
 from tests.support.mount.machine import Machine
 
 
-def setattr_(valid: int, *, handle: int = 0, size: int = 0, mtime_s: int = 0, mode: int = 0, uid: int = 0) -> Any:
-    return k.SetAttributes(valid, handle, size, 0, mtime_s * 10**9, mode, uid, 0)
+def setattr_(
+    valid: int, *, handle: int = 0, size: int = 0, mtime_s: int = 0, mode: int = 0, uid: int = 0, gid: int = 0
+) -> Any:
+    return k.SetAttributes(valid, handle, size, 0, mtime_s * 10**9, mode, uid, gid)
 
 
 def names(answer: bytes) -> list[tuple[str, int]]:

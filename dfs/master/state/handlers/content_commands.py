@@ -73,6 +73,7 @@ from dfs.net.parts import (
     NewExtent,
     PackedFile,
 )
+from dfs.net.queued_attributes import still_valid
 from dfs.paths import is_below, shown
 from dfs.small_data import INLINE_ACCEPTED_SIZE_MAX
 
@@ -320,6 +321,7 @@ def attributes_at(parts: StateParts, resolved: ResolvedPath, replication: int, n
     if resolved.node is None:
         return new_file(parts.namespace.inheritance_at(resolved), replication, new)
     old = resolved.node.attributes
+    new = new and still_valid(new, old, resolved.node.ctime_us)
     return changed(
         with_replication(without_content_xattrs(old) if parts.level >= LEVEL_OBJECTS else old, replication), new
     )
