@@ -117,9 +117,19 @@ def statuses(cli: Cli, typed: Iterable[str], failures: Failures) -> Iterator[tup
     for operand in operands(cli, typed, failures):
         status: FileStatus | None = None
         with failures.catch():
-            status = cli.namespace.stat(operand.path)
+            status = _stat(cli, operand)
         if status is not None:
             yield operand, status
+
+
+def _stat(cli: Cli, operand: Operand) -> FileStatus:
+    """Return the status of an operand. Name a dangling link in the error, because the masters name only its target."""
+    try:
+        return cli.namespace.stat(operand.path)
+    except NotFound as error:
+        if not _is_taken(cli, operand.path):
+            raise
+        raise NotFound(f"{operand.typed!r} is a dangling symbolic link: {error.message}", **error.details) from error
 
 
 class NewNames:

@@ -39,6 +39,7 @@ _ROW_INDENT: Final = 4  # of the lines that continue a table row
 _WORD: Final = r"""(?x) (\ *) ((?:
     `[^`]*`                                                     # a command
     | (?<=:\ ) (?:dfs|install|pip|sed|sudo|systemctl) \ [^;]*   # a command after a colon
+    | (?:(?<=run:\ )|(?<=root:\ )|(?<=with:\ )) [^;]+           # any command after "run:", "as root:" or "with:"
     | (?<!\w) (?:'[^']*'|"[^"]*") (?!\w)                        # a quoted name
     | \d \ (?:[KMGTP]iB|B|ms|s) \b                              # a number and its unit
     | [^ ]

@@ -12,6 +12,7 @@ from dfs import log
 from dfs.cli.context import Cli
 from dfs.cli.group import command, pass_cli
 from dfs.cli.listen_options import Listen, credentials_option, listen_options
+from dfs.cli.output import wrap
 from dfs.config import parse_duration
 from dfs.errors import ConfigError, NotADirectory
 from dfs.formatting import shell_quote
@@ -122,6 +123,6 @@ def s3_command(
         scope = f"--path {shell_quote(directory)} --rights read,list,write --env"
         click.echo(f"serving {directory} to S3 clients at {url}")
         if not choices:
-            click.echo(f"create credentials with: dfs key create NAME {scope}")
+            click.echo(wrap(f"create credentials with: dfs key create NAME {scope}"))
 
     daemon.run(client, settings, options, metrics_address=metrics, upload_expiry_s=expiry_s, on_ready=announce)

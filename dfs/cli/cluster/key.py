@@ -15,15 +15,16 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import describe
+from dfs.cli.exit_codes import describe, report
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.owners import group_number, user_number
 from dfs.client.keys import parse_rights
 from dfs.clock import SYSTEM_CLOCK
+from dfs.config import host_of, is_loopback
 from dfs.documents import key_json, s3_credentials_json
-from dfs.errors import DfsError, InvalidArgument, LocalError, NotFound, TargetExists
-from dfs.formatting import rough_duration, shell_quote
+from dfs.errors import ConfigError, DfsError, InvalidArgument, LocalError, NotFound, TargetExists
+from dfs.formatting import names_text, rough_duration, shell_quote
 from dfs.health.collector import check_keys_are_usable
 from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.parts import TIME_MS_MAX
@@ -245,12 +246,24 @@ def key_ls(cli: Cli, with_revoked: bool, as_json: bool) -> None:
     table = output.keyed_table([("NAME", "STATUS", "RIGHTS", "OWNER", "EXPIRES", "DIRECTORY"), *rows])
     output.lines(table if rows else ["there are no access keys"])
     output.messages(disabled_keys_notice(keys))
+    if orphans := [key.name for key in keys if key.status(now_ms) == "active" and not _has_secret(cli, key)]:
+        why = f"the secret of {names_text(orphans)} is not in the secret file"
+        report(cli.command, f"warning: {why}; if it was dropped, a key works again only after `dfs key rotate NAME`")
     own_ms = SYSTEM_CLOCK.wall_ms()
     if now_ms - own_ms > AHEAD_SHOWN_MS and (early := sum(key.status(own_ms) != key.status(now_ms) for key in keys)):
         why = f"the cluster time is {rough_duration(now_ms - own_ms)} ahead of this machine's clock"
         output.message(
             f"{output.count_text(early, 'access key')} expired early: {why}; see `dfs admin reset-time --plan`"
         )
+
+
+def _has_secret(cli: Cli, key: KeyRecord) -> bool:
+    """Return whether this machine has the cluster secret that the key is derived from."""
+    try:
+        cli.client.keys.key_file(key)
+    except ConfigError:
+        return False
+    return True
 
 
 def disabled_keys(keys: Iterable[KeyRecord]) -> list[str]:
@@ -298,6 +311,9 @@ def _save(cli: Cli, key: KeyRecord, target: Path | None, *, force: bool, as_json
     elif target is None:
         sys.stdout.write(key_file.to_text())
     sys.stdout.flush()
+    if target is not None and all(is_loopback(host_of(address)) for address in key_file.masters):
+        why = "its master addresses are loopback addresses"
+        output.notice(f"dfs: key: warning: the key file works only on this machine: {why}")
 
 
 def _report(key: KeyRecord, verb: str, target: Path | None, *, as_json: bool) -> None:

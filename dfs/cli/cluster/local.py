@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -224,11 +225,13 @@ def down_command(cli: Cli, names: tuple[str, ...], grace_s: float) -> None:
     else:
         hint = cli.local_config_hint()
         output.message(f"cluster {config.name!r} is not running on this machine{f'; {hint}' if hint else ''}")
+    # The mount table has only the cluster's name, which several clusters may share. Scripts rely on the piped text.
+    advice = "if it belongs to this cluster" if sys.stdout.isatty() else "to unmount"
     for found in mounts():
         if found.may_belong_to(config.name) and os.geteuid() in (0, found.user):
             directory = str(found.mount_point)
             hint = f"dfs umount {shell_quote(directory)}"
-            output.message(f"still mounted: {output.display(directory)} (to unmount: {hint})")
+            output.message(f"still mounted: {output.display(directory)} ({advice}: {hint})")
 
 
 def _down_nodes(local: LocalCluster, names: Sequence[str], grace_s: float) -> None:

@@ -56,7 +56,7 @@ def cd_command(cli: Cli, path: str | None) -> None:
 @command("mkdir")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
 @click.option("-p", "--parents", is_flag=True, help="Create missing parents; no error if the directory exists.")
-@click.option("-v", "--verbose", is_flag=True, help="Print each directory created.")
+@click.option("-v", "--verbose", is_flag=True, help="Print each of PATHS, but not the parents that -p creates.")
 @pass_cli
 def mkdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, verbose: bool) -> None:
     """Create the directories PATHS."""

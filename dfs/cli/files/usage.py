@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -128,7 +129,9 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
     chunks, garbage = count_text(space.chunk_count, "chunk"), count_text(space.garbage_count, "chunk")
     kept = count_text(space.unclaimed_count, "chunk")
     inline = count_text(space.inline_count, "small chunk")
-    unlinked = f"{count_text(space.unlinked_count, 'deleted entry', 'deleted entries')}, kept while open on a mount"
+    explains_unlinked = space.unlinked_count > 0 and sys.stdout.isatty()  # scripts rely on the text in a pipe
+    until = "freed after about a minute unless" if explains_unlinked else "kept while"
+    unlinked = f"{count_text(space.unlinked_count, 'deleted entry', 'deleted entries')}, {until} open on a mount"
     held = ", except what snapshots hold" if space.snapshot_count else ""
     what_fills_them = (
         files,
@@ -136,7 +139,7 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
         *([("unlinked", space.unlinked_size, unlinked)] if space.unlinked_count else []),
         ("snapshots", space.snapshot_size, f"{snapshots}; what they share with files takes no space"),
         ("chunks", space.chunk_stored_size, f"{chunks} with all replicas, of files, trash and snapshots"),
-        *_usage_rows(status.compaction, has_snapshots=space.snapshot_count > 0),
+        *_usage_rows(status.compaction, has_snapshots=space.snapshot_count > 0, explains_unlinked=explains_unlinked),
         *_erasure_rows(status.erasure),
         ("inline", space.inline_size, f"{inline} in the masters' state, not on these disks yet"),
         ("garbage", space.garbage_stored_size, f"{garbage} being removed from the disks"),
@@ -167,7 +170,9 @@ def _disk_rows(usage: dict[str, int]) -> list[tuple[str, int, str]]:
     return [*(row for row in rows if row[1]), other]
 
 
-def _usage_rows(compaction: CompactionStatus, *, has_snapshots: bool) -> list[tuple[str, int, str]]:
+def _usage_rows(
+    compaction: CompactionStatus, *, has_snapshots: bool, explains_unlinked: bool
+) -> list[tuple[str, int, str]]:
     """Return the parts of the row "chunks"; none before the leader's first survey."""
     usage = compaction.usage
     if usage is None:
@@ -175,9 +180,10 @@ def _usage_rows(compaction: CompactionStatus, *, has_snapshots: bool) -> list[tu
     age = f" (as of {output.duration_text(compaction.usage_age_s)} ago)" if compaction.is_usage_stale else ""
     reclaimed = "`dfs admin repack /`" if compaction.state == "off" else "compaction"
     also, which = (", and possibly by snapshots", "; see `dfs snapshot du`") if has_snapshots else ("", "")
+    deleted, kinds = ("  deleted", " (trash and unlinked)") if explains_unlinked else ("  in trash", "")
     return [
         ("  live", usage.live_stored_size, f"used by files{age}"),
-        ("  in trash", usage.trash_stored_size, f"used {'' if also else 'only '}by deleted files{also}"),
+        (deleted, usage.trash_stored_size, f"used {'' if also else 'only '}by deleted files{kinds}{also}"),
         ("  in snapshots", usage.snapshot_stored_size, f"used only by snapshots{which}"),
         ("  dead", usage.dead_stored_size, f"overwritten or deleted data in partly used chunks, for {reclaimed}"),
     ]

@@ -27,7 +27,7 @@ from dfs.client.write.chunks import ChunkNotWritten, ChunkSource, ChunkWriter, s
 from dfs.client.write.sparse import FileData, extents_around, select_holes
 from dfs.clock import random_fraction
 from dfs.feature_level import LEVEL_HOLES
-from dfs.formatting import shell_quote
+from dfs.formatting import shell_quote, size_text
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.log import get_logger
 from dfs.net import messages as m
@@ -413,8 +413,9 @@ class Upload(Caller):
         for quota in reply.entries:
             if 0 < quota.stored_size < quota.stored_size_used + growth:
                 raise errors.QuotaExceeded(
-                    f"the quota of {quota.path!r} is {quota.stored_size} bytes including replicas; "
-                    f"{quota.stored_size_used} are used, and {name} needs at least {growth} more. Remove some files, "
+                    f"the quota of {quota.path!r} is {size_text(quota.stored_size)} including replicas; "
+                    f"{size_text(quota.stored_size_used)} are used, and {name} needs at least "
+                    f"{size_text(growth)} more. Remove some files, "
                     f"or have the quota raised: dfs quota set --bytes SIZE {shell_quote(quota.path)}",
                     directory=quota.path,
                 )

@@ -12,6 +12,7 @@ from typing import Final
 
 from dfs.clock import Clock
 from dfs.errors import LimitExceeded, Overloaded, QuotaExceeded
+from dfs.formatting import size_text
 from dfs.ids import ChunkHandle, allocated_ms
 from dfs.log import get_logger
 from dfs.master.files.chunk_locator import KEEP_WITHIN_S
@@ -129,7 +130,7 @@ class KeyLimits:
             self._recheck(usage, 16 * RECHECKED_MAX)
         if 0 < UNCOMMITTED_QUOTAS * quota < usage.size:
             raise QuotaExceeded(
-                f"the quota of {key.root!r} cannot hold the {usage.size} bytes, including replicas, of the "
+                f"the quota of {key.root!r} cannot hold the {size_text(usage.size)}, including replicas, of the "
                 f"unfinished puts of access key {key.name!r}; interrupted puts expire after {KEEP_WITHIN_S // 60} "
                 "minutes",
                 directory=key.root,

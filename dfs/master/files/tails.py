@@ -18,7 +18,7 @@ from dfs import errors
 from dfs.clock import Clock, Deadline
 from dfs.config import ClusterConfig
 from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_INODES
-from dfs.formatting import shell_quote
+from dfs.formatting import shell_quote, size_text
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
 from dfs.master.component import Component
@@ -537,9 +537,9 @@ class TailCoordinator:
             tail = next((tail for tail in self._state.parts.tails.below(where) if tail.handle not in tried), None)
             if tail is None:
                 raise errors.QuotaExceeded(
-                    f"the quota on {shown(where)} has {left} bytes left, but appending to {shown(message.path)} needs "
-                    f"{wanted} (including replicas). Remove files (the trash does not count), or have an "
-                    f"administrator raise the quota: dfs quota set --bytes SIZE {shell_quote(where)}",
+                    f"the quota on {shown(where)} has {size_text(left)} left, but appending to {shown(message.path)} "
+                    f"needs {size_text(wanted)} (including replicas). Remove files (the trash does not count), or "
+                    f"have an administrator raise the quota: dfs quota set --bytes SIZE {shell_quote(where)}",
                     directory=where,
                 )
             tried.add(tail.handle)

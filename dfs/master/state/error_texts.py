@@ -6,9 +6,21 @@ reworded freely, as long as it keeps its arguments. The caller quotes paths with
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from dfs.errors import Template
+from dfs.formatting import size_text
+
+
+class Size(NamedTuple):
+    """A size in a phrase. `{name:unit}` renders it as 10.0 MiB, and `{name}` in bytes, as feature level 1 requires."""
+
+    size: int
+    phrase: str = "{}"
+
+    def __format__(self, form: str) -> str:
+        return self.phrase.format(size_text(self.size) if form == "unit" else self.size)
+
 
 # --- paths and trees ------------------------------------------------------------------------------
 
@@ -132,7 +144,7 @@ NAME_QUOTA_EXCEEDED: Final = Template(
     "trash does not count), or have an administrator raise the quota: dfs quota set --names N {argument}"
 )
 SPACE_QUOTA_EXCEEDED: Final = Template(
-    "the quota of {path} is {limit} bytes with all replicas; {used} are used{kept}, {stored_size} more are needed. "
-    "Remove some files (the trash does not count), or have an administrator raise the quota: dfs quota set --bytes "
-    "SIZE {argument}"
+    "the quota of {path} is {limit:unit} with all replicas; {used:unit} are used{kept:unit}, {stored_size:unit} "
+    "more are needed. Remove some files (the trash does not count), or have an administrator raise the quota: "
+    "dfs quota set --bytes SIZE {argument}"
 )

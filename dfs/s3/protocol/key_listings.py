@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import Final
@@ -13,6 +14,13 @@ from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.request import check_key, normalized_key
 
 ENTRY_SIZE_MAX: Final = 64 * 1024  # bytes; a key of S3 has at most 1,024, and JSON may escape each as six
+# Listings that `lines` would misread. A key can look like anything, so a listing is refused only if all lines match.
+_NOT_KEYS: Final = {
+    re.compile(r'\{.*"status": ?".*\}$'): "it is output of `mc ls --json`; use --format mc",
+    re.compile(r"\[?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d( \S+\])? +[\d.]+(\w*B)? | +PRE | *Total (Objects|Size): "): (
+        "its lines have dates and sizes, like those of `aws s3 ls` or `mc ls`; list only the keys"
+    ),
+}
 
 
 class _McFailure(msgspec.Struct):
@@ -32,7 +40,7 @@ class _McEntry(msgspec.Struct):
 def read_listing(blocks: Iterable[bytes], listing_format: str) -> dict[str, int]:
     """Return the size of each key, or 0 if the format (`mc`, `lines` or `nul`) has no sizes.
 
-    Raise `ValueError` if the listing is malformed or shows that it is incomplete.
+    Raise `ValueError` if the listing is malformed, has another format, or shows that it is incomplete.
     """
     sizes: dict[str, int] = {}
     for number, entry in enumerate(_split(blocks, b"\0" if listing_format == "nul" else b"\n"), 1):
@@ -45,16 +53,23 @@ def read_listing(blocks: Iterable[bytes], listing_format: str) -> dict[str, int]
             raise ValueError(f"entry {number} is not UTF-8") from None
         except ValueError as error:
             raise ValueError(f"entry {number} {error}") from None
+    if sizes and listing_format == "lines":
+        for pattern, reason in _NOT_KEYS.items():
+            if all(map(pattern.match, sizes)):
+                raise ValueError(reason)
     return sizes
 
 
 def _split(blocks: Iterable[bytes], terminator: bytes) -> Iterator[bytes]:
-    rest = b""
+    rest, has_entries = b"", False
     for block in blocks:
         *entries, rest = pieces = (rest + block).split(terminator)
         if max(map(len, pieces)) > ENTRY_SIZE_MAX:
             raise ValueError(f"an entry exceeds {ENTRY_SIZE_MAX} bytes; check --format")
+        has_entries |= bool(entries)
         yield from entries
+    if not has_entries and b"\n" in rest:
+        raise ValueError("it has lines but no NUL; use --format lines or --format mc")
     yield rest
 
 

@@ -338,7 +338,7 @@ def test_large_file_over_quota_is_refused_before_the_upload(client: DfsClient, t
     source = tmp_path / "large"
     travelled: list[int] = []
     source.write_bytes(bytes(2 << 20))
-    with pytest.raises(QuotaExceeded, match="needs at least 6291456 more"):
+    with pytest.raises(QuotaExceeded, match=r"needs at least 6\.0 MiB more"):
         client.put(source, "/small/large", replication=3, progress=travelled.append)
     assert travelled == []
     client.put(source, "/small/large", replication=2)

@@ -235,6 +235,8 @@ def test_down_lists_only_the_users_own_mounts(run: Run, tmp_path: Path, monkeypa
     monkeypatch.setattr(device, "mounts", lambda: [Mount(Path("/", n), source, "1", "", u) for n, source, u in found])
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     assert run("down").output.splitlines()[1:] == ["still mounted: /own (to unmount: dfs umount /own)"]
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
+    assert "/own (if it belongs to this cluster: dfs umount /own)" in run("down").output
 
 
 # --- daemons that refuse to run -----------------------------------------------------------------------

@@ -88,3 +88,9 @@ def test_generated_tables_keep_every_cell_and_fit_unless_one_cell_is_too_wide(la
         assert all(cell in "\n".join(lines) for cell in cells)
         for line in lines:
             assert output.width(line) <= columns or (line.strip() in cells and output.width(line.strip()) > columns)
+
+
+@pytest.mark.parametrize("lead", ["run", "run as root", "reset it with"])
+def test_any_command_that_a_message_tells_the_user_to_run_stays_whole(lead):
+    with terminal(20):
+        assert "chown -R dfs:dfs /srv/dfs" in output.wrap(f"to repair it, {lead}: chown -R dfs:dfs /srv/dfs")

@@ -79,3 +79,25 @@ def test_command_fails_unless_it_has_seen_only_usable_keys(listing, exit_code):
     result = CliRunner().invoke(cli, ["s3-check", "--format", "nul", "-"], listing)
     assert result.exit_code == exit_code
     assert result.stdout.startswith("a/\\x1b[2J: ") == (exit_code == 1)
+
+
+@pytest.mark.parametrize(
+    ("listing_format", "data", "message"),
+    [
+        ("lines", mc_line("a") + mc_line("a/b"), "--format mc"),
+        ("lines", b"2026-01-02 03:04:05          1 a\n2026-01-02 03:04:06         22 a/b\n", "only the keys"),
+        ("lines", b"2026-01-02 03:04:05    1.5 KiB a\n\nTotal Objects: 1\n   Total Size: 1.5 KiB\n", "only the keys"),
+        ("lines", b"                           PRE a/\r\n2026-01-02 03:04:05          1 a\r\n", "only the keys"),
+        ("lines", b"[2026-01-02 03:04:05 UTC]     1B STANDARD a\n", "only the keys"),
+        ("nul", b"a\na/b\n", "--format lines"),
+    ],
+)
+def test_listing_in_another_format_is_refused(listing_format, data, message):
+    with pytest.raises(ValueError, match=message):
+        read_listing([data], listing_format)
+
+
+def test_keys_that_resemble_another_format_are_accepted():
+    assert len(read_listing([b"2026-01-02 03:04:05 1 a\nplain\n"], "lines")) == 2
+    assert len(read_listing([b"2026-01-02 03:04:05 photo.jpg\n"], "lines")) == 1
+    assert list(read_listing([b"a\nb\0"], "nul")) == ["a\nb"]

@@ -22,6 +22,7 @@ from dfs.errors import QuotaExceeded
 from dfs.formatting import shell_quote
 from dfs.master.state import error_texts
 from dfs.master.state.clients.delegates import DelegateTable
+from dfs.master.state.error_texts import Size
 from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath
@@ -133,14 +134,13 @@ class QuotaTable(dict[str, Quota]):
             )
         used, reserved = directory.stored_size, self._reserved(path)
         if stored_size > 0 and 0 < quota.stored_size < used + reserved + stored_size:
-            kept = f", {reserved} are kept for records being appended" if reserved else ""
             raise QuotaExceeded(
                 error_texts.SPACE_QUOTA_EXCEEDED(
                     path=shown(path),
-                    limit=quota.stored_size,
-                    used=used,
-                    kept=kept,
-                    stored_size=stored_size,
+                    limit=Size(quota.stored_size),
+                    used=Size(used),
+                    kept=Size(reserved, ", {} are kept for records being appended" if reserved else ""),
+                    stored_size=Size(stored_size),
                     argument=shell_quote(path),
                 ),
                 directory=path,
