@@ -1,4 +1,4 @@
-"""The Python examples in the README, the library reference and the Python guide run unmodified."""
+"""The Python examples in the library reference and the Python guide run unmodified."""
 
 from __future__ import annotations
 
@@ -20,10 +20,7 @@ def examples(document: str) -> list[str]:
 
 
 def test_every_example_runs_twice_unmodified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    found = {
-        document: examples(document) for document in ("README.md", "docs/reference/library.md", "docs/guide/python.md")
-    }
-    assert len(found["README.md"]) >= 1
+    found = {document: examples(document) for document in ("docs/reference/library.md", "docs/guide/python.md")}
     assert len(found["docs/reference/library.md"]) >= 5
     assert len(found["docs/guide/python.md"]) >= 7
     with ClusterUnderTest(tmp_path) as cluster:

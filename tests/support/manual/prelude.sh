@@ -29,5 +29,4 @@ start_cluster() {
     dfs up --wait 180 || exit 1
 }
 
-ip link set lo up || exit 1
 umask 022

@@ -21,6 +21,8 @@ from tests.support.manual.pages import PAGES, ROOT, Example, examples_in
 from tests.support.manual.shape import has_shape
 
 UNSHARE = ("unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc")
+# The namespace's copies of other dfs mounts would be listed, and would keep their daemons from exiting.
+ENTER = 'umount --all --types fuse.dfs --lazy --no-canonicalize; ip link set lo up && exec bash "$0"'
 TIMEOUT_S = 360
 SKIPPED = 77  # the exit code of `needs` in prelude.sh
 _RESULT = re.compile("\x02(.*?)\x03(\\d+)\n", re.DOTALL)
@@ -83,7 +85,7 @@ def _run_on_terminal(script: Path, home: Path) -> tuple[int, str]:
         "PAGER": "cat",
         "AWS_EC2_METADATA_DISABLED": "true",
     }
-    command = ["timeout", "--signal=KILL", str(TIMEOUT_S), *UNSHARE, "bash", script]
+    command = ["timeout", "--signal=KILL", str(TIMEOUT_S), *UNSHARE, "sh", "-c", ENTER, script]
     screen, terminal = os.openpty()
     termios.tcsetwinsize(terminal, (24, 80))
     streams = {"stdin": subprocess.DEVNULL, "stdout": terminal, "stderr": terminal}
