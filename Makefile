@@ -70,7 +70,7 @@ container: $(VENV)/.dev ## as root, build the container image with buildah and t
 kubernetes: $(VENV)/.dev ## as root, test the Helm chart under S3 load on a one-node Kubernetes in namespaces; ARGS=--keep leaves it running
 	@$(BIN)/python -m tests.support.kubernetes.run $(ARGS)
 
-tools: $(VENV)/.run ## as root, run the recipes of docs/guide/existing-tools.md and offsite-s3.md, or only ARGS=samba
+tools: $(VENV)/.run ## as root, run the manual's recipes for exports, restic, rclone and LUKS, or only ARGS=samba
 	@$(BIN)/python -m tests.support.tools.run $(ARGS)
 
 fuzz: $(VENV)/.run ## run coverage-guided fuzzing on every parser for SECONDS=60 each, or only TARGET=frames

@@ -408,7 +408,7 @@ _CLUSTER_PATHS = ("secret_file", "run_dir")
 
 # --- the file -------------------------------------------------------------------------------------
 
-SYSTEM_CONFIG = Path("/etc/dfs/cluster.ini")  # used by the systemd units (docs/admin/deploying.md)
+SYSTEM_CONFIG = Path("/etc/dfs/cluster.ini")  # used by the systemd units (docs/admin/cluster.md)
 
 
 def find_config(explicit: str | None, environ: Mapping[str, str], cwd: Path) -> Path | None:

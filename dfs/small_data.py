@@ -1,4 +1,4 @@
-"""The sizes up to which a file or a chunk takes a cheaper path, in bytes (docs/internals/small-files.md).
+"""The sizes up to which a file or a chunk takes a cheaper path, in bytes (docs/internals/extents.md).
 
 Each threshold belongs to one layer: where a chunk is stored, how it is sent, how a disk stores it, or how files share
 it. Those that a server checks are part of the protocol, and can only be raised with a feature level.

@@ -1,4 +1,4 @@
-"""The conditions that the health checks can report (docs/reference/health.md).
+"""The conditions that the health checks can report (docs/reference/messages.md).
 
 Scripts and alert rules depend on the codes. Add new ones, but never rename one or change its meaning.
 """

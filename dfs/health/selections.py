@@ -1,4 +1,4 @@
-"""The codes that each consumer of the health model acts on (docs/reference/health.md).
+"""The codes that each consumer of the health model acts on (docs/reference/messages.md).
 
 `dfs status` selects by `Code.effect`. `dfs doctor` and the dashboard show every finding.
 """

@@ -1,4 +1,4 @@
-"""Mirror the snapshots of a directory to another cluster (docs/admin/mirror.md)."""
+"""Mirror the snapshots of a directory to another cluster (docs/admin/backup.md)."""
 
 from dfs.mirror.failover import Promotion, promote
 from dfs.mirror.puller import PullEvents, PullResult, pull

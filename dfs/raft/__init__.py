@@ -6,7 +6,7 @@ of its own. Only `engine` imports the library.
 
 dfs supplies the disk, clock and network, and adds what the library lacks: fsync before every acknowledgement, pre-vote,
 ReadIndex, batching, verified checkpoints, a join protocol, and workarounds for the library's defects
-(docs/internals/raft-simulation.md).
+(docs/internals/testing.md).
 
 The path of a write:
 

@@ -1,1 +1,1 @@
-"""The S3 gateway: a stateless client of the cluster that serves directories as buckets (docs/guide/s3.md)."""
+"""The S3 gateway: a stateless client of the cluster that serves directories as buckets (docs/reference/s3.md)."""

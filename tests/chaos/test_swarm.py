@@ -1,4 +1,4 @@
-"""A few fixed seeds of the swarm test (docs/internals/swarm.md)."""
+"""A few fixed seeds of the swarm test (docs/internals/testing.md)."""
 
 from __future__ import annotations
 

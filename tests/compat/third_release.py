@@ -85,7 +85,7 @@ def level3_state(dfs: Commands) -> dict[str, Any]:
 
 
 def follow_new_addresses(dfs: Commands, cluster_ini: Path) -> None:
-    """Record the masters' new ports in the Raft configuration, as docs/admin/masters.md describes."""
+    """Record the masters' new ports in the Raft configuration, as docs/admin/servers.md describes."""
     for master in load_config(cluster_ini).masters:
         found = dfs.json("admin", "move-master", master.name)
     assert found["version"] > 3, "the archived configuration was loaded"

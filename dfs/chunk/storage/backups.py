@@ -1,4 +1,4 @@
-"""The metadata backups on a chunk server's disks (docs/internals/backup.md).
+"""The metadata backups on a chunk server's disks (docs/internals/recovery.md).
 
 A backup is a master's checkpoint file, stored unchanged in `backups/` under a name that holds its time, incarnation,
 size and checksum. It is written to `backups/draft`, verified, and renamed when the leader publishes it.

@@ -1,6 +1,6 @@
 """`repack` for clusters below feature level 3, whose leader has no compactor.
 
-Repacking moves small files out of shared chunks that are under half full (docs/internals/small-files.md). It walks the
+Repacking moves small files out of shared chunks that are under half full (docs/internals/extents.md). It walks the
 tree twice: once to total the live bytes of each chunk, and once to move files. Each commit is conditional on the
 version that was read, so a concurrent writer wins and no lock is needed.
 """

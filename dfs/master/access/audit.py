@@ -1,7 +1,7 @@
 """The audit log: one JSON line for each change and each denial that this master has answered.
 
 A background thread writes the file, so a slow or full disk delays no request until the backlog has reached its limit.
-docs/admin/security.md describes the format.
+docs/reference/access.md describes the format.
 """
 
 from __future__ import annotations

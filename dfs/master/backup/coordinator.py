@@ -1,4 +1,4 @@
-"""Take metadata backups on the leader, and pin the chunks of backups and exports (docs/internals/backup.md).
+"""Take metadata backups on the leader, and pin the chunks of backups and exports (docs/internals/recovery.md).
 
 A backup is a Raft checkpoint, which a forked child writes; the event loop only forwards the file to chunk servers. The
 steps are ordered so that after a crash at any point, the newest backup that a restore can find is complete and pinned:

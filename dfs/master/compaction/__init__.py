@@ -1,1 +1,1 @@
-"""The background compactor, which reclaims dead bytes and merges small extents (docs/internals/compaction.md)."""
+"""The background compactor, which reclaims dead bytes and merges small extents (docs/internals/extents.md)."""

@@ -1,7 +1,7 @@
 """Decide what to rewrite. Pure; it runs in a forked child of the leader, after the survey.
 
 A *rewrite* is a list of chunk ranges that are worth copying. A *job* is one new chunk: the ranges that it is made of,
-and the files to repoint. docs/internals/compaction.md derives the write amplification from the constants below.
+and the files to repoint. docs/internals/extents.md derives the write amplification from the constants below.
 """
 
 from __future__ import annotations

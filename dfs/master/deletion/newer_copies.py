@@ -1,4 +1,4 @@
-"""Keep a copy of the metadata restorable while it is newer than the restored state (docs/internals/backup.md).
+"""Keep a copy of the metadata restorable while it is newer than the restored state (docs/internals/recovery.md).
 
 A restore or import records the newer copies that it found in the data directories that it writes. Each machine may find
 different ones, so they are not part of the initial state: every leader asks all masters for them, and adds the newer

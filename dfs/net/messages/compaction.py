@@ -1,4 +1,4 @@
-"""Requests to the leader's compactor (docs/internals/compaction.md). They need feature level 3."""
+"""Requests to the leader's compactor (docs/internals/extents.md). They need feature level 3."""
 
 from __future__ import annotations
 

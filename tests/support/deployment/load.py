@@ -24,7 +24,7 @@ LOG = Path("/root/load.jsonl")
 STOP = Path("/root/stop")
 SIZES = (100, 30_000, 700_000, 3_000, 2_500_000)  # inline, packed and whole chunks
 PAUSE_S = 0.3
-VISIBLE_AFTER_S = 2.0  # a mount may not see another client's new file earlier (docs/guide/mount.md)
+VISIBLE_AFTER_S = 2.0  # a mount may not see another client's new file earlier (docs/reference/mount.md)
 
 _not_yet_visible: deque[tuple[float, str]] = deque()
 

@@ -1,6 +1,6 @@
 """Tests of workarounds for pysyncobj defects that involve callbacks, command floods and slow followers.
 
-docs/internals/raft-simulation.md lists all defects and their tests.
+docs/internals/testing.md lists all defects and their tests.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The volumes of one disk: append-only files that pack small replicas (docs/internals/small-files.md).
+"""The volumes of one disk: append-only files that pack small replicas (docs/internals/chunk-format.md).
 
 A record becomes live once its group commit is durable. The in-memory locations are then updated under the lock, which
 is never held during I/O. Files are written or removed only by the thread that is running the group commit, or while

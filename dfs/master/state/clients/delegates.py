@@ -1,4 +1,4 @@
-"""The table of directory delegations (docs/internals/write-back.md).
+"""The table of directory delegations (docs/internals/mount.md).
 
 A *delegate* is a mount that may have unsent changes in its subtrees. Subtrees do not overlap. They are keyed by path,
 because nothing can move a delegated directory. The ID of a mount with an access key is prefixed with the key's ID.

@@ -1,4 +1,4 @@
-"""Handlers for the leader's commands that record metadata backups and pin their chunks (docs/internals/backup.md)."""
+"""Handlers for the leader's commands that record metadata backups and pin their chunks (docs/internals/recovery.md)."""
 
 from __future__ import annotations
 

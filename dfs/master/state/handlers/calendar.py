@@ -3,7 +3,7 @@
 The state clock orders chunk handles, history marks and backups, which are stored outside the state, and it measures all
 durations. It must therefore never decrease. Only what users know as a date follows the calendar time, which is the
 state clock minus an offset: file times, snapshot times, schedules and key expiry. A reset increases the offset, and
-leaders add the offset to their wall clock (docs/internals/time-reset.md).
+leaders add the offset to their wall clock (docs/internals/masters.md).
 """
 
 from __future__ import annotations

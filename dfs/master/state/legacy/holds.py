@@ -1,7 +1,7 @@
 """Holds: the files that background compaction skips because a client of an earlier release may have them open.
 
 Such a client identifies extents by index and chunk handle, so it cannot follow an extent that has moved. It never
-reports that it has closed a file, so a hold ends at a fixed time (docs/internals/compaction.md).
+reports that it has closed a file, so a hold ends at a fixed time (docs/internals/extents.md).
 """
 
 from __future__ import annotations

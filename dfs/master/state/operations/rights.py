@@ -1,6 +1,6 @@
 """What an access key needs for a request: the `rights` property of a declaration.
 
-dfs.master.state.access.authorization enforces it. docs/admin/security.md lists the rules for users.
+dfs.master.state.access.authorization enforces it. docs/reference/access.md lists the rules for users.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""A deterministic simulation of three masters and their chunk servers (docs/internals/cluster-simulation.md)."""
+"""A deterministic simulation of three masters and their chunk servers (docs/internals/testing.md)."""

@@ -1,6 +1,6 @@
 """What an operator does with the metadata: exports, restores, imports, rollbacks and `delete-strays`.
 
-Each step also records the copies that dfs then promises to keep (docs/internals/backup.md), as claims for the oracle.
+Each step also records the copies that dfs then promises to keep (docs/internals/recovery.md), as claims for the oracle.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ class OperatorErrors:
             self._rng.choice([one for one in self._world.hosts.values() if one is not host]).die(with_power=False)
 
     def wipe(self, host: MasterHost) -> None:
-        """Replace a master with an empty one, but only if all are members, as docs/admin/operating.md requires."""
+        """Replace a master with an empty one, but only if all are members, as docs/admin/recovery.md requires."""
         if not all(self._is_member(one) for one in self._world.hosts.values()):
             return
         others = [one.process for one in self._world.hosts.values() if one is not host and one.process is not None]

@@ -1,7 +1,7 @@
 """Mutations that each disable one safety mechanism, to show that the simulation detects its absence.
 
 tests/sim/test_raft_mutations.py lists a detecting seed for each, and `python -m tests.support.sim.raft --mutation NAME`
-searches for one. docs/internals/raft-simulation.md maps the mutations to the defects that they reintroduce.
+searches for one. docs/internals/testing.md maps the mutations to the defects that they reintroduce.
 """
 
 from __future__ import annotations
