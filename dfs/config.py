@@ -212,7 +212,7 @@ def directory_reason(error: OSError) -> str:
     reason = error.strerror or str(error)
     if error.errno == errno.EROFS:
         reason += " (if the disk is not mounted read-only, add the directory to ReadWritePaths in the daemon's unit;"
-        reason += " see 'Use other disks' in `dfs help cluster`)"
+        reason += " see 'Disks under systemd' in `dfs help reference/deployment`)"
     elif error.errno == errno.EACCES:
         reason += " (it must be owned by the user that runs the daemon)"
     return reason

@@ -170,8 +170,9 @@ def _summary(config: ClusterConfig, endpoint: str, origin: str, link: str, *, ha
     yield f"  commands      export DFS_CONFIG={shell_quote(str(config.source))}"
     yield "                then `dfs status`, or `dfs web --link` for a new login link"
     if not has_credentials:
-        yield f"No S3 credentials are set. Restart with {ID_VARIABLE} and {SECRET_VARIABLE}, or create"
-        yield "them with: dfs key create NAME --path / --rights read,list,write --env"
+        yield f"No S3 credentials are set. Restart with {ID_VARIABLE} and"
+        yield f"{SECRET_VARIABLE}, or create them with:"
+        yield "  dfs key create NAME --path / --rights read,list,write --env"
     if min(config.replication, len(config.chunk_servers)) <= 1:
-        yield "Only one copy of the data is kept, so it is lost if this disk fails. Back it up, or add machines"
-        yield "(see `dfs help one-machine`)."
+        yield "Only one copy of the data is kept, so it is lost if this disk fails. Back it up,"
+        yield "or add machines (see `dfs help one-machine`)."

@@ -133,7 +133,7 @@ def _prepare(config: ClusterConfig, *, accepts_copy: bool) -> Machine:
         raise ConfigError(
             f"{copies[0]} is a copy, and this cluster has grown beyond one machine, so the original may have newer "
             "data or still be running. If the original is gone for good, start once with --accept-copy "
-            "(see `dfs help one-machine`)"
+            "(see 'Copies of the directory' in `dfs help reference/deployment`)"
         )
     _check_files(machine, is_restored=bool(copies))
     _prepare_secret(machine)

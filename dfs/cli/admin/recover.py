@@ -54,7 +54,9 @@ def admin_recover(cli: Cli, paths: tuple[Path, ...], name: str | None, as_json: 
         output.lines(_copy_lines(found, newest))
         if wanted is not None:
             again = " ".join([write.program, "admin recover", *(shell_quote(str(path)) for path in paths)])
-            output.lines(map(output.escape_controls, _advice_lines(found, newest, wanted, plan, again, write)))
+            for text in map(output.escape_controls, _advice_lines(found, newest, wanted, plan, again, write)):
+                has_command = text.startswith(" ") or again in text
+                output.line(text if has_command else output.wrap(text))
         elif found.leader is not None and not found.unread:
             output.lines(["", "No copy holds a file, so there is nothing to recover."])
     if wanted is None and (found.leader is None or found.unread):
@@ -140,7 +142,8 @@ def _copy_lines(found: Inventory, newest: Sequence[MetadataCopy]) -> Iterator[st
         if it.copy is None and not it.problem
     ]
     yield from output.table(rows, right=(3,))
-    yield from (output.escape_controls(f"not read: {place}: {reason}") for place, reason in _unread(found).items())
+    for place, reason in _unread(found).items():
+        yield output.wrap(output.escape_controls(f"not read: {place}: {reason}"))
 
 
 def _advice_lines(

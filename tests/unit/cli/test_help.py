@@ -90,7 +90,7 @@ def test_summary_of_a_subcommand_is_a_whole_sentence(name):
 
 def parse(arguments: list[str]) -> str:
     """Parse a command line without running it, and return the name of its command."""
-    context, names = click.Context(cli, obj=Cli()), []
+    context, names = click.Context(cli, obj=Cli(), **cli.context_settings), []  # click caches the help option
     while True:
         name, command, arguments = context.command.resolve_command(context, arguments)
         names.append(name)
