@@ -15,3 +15,13 @@ dfs snapshot create /projects monday
 dfs rm --skip-trash /projects/draft.mov
 store 2M /projects/old.zip
 dfs rm /projects/old.zip
+
+# These figures come from the leader's periodic surveys.
+shows() { dfs "${@:2}" | grep -E "$1"; }
+
+before() {
+    case $1 in
+    'dfs df -h') wait_until shows 'in trash +6' df -h ;;
+    'dfs erasure ls -h') wait_until shows '0%' erasure ls ;;
+    esac
+}
