@@ -107,6 +107,7 @@ class Commit:
         layers.prepare_changes(self._journal)
         self.lock = threading.RLock()
         self.count = 0  # successful commits of all earlier changes
+        self.is_outcome_unknown = False  # an earlier attempt may still be applied
         self.is_first = True  # no commit has started
         self.losses: tuple[DfsError, ...] = ()  # discarded changes and uncertain appends; reported once per handle
         self._backoff = 1
@@ -139,6 +140,7 @@ class Commit:
         self._enter(State.LATE if record.is_late else State.NORMAL)
         self._tail_serial, self._uncertain = record.tail_serial, record.uncertain
         self._is_outdated = self._services.handover.is_outdated
+        self.is_outcome_unknown = True
 
     def resume_stale(self) -> None:
         """Become stale, for a handle that was so under the previous daemon."""
@@ -209,12 +211,15 @@ class Commit:
         is_refused &= not isinstance(error, DeadlineExceeded)
         self._backoff = min(2 * self._backoff, BACKOFF_MAX) if is_refused else 1
         self._is_over_quota = isinstance(error, QuotaExceeded)
+        self.is_outcome_unknown |= (
+            not isinstance(error, DfsError) or error.may_have_happened or self._calls.is_unanswered
+        )
         if self.state is State.NORMAL:
             self._enter(State.FAILED)
         self._node.cached_version, self._layers.dirty_since_s = NO_VERSION, time.monotonic()
 
     def _mark_succeeded(self) -> None:
-        self._backoff, self._is_over_quota = 1, False
+        self._backoff, self._is_over_quota, self.is_outcome_unknown = 1, False, False
         if self.state is State.FAILED or self.state is State.LATE:
             self.history = self.history._replace(is_guarded=False)
             self._enter(State.NORMAL)

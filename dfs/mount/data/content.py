@@ -521,6 +521,7 @@ class Content:
         with commit.lock:
             if any(name in ACCESS_XATTRS and value is not None for name, value in new.xattrs):
                 self.commit()
+            self.confirm_queued()
             try:
                 self.update(send_attributes(self._client, self._nodes, self.node, new), is_own=True)
             except DfsError as error:
@@ -536,8 +537,8 @@ class Content:
         """
         layers = self._layers
         with commit.lock:
-            if layers.new.seen is not None and commit.state is not State.NORMAL:
-                self.commit()  # the failed attempt may still be applied, and would look like another client's change
+            if layers.new.seen is not None and commit.is_outcome_unknown:
+                self.commit()  # if applied later, that attempt would look like another client's change
             is_new = self.is_new
             if is_new and not layers.base.size and not self.is_appended and self.is_current:
                 status, time_us = layers.base, time.time_ns() // 1000
@@ -549,6 +550,17 @@ class Content:
                 if is_queued := is_new or layers.has_changes:
                     layers.queue_access(new, status, time_us)
                 return is_queued
+
+    def confirm_queued(self) -> None:
+        """Settle the order of a queued mode or owner before this mount changes the ctime, which decides it."""
+        layers = self._layers
+        if layers.new.seen is None:
+            return
+        with self._prepare_changes().lock, suppress(*GONE):
+            status = self._fetch_status()
+            with self._lock:
+                if layers.new.seen is not None:
+                    layers.queue_access(NOTHING_NEW, status, status.ctime_us)
 
     def _fetch_status(self) -> FileStatus:
         asked_s, status = time.monotonic(), self._client.lookup(self.node.path)

@@ -447,6 +447,8 @@ class Names:
             return ()
         if new_name in new_parent.children:  # a crash of this machine must not lose both the old and the new content
             self._commit(parent.children.get(name))
+        if (node := parent.children.get(name)) is not None and (content := self._contents.get(node)) is not None:
+            content.confirm_queued()
         source, target = parent.entry_path(name), new_parent.entry_path(new_name)
         overwrite, asked_s = not flags & RENAME_NOREPLACE, time.monotonic()
         try:

@@ -8,11 +8,14 @@ from itertools import count, product
 import pytest
 
 from dfs import errors
+from dfs.client.rpc.masters import Masters
 from dfs.feature_level import LEVEL_WRITE_BACK
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
+from dfs.net import messages as m
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.commands import cluster_at_level
+from tests.support.mount.daemon import Killed, begin, copy
 from tests.support.mount.machine import Machine
 from tests.support.mount.requests import setattr_
 
@@ -50,15 +53,18 @@ def change_here(machine, node, field, value):
     machine.ask(setattr_(FLAGS[field], **{field: value}), node)
 
 
-def change_remotely(client, path, field, value):
-    """Make a change whose time differs from those before and after it, although the masters count milliseconds."""
-
+def wait_for_next_millisecond(client):
     def is_later():
         client.utime("/")
         return client.stat("/").ctime_us > before_us
 
     before_us = time.time_ns() // 1000
     wait_until(is_later, 30, "the clock of the masters advances")
+
+
+def change_remotely(client, path, field, value):
+    """Make a change whose time differs from those before and after it, although the masters count milliseconds."""
+    wait_for_next_millisecond(client)
     if field == "mode":
         client.chmod(path, value)
     else:
@@ -121,7 +127,7 @@ def test_set_id_bits_follow_the_same_clients_chown(counted, other, start):
 def test_a_commit_of_unknown_outcome_is_not_taken_for_another_clients_change(counted, other, monkeypatch):
     def delayed(*arguments, **options):
         late.append(lambda: send(*arguments, **options))
-        raise errors.DeadlineExceeded("no reply")
+        raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
 
     path, node, handle = written(counted, "appended")
     change_here(counted, node, "mode", 0o666)
@@ -134,6 +140,59 @@ def test_a_commit_of_unknown_outcome_is_not_taken_for_another_clients_change(cou
     late[-1]()
     counted.close(handle)
     assert stat.S_IMODE(other.stat(path).mode) == 0o600
+
+
+def test_a_successor_does_not_take_an_inherited_commit_for_another_clients_change(cluster, monkeypatch):
+    def die_before_sending(masters, message, *arguments, **options):
+        if isinstance(message, m.CommitFile) and not first.left:
+            first.left = copy(first.handover.records)
+            raise Killed
+        return call(masters, message, *arguments, **options)
+
+    call = Masters.call_reporting_resends
+    monkeypatch.setattr(Masters, "call_reporting_resends", die_before_sending)
+    first = begin(cluster)
+    node, handle = first.create("inherited")
+    first.write(handle, b"data")
+    change_here(first, node, "mode", 0o666)
+    with pytest.raises(Killed):
+        first.ask(k.Flush(handle))
+    second = first.successor()
+    change_here(second, node, "mode", 0o600)
+    second.ask(k.Flush(handle))
+    assert stat.S_IMODE(second.client.lookup("/inherited").mode) == 0o600
+    second.end()
+
+
+@pytest.mark.parametrize("start", STARTS)
+@pytest.mark.parametrize("then", ["rename", "setxattr"])
+def test_a_later_ctime_from_this_mount_does_not_make_an_earlier_remote_mode_win(counted, other, start, then):
+    path, node, handle = written(counted, start)
+    change_remotely(other, path, "mode", 0o666)
+    change_here(counted, node, "mode", 0o600)
+    wait_for_next_millisecond(other)
+    if then == "rename":
+        counted.ask(k.Rename(path[1:], k.ROOT, f"{path[1:]}-renamed", 0))
+        path += "-renamed"
+    else:
+        counted.ask(k.SetXattr("user.a", b"b", 0), node)
+    counted.close(handle)
+    assert stat.S_IMODE(other.stat(path).mode) == 0o600
+
+
+def test_mode_and_owner_can_be_changed_while_the_commit_is_refused(counted, other, monkeypatch):
+    def refuse(*_arguments):
+        raise errors.QuotaExceeded("the quota is full")
+
+    path, node, handle = written(counted, "new")
+    with monkeypatch.context() as patch:
+        patch.setattr(counted.client.committer, "apply", refuse)
+        for field, value in OWN.items():
+            change_here(counted, node, field, value)
+            with pytest.raises(errors.QuotaExceeded):
+                counted.ask(k.Fsync(handle))
+    counted.close(handle)
+    assert access_of(other.stat(path)) == OWN
 
 
 def test_masters_apply_a_queued_mode_as_earlier_releases_do_until_the_upgrade_is_finished(tmp_path):
