@@ -65,7 +65,9 @@ def release(tree: Path, launcher: Sequence[str] = ()) -> tuple[str, ...]:
 
 
 @contextlib.contextmanager
-def running(cluster_ini: Path, launchers: Mapping[str, Sequence[str]] | None = None) -> Iterator[LocalCluster]:
+def running(
+    cluster_ini: Path, launchers: Mapping[str, Sequence[str]] | None = None, *, must_be_healthy: bool = True
+) -> Iterator[LocalCluster]:
     """Start all daemons of a cluster.ini and kill them on exit. Print their logs after a failure.
 
     The caller may modify `launchers` to change how a node is started the next time.
@@ -74,7 +76,10 @@ def running(cluster_ini: Path, launchers: Mapping[str, Sequence[str]] | None = N
     config = load_config(cluster_ini)
     local = LocalCluster(config, launchers)
     try:
-        local.up()
+        if must_be_healthy:
+            local.up()
+        else:
+            local.start_all(local.names)
         yield local
     except BaseException:
         for name in local.names:

@@ -41,7 +41,7 @@ class Server:
     """One mount daemon. `left` is a file with the handover state of its predecessor."""
 
     def __init__(self, config: ClusterConfig, path: str, left: Path | None = None) -> None:
-        memory = make_memory()
+        self.memory = memory = make_memory()
         if left is not None:
             os.pwrite(memory, left.read_bytes(), 0)
         self.handover = HandoverState(memory)

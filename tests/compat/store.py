@@ -1,10 +1,10 @@
-"""Archive the current on-disk formats: `python tests/compat/store.py v4` writes tests/data/compat/stored-v4.tar.xz.
+"""Archive the current on-disk formats: `python tests/compat/store.py v5` writes tests/data/compat/stored-v5.tar.xz.
 
 Run it manually for each release that changes an on-disk format, with that release's code. It fills a small cluster with
-a sample of every feature and saves two states. In `killed`, all processes were killed with SIGKILL while idle, the
-journal holds the whole history and tails are open. `clean` has a checkpoint, some later journal entries and a clean
-shutdown. The archive also holds an export and the user-visible contents of both states. test_stored_data.py opens every
-archive.
+a sample of every feature and saves two states. In `killed`, all processes were killed with SIGKILL while idle, and
+tails are open. `clean` has further changes and a clean shutdown. The archive also holds an export and the user-visible
+contents of both states. Each export writes a checkpoint, so only the second cluster, that of fifth_release.py, replays
+its whole journal. test_stored_data.py opens every archive.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from typing import Any
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
+from tests.compat import fifth_release
 from tests.compat.clusters import give_free_ports, running
 from tests.compat.commands import ROOT, Commands
 from tests.compat.fourth_release import delegated, level4_state, store_groups_and_reset_time, store_level4_features
@@ -97,6 +98,7 @@ def store(archive: Path) -> None:
         give_free_ports(cluster_ini, HOST)
         head = subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False)
         expected: dict[str, object] = {"commit": head.stdout.strip()}
+        expected |= store_level5_cluster(place / "level5", kept)
         with Commands(cluster_ini) as dfs:
             source = Source(place / "source")
             with running(cluster_ini):
@@ -116,6 +118,23 @@ def store(archive: Path) -> None:
             keep(place, kept / "clean")
         (kept / "expected.json").write_text(json.dumps(expected, indent=1, sort_keys=True))
         pack(kept, archive)
+
+
+def store_level5_cluster(place: Path, kept: Path) -> dict[str, Any]:
+    """Save both states of the cluster of fifth_release.py in `kept`, and return their expected contents."""
+    place.mkdir()
+    cluster_ini, (journal, checkpoint) = place / "cluster.ini", fifth_release.STATES
+    cluster_ini.write_text(fifth_release.CONFIG)
+    give_free_ports(cluster_ini, HOST)
+    with Commands(cluster_ini) as dfs:
+        fifth_release.store_level5_features(dfs)
+        keep(place, kept / journal)
+        with fifth_release.started(cluster_ini) as (daemons, _):
+            tables = fifth_release.level5_tables(dfs)
+            dfs.do("admin", "export", kept / fifth_release.EXPORT)
+            daemons.down()
+        keep(place, kept / checkpoint)
+    return {journal: tables, checkpoint: tables}
 
 
 def cluster_text() -> str:

@@ -23,6 +23,7 @@ def test_archive_is_created_and_never_overwritten(tmp_path: Path) -> None:
         assert output is not None
         seen = json.load(output)
     assert {"./exported.jsonl", "./killed/cluster.ini", "./clean/cluster.ini"} <= names
+    assert {"./level5-journal/data/unsent/state", "./level5-checkpoint/data/settings.json"} <= names
     assert seen["killed"]["counts"]["snapshot_count"] == 10
     assert (len(seen["killed"]["quotas"]), len(seen["killed"]["trash"])) == (2, 9)
     assert seen["killed"]["servers"]["c5"] == "drained"

@@ -1,7 +1,7 @@
 """Data stored by earlier releases opens intact and can be modified.
 
-Each tests/data/compat/stored-*.tar.xz holds two clusters as a release left them on disk: one killed, with all changes
-in the journal and open tails, and one shut down cleanly after a checkpoint. When a format changes,
+Each tests/data/compat/stored-*.tar.xz holds two clusters as a release left them on disk: one killed, with open tails,
+and one shut down cleanly. From format 5 on, it also holds the cluster of fifth_release.py. When a format changes,
 tests/compat/store.py creates the next archive. Old archives are never removed.
 """
 
@@ -17,6 +17,7 @@ import pytest
 
 from dfs.config import load_config
 from dfs.master.admin.export import export_lines, load_export, read_export
+from tests.compat import fifth_release
 from tests.compat.clusters import adopt_as_original, give_free_ports, running
 from tests.compat.commands import ROOT, Commands
 from tests.compat.fourth_release import TABLES, check_mirror_and_removed_quota, check_parity_is_decoded, level4_state
@@ -75,6 +76,27 @@ def test_archived_backup_restores_the_masters(archive: Path, tmp_path: Path) -> 
     later = [path for path in expected["files"] if path.startswith("/clean/")]
     with Commands(cluster_ini) as dfs:
         assert restored_file_count(dfs, cluster_ini) == expected["counts"]["file_count"] - len(later)
+
+
+@pytest.mark.guarantee("Stored data stays readable")
+@pytest.mark.parametrize("state", fifth_release.STATES)
+@pytest.mark.parametrize("archive", ARCHIVES[4:], ids=lambda archive: archive.name.partition(".")[0])
+def test_archived_cluster_keeps_the_level_5_features(archive: Path, state: str, tmp_path: Path) -> None:
+    cluster_ini, expected = unpack(archive, state, tmp_path)
+    with Commands(cluster_ini) as dfs, fifth_release.started(cluster_ini) as (_, client):
+        assert not differences(expected, fifth_release.level5_tables(dfs))
+        fifth_release.check_level5_features(dfs, client)
+
+
+@pytest.mark.parametrize("archive", ARCHIVES[4:], ids=lambda archive: archive.name.partition(".")[0])
+def test_archive_contains_the_level_5_records(archive: Path, tmp_path: Path) -> None:
+    cluster_ini, _ = unpack(archive, fifth_release.STATES[0], tmp_path)
+    fifth_release.check_journal_has_level5_commands(cluster_ini)
+    fifth_release.check_unsent_state_has_level5_fields(cluster_ini)
+    lines = export_in(archive, fifth_release.EXPORT)
+    assert {record["type"] for record in records(lines)} >= set(fifth_release.TABLES)
+    again = [*export_lines(read_export(lines, archive.name).dump(), cluster="fixture5", log_index=1)]
+    assert not differences(records(lines), records(again))
 
 
 @pytest.fixture(scope="module")
@@ -152,9 +174,9 @@ def test_archived_export_keeps_the_level_4_tables(archive: Path) -> None:
     assert len(list(load_export(lines, archive.name).parts.chunks.groups)) == 3
 
 
-def export_in(archive: Path) -> list[bytes]:
+def export_in(archive: Path, name: str = "exported.jsonl") -> list[bytes]:
     with tarfile.open(archive) as tar:
-        exported = tar.extractfile("./exported.jsonl")
+        exported = tar.extractfile(f"./{name}")
         assert exported is not None
         return exported.read().splitlines(keepends=True)
 
