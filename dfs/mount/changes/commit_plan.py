@@ -47,6 +47,8 @@ def rules_for(changes: DirtyRanges, *, may_keep: bool) -> Rules:
     """Choose the rules of a commit. Without kept extents a gap costs a call, so filling it is always cheaper."""
     if changes.written == changes.size:  # no gaps
         return Rules(GAP_SIZE_MAX, may_keep)
+    if may_keep and changes.kept and not changes.written:  # to a delayed truncation, stored zeros look like an append
+        return Rules(0, may_keep)
     gaps = (part.length for part in changes.parts(0, changes.size) if part.data is None)
     filled_size = sum(length for length in gaps if length <= GAP_SIZE_MAX)
     is_wasteful = may_keep and filled_size > max(FILLED_SIZE_MAX, changes.written)

@@ -26,12 +26,6 @@ FLAGS = {"mode": k.SET_MODE, "uid": k.SET_UID, "gid": k.SET_GID}
 STARTS = ["new", "overwritten", "emptied", "appended"]
 
 
-@pytest.fixture
-def other(cluster):
-    with cluster.client() as client:
-        yield client
-
-
 def written(machine, start):
     """Return the path, the node and a handle of a file whose content is b"data", which is not committed."""
     name = next(_names)
@@ -220,3 +214,12 @@ def test_truncation_and_punching_remove_what_another_client_has_added(counted, o
     assert data.startswith(b"da")
     assert not any(data[6:])
     assert how == "punch" or len(data) == 6
+
+
+@pytest.mark.parametrize("start", ["new", "overwritten", "emptied"])
+@pytest.mark.parametrize("size", [12, 100_000])
+def test_another_mounts_extension_is_not_taken_for_an_append(here, there, other, start, size):
+    path, _, handle = written(here, start)
+    there.ask(setattr_(k.SET_SIZE, size=size), there.look(path[1:]))
+    here.close(handle)
+    assert other.read_file(path)[1] == b"data".ljust(size, b"\0")
