@@ -337,9 +337,9 @@ def test_quota_above_the_directory_shows_only_the_room_left(world: World) -> Non
     assert not any(character.isdigit() for character in failure.text + refused.text)
     world.admin.do(m.SetQuota, "/teams", stored_size=0)
     world.admin.do(m.SetQuota, ROOT, stored_size=5)
-    assert "is 5 bytes" in user.send(m.CommitFile, f"{ROOT}/b", *content(), 1).text
+    assert "is 5 B " in user.send(m.CommitFile, f"{ROOT}/b", *content(), 1).text
     files = PackedFile(f"{ROOT}/c", EXTENTS), PackedFile(f"{ROOT}/d", EXTENTS)
-    assert "is 5 bytes" in user.do(m.CommitMany, content()[0], files, 1).failures[-1].text
+    assert "is 5 B " in user.do(m.CommitMany, content()[0], files, 1).failures[-1].text
 
 
 @pytest.mark.parametrize(
