@@ -12,6 +12,7 @@ import re
 import sys
 import time
 import unicodedata
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, TextIO
 
@@ -35,15 +36,20 @@ COLOURS: Final = {"directory": "1;34", "good": "32", "doubtful": "33", "bad": "1
 LINE_WIDTH: Final = 80  # if the terminal does not report its width
 _GAP: Final = "  "  # between columns
 _ROW_INDENT: Final = 4  # of the lines that continue a table row
+_PROGRAM: Final = "(?:chmod|chown|cp|dfs|install|modprobe|pip|sed|sudo|systemctl|ulimit)"  # that messages suggest
+_SHELL_QUOTED: Final = r"""\$'(?:\\.|[^'\\])*'|'[^']*'|"[^"]*\""""
 # Spaces, and the text up to the next possible line break. Compiled on first use, because most commands wrap nothing.
-_WORD: Final = r"""(?x) (\ *) ((?:
-    `[^`]*`                                                     # a command
-    | (?<=:\ ) (?:dfs|install|pip|sed|sudo|systemctl) \ [^;]*   # a command after a colon
-    | (?:(?<=run:\ )|(?<=root:\ )|(?<=with:\ )) [^;]+           # any command after "run:", "as root:" or "with:"
-    | (?<!\w) (?:'[^']*'|"[^"]*") (?!\w)                        # a quoted name
-    | \d \ (?:[KMGTP]iB|B|ms|s) \b                              # a number and its unit
+_WORD: Final = rf"""(?x) (\ *) ((?:
+    `[^`]*`                                                                 # a command
+    | (?<=:\ ) {_PROGRAM} \ (?:{_SHELL_QUOTED}|[^;])*                       # a command after a colon
+    | (?<=\() {_PROGRAM} \ (?:{_SHELL_QUOTED}|[^)])*                        # a command in parentheses
+    | (?:(?<=run:\ )|(?<=root:\ )|(?<=with:\ )) (?:{_SHELL_QUOTED}|[^;])+   # any command after these words
+    | (?<!\w) (?:'[^']*'|"[^"]*") (?!\w)                                    # a quoted name
+    | \d \ (?:[KMGTP]iB|B|ms|s) \b                                          # a number and its unit
     | [^ ]
 )+)"""
+# The latest results of `display` that contain spaces. The text of a message does not show where an unquoted name ends.
+_spaced_names: Final[deque[str]] = deque(maxlen=64)
 
 
 count_text = formatting.count_text  # re-exported, so that commands find all formatters here
@@ -69,8 +75,12 @@ def display(name: str) -> str:
     """Escape a name for display: control characters become `\\n`, `\\x1b` or `\\u202e`; backslashes are doubled.
 
     A byte that is not UTF-8 becomes `\\351` on a terminal. In a pipe it is kept, and `line` writes the original byte.
+    `wrap` keeps the result on one line.
     """
-    return _UNSAFE_NAME.sub(_escape_for_stdout, name)
+    shown = _UNSAFE_NAME.sub(_escape_for_stdout, name)
+    if " " in shown:
+        _spaced_names.append(shown)
+    return shown
 
 
 def _escape_for_stdout(match: re.Match[str]) -> str:
@@ -148,7 +158,7 @@ def terminal_width(stream: TextIO) -> int | None:
 
 
 def wrap(text: str, indent: int | None = None, stream: TextIO | None = None) -> str:
-    """Word-wrap `text` if `stream` (default: stdout) is a terminal. Commands and quoted names are never split.
+    """Word-wrap `text` if `stream` (default: stdout) is a terminal. Commands and names are never split.
 
     Continuation lines are indented by `indent`, or else by two more than the line that they continue.
     """
@@ -164,13 +174,22 @@ def _wrap_line(text: str, indent: int | None, limit: int) -> Iterator[str]:
         return
     indent = len(text) - len(text.lstrip(" ")) + 2 if indent is None else indent
     current = ""
-    for spaces, word in re.findall(_WORD, text):
+    for spaces, word in _words(text):
         if current and width(current + spaces + word) > limit:
             yield current
             current = _indented(word, indent, limit)
         else:
             current += spaces + word
     yield current
+
+
+def _words(text: str) -> Iterator[tuple[str, str]]:
+    """Yield the parts of `text` that must not be split, each with its preceding spaces."""
+    masked = text
+    for name in sorted(_spaced_names, key=len, reverse=True):
+        masked = masked.replace(name, "_" * len(name))
+    for match in re.finditer(_WORD, masked):
+        yield match[1], text[match.start(2) : match.end(2)]
 
 
 def _indented(text: str, indent: int, limit: int) -> str:

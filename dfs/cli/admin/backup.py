@@ -71,4 +71,4 @@ def _take_backup(cli: Cli, *, as_json: bool) -> None:
         output.print_json(backup_json(status))
     elif status.newest is not None:
         size = output.size_text(status.newest.size)
-        output.message(f"stored backup {status.newest.id} ({size}) on {output.display(', '.join(status.servers))}")
+        output.message(f"stored backup {status.newest.id} ({size}) on {', '.join(map(output.display, status.servers))}")

@@ -324,7 +324,7 @@ def _upgrade_lines(before: FinishUpgradeReply, reply: FinishUpgradeReply, *, is_
     elif _is_finished(reply):
         yield "the upgrade is finished"
     elif reply.level >= reply.newest:
-        names = output.display(", ".join(reply.missing))
+        names = ", ".join(map(output.display, reply.missing))
         yield f"the upgrade is not finished yet: feature level {reply.level} is not confirmed on disk by {names}"
         yield (
             "start any stopped node with the new version (an older version would wait for the others"

@@ -57,7 +57,7 @@ def drain_disk(cli: Cli, name: str, path: str, is_plan: bool, is_cancel: bool, m
     elif disk.state == "drained":
         output.message(f"{where} is drained: {disk.reason}")
     elif is_plan and disk.is_leaving:
-        output.message(f"{where} is draining: {output.display(disk.reason)}")
+        output.message(f"{where} is draining: {output.escape_controls(disk.reason)}")
     elif is_plan:
         output.message(f"{where}: {_work_text(reply)}; nothing was changed")
     else:

@@ -94,3 +94,29 @@ def test_generated_tables_keep_every_cell_and_fit_unless_one_cell_is_too_wide(la
 def test_any_command_that_a_message_tells_the_user_to_run_stays_whole(lead):
     with terminal(20):
         assert "chown -R dfs:dfs /srv/dfs" in output.wrap(f"to repair it, {lead}: chown -R dfs:dfs /srv/dfs")
+
+
+@pytest.mark.parametrize(
+    ("template", "command"),
+    [
+        ("run this in a writable directory: {}", "cp /usr/share/cluster.ini cluster.ini && dfs up"),
+        ("run: {};", "dfs login '/a; b c/key' --debug"),
+        ("switch back: {};", r"dfs login $'/a\'; b\n c' --debug"),
+        ("drain it ({}),", "dfs admin decommission 'c) 1' --wait"),
+        ("allow it ({}),", "chmod 666 /dev/fuse"),
+        ("load it ({}),", "modprobe fuse"),
+        ("start it ({}),", "systemctl start dfs-master@NAME"),
+    ],
+)
+def test_a_command_without_backticks_stays_whole(template, command):
+    with terminal(5):
+        lines = output.wrap(f"{template.format(command)}; try again").splitlines()
+    assert command in lines[-3]
+
+
+@pytest.mark.parametrize("name", ["/my old  files/a b", "before the move", "/ends in a space ", "/it's a\\b; c"])
+def test_an_unquoted_name_keeps_its_spaces(name):
+    for columns in range(5, 60):
+        with terminal(columns):
+            shown = output.display(name)
+            assert output.wrap(f"restored {shown} from the snapshot of {shown}").count(shown) == 2
