@@ -10,13 +10,14 @@ import contextlib
 import fcntl
 import os
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from dfs.clock import Deadline
-from dfs.config import ClusterConfig, MasterConfig, bind_addresses
+from dfs.config import ClusterConfig, MasterConfig, bind_addresses, split_address
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
 from dfs.formatting import shell_quote
 from dfs.local.health import masters_with_leader, wait_until_healthy, wait_until_joined
@@ -32,11 +33,13 @@ UP_WAIT_S = 60.0  # how long `up` waits for the cluster to become healthy
 STOP_GRACE_S = 10.0  # between SIGTERM and SIGKILL
 ADDRESS_WAIT_S = 3.0  # a killed process is reported dead before its last thread has released the port
 _ADDRESS_POLL_S = 0.05
+CONNECT_WAIT_S = 3.0
 KILL_WAIT_S = 10.0  # how long to wait for a process to exit after SIGKILL
 LOG_TAIL_LINES = 12  # log lines quoted in the error when a daemon exited without logging a reason
 REASON_TAIL_LINES = 250  # log lines searched for the exit reason, which a traceback may follow
 RELATED_EXITS_WAIT_S = 0.5  # a startup failure often affects other daemons a moment later; wait to report them together
 _LOG_TAIL_SIZE_MAX = 16 * 1024  # bytes
+_STUCK_HINT = "a disk may be hanging or frozen"
 _FATAL_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGINT})
 
 
@@ -75,6 +78,14 @@ class LocalCluster:
         running = self.pids()
         return [name for name in self.names if name not in running and self.pid_path(name).exists()]
 
+    def is_listening(self, name: str) -> bool:
+        """Return whether a process accepts connections at a node's address, even one that hangs or has no pid file."""
+        try:
+            socket.create_connection(split_address(self.config.nodes[name].address), CONNECT_WAIT_S).close()
+        except OSError:
+            return False
+        return True
+
     def up(self, wait_s: float = UP_WAIT_S, report: Callable[[str], None] = lambda _: None) -> list[str]:
         """Start the nodes that are not running, wait until the cluster is healthy, and return the started names.
 
@@ -95,9 +106,17 @@ class LocalCluster:
             self._make_secret(running)
             started = [name for name in self.names if name in names and name not in running]
             self._check_addresses([name for name in started if name not in self._launchers])
+            stuck = [name for name in started if not self._has_exited(name)]  # `down` still needs their pid files
             for name in started:
-                self._start(name)
+                if name not in stuck:
+                    self._start(name)
+        if stuck:
+            raise DfsError(f"cannot start {', '.join(stuck)}: the previous process has not exited; {_STUCK_HINT}")
         return started
+
+    def _has_exited(self, name: str) -> bool:
+        identity = ProcessIdentity.load(self.pid_path(name))
+        return identity is None or identity.wait_exited(KILL_WAIT_S)
 
     def obstacle(self) -> str:
         """Return why `up` would fail to bind an address (in use or unavailable), or an empty string."""
@@ -294,15 +313,18 @@ class LocalCluster:
         }
         stopped = [name for name, identity in identities.items() if identity.send(signal.SIGTERM)]
         deadline = Deadline.after(grace_s)
-        for name, identity in identities.items():
+        for identity in identities.values():
             if not identity.wait_exited(deadline.remaining_s()):
                 identity.send(signal.SIGCONT)  # a paused process does not handle SIGTERM
                 identity.send(signal.SIGKILL)
-                if not identity.wait_exited(KILL_WAIT_S):
-                    raise Overloaded(
-                        f"{name} (pid {identity.pid}) did not exit after SIGKILL; it may be blocked on a disk"
-                    )
-            self.pid_path(name).unlink(missing_ok=True)
+        deadline, stuck = Deadline.after(KILL_WAIT_S), []
+        for name, identity in identities.items():
+            if identity.wait_exited(deadline.remaining_s()):
+                self.pid_path(name).unlink(missing_ok=True)
+            else:
+                stuck.append(f"{name} (pid {identity.pid})")
+        if stuck:
+            raise Overloaded(f"{', '.join(stuck)} did not exit after SIGKILL; {_STUCK_HINT}")
         return stopped
 
 

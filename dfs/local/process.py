@@ -93,10 +93,9 @@ class ProcessIdentity:
     @property
     def is_running(self) -> bool:
         """Whether the process is still running. Reaps it if it is a child that has exited."""
-        found = _state_and_start(self.pid)
-        if found is None or found[1] != self.start_ticks or self.boot_id != _boot_id():
+        if (state := self._state()) is None:
             return False
-        if found[0] in _DEAD_STATES:
+        if state in _DEAD_STATES:
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(self.pid, os.WNOHANG)
             return False
@@ -121,21 +120,27 @@ class ProcessIdentity:
         return True
 
     def wait_exited(self, timeout_s: float) -> bool:
-        """Wait up to `timeout_s` for the process to exit, and return whether it did."""
-        until = time.monotonic() + timeout_s
+        """Wait up to `timeout_s` for all threads of the process to exit, and return whether they did.
+
+        `is_running` describes only the main thread, which SIGKILL ends even if others are blocked on a disk.
+        """
         try:
             pidfd = pidfd_open(self.pid)
         except ProcessLookupError:
             return True
         try:
-            while self.is_running:
-                left = until - time.monotonic()
-                if left <= 0:
-                    return False
-                select.select([pidfd], [], [], left)
+            poll = select.poll()
+            poll.register(pidfd, select.POLLIN)
+            if self._state() is not None and not poll.poll(max(0.0, timeout_s) * 1000):
+                return False
         finally:
             os.close(pidfd)
-        return True
+        return not self.is_running  # reaps a child
+
+    def _state(self) -> str | None:
+        """Return the state letter of the main thread, or None if the process no longer exists."""
+        found = _state_and_start(self.pid)
+        return found[0] if found and found[1] == self.start_ticks and self.boot_id == _boot_id() else None
 
 
 def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> ProcessIdentity:

@@ -10,7 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from dfs.config import DEFAULT_CONFIG, parse_config
+from dfs.errors import DfsError, Overloaded
 from dfs.local import process
+from dfs.local.cluster import LocalCluster
 from dfs.local.process import ProcessIdentity, spawn
 from dfs.log import FILE_VARIABLE
 from dfs.testing.cluster import wait_until
@@ -63,3 +66,27 @@ def test_unrelated_pid_in_a_pid_file_is_ignored(daemon: ProcessIdentity, tmp_pat
     unrelated = ProcessIdentity.load(tmp_path / "c1.pid")
     assert unrelated is not None
     assert not unrelated.is_running
+
+
+def test_down_fails_while_a_thread_outlives_the_main_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thread that is blocked on a frozen disk leaves a killed process in this state."""
+    monkeypatch.setattr("dfs.local.cluster.KILL_WAIT_S", 0.1)
+    local = LocalCluster(parse_config(DEFAULT_CONFIG.read_text("utf-8"), tmp_path / "cluster.ini"))
+    local.config.run_dir.mkdir(parents=True)
+    code = "import ctypes, threading; threading.Timer(60, print).start(); ctypes.CDLL(None).pthread_exit(0)"
+    stuck = spawn([sys.executable, "-c", code], {}, local.log_path("c1"))
+    try:
+        stuck.save(local.pid_path("c1"))
+        ProcessIdentity(stuck.pid, 0, "an earlier boot").save(local.pid_path("m1"))
+        wait_until(lambda: not stuck.is_running, TIMEOUT_S, "the main thread has exited")
+        for names in (["c1"], []):
+            with pytest.raises(Overloaded, match=r"c1 .* did not exit"):
+                local.down(0, names)
+        assert not local.pid_path("m1").exists(), "the other nodes are still stopped"
+        monkeypatch.setattr(local, "_check_addresses", lambda _: None)
+        monkeypatch.setattr(local, "_start", lambda _: pytest.fail("this would replace the pid file"))
+        with pytest.raises(DfsError, match="cannot start c1"):
+            local.start_all(["c1"])
+    finally:
+        os.kill(stuck.pid, signal.SIGKILL)
+    assert stuck.wait_exited(TIMEOUT_S)
