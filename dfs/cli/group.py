@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 SIMILARITY_MIN: Final = 0.6  # minimum similarity (1.0 = identical) for suggesting a command
+SECTIONS_KEY: Final = "dfs.sections"  # in `Context.meta`: replaces the sections of the command list
 NO_ALIASES: Final[Mapping[str, str]] = {}
 _COUNT: Final = re.compile(r"-\d+")
 _COUNTS: Final = (["-n"], ["--lines"], ["-c"], ["--bytes"])  # a `-5` after one of these is its value
@@ -280,11 +281,14 @@ class MainGroup(click.Group):
 
         return OVERVIEW if sys.stdout.isatty() else super().get_help(ctx)
 
-    def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by section from the registry, without importing them."""
-        for title in dict.fromkeys(entry.section for entry in COMMANDS.values()):
+        sections: dict[str, list[str]] = {}
+        for name, entry in COMMANDS.items():
+            sections.setdefault(entry.section, []).append(name)
+        for title, names in ctx.meta.get(SECTIONS_KEY, sections).items():
             with formatter.section(title):
-                formatter.write_dl([(name, entry.help) for name, entry in COMMANDS.items() if entry.section == title])
+                formatter.write_dl([(name, COMMANDS[name].help) for name in names])
         with formatter.section("Exit codes"):
             formatter.write_dl([(str(code), text) for code, text in exit_codes.EXIT_CODES])
 

@@ -14,14 +14,13 @@ from click.shell_completion import BashComplete, CompletionItem, ShellComplete, 
 
 from dfs import __version__
 from dfs.cli import output
-from dfs.cli.group import SIMILARITY_MIN, UsageErrorWithHint, command, is_command, suggestion
-from dfs.cli.manual.topics import LISTINGS, TASK_PARTS, Topic, all_topics, anchor, find_topic
-from dfs.cli.registry import ADVICE, COMMANDS
+from dfs.cli.group import SECTIONS_KEY, SIMILARITY_MIN, UsageErrorWithHint, command, is_command, suggestion
+from dfs.cli.manual.topics import LISTINGS, TASK_PARTS, Topic, all_topics, anchor, find_tasks, find_topic
+from dfs.cli.registry import ADVICE, COMMANDS, GROUPS
 
 COMPLETE_VARIABLE: Final = "_DFS_COMPLETE"
 PIPE_WIDTH: Final = 80
 WIDTH_MAX: Final = 100  # longer lines of prose are hard to read
-SUGGESTED_SECTIONS_MAX: Final = 5  # a word in more headings is too general to suggest them
 
 _MIRROR_ALIAS: Final = """\
 `dfs mirror` itself is an alias of `dfs sync`, which copies a directory between
@@ -93,21 +92,34 @@ def _complete(ctx: click.Context, _parameter: click.Parameter, incomplete: str) 
 
 
 @command("help")
-@click.argument("names", nargs=-1, metavar="[COMMAND... | TOPIC [SECTION]]", shell_complete=_complete)
+@click.argument("names", nargs=-1, metavar="[COMMAND... | TOPIC [SECTION] | TASK]", shell_complete=_complete)
 @click.option("--all", "lists_all", is_flag=True, help="List all commands, global options, exit codes and guides.")
 @click.pass_context
 def help_command(ctx: click.Context, names: tuple[str, ...], lists_all: bool) -> None:
-    """Show the help of COMMAND, or the page of the manual about TOPIC.
+    """Show the help of COMMAND, the page of the manual about TOPIC, or the section about TASK.
 
-    Without arguments, list the everyday commands on a terminal, and all commands in a pipe. SECTION is one or more
-    words of a heading. On a terminal, a long page is shown with $PAGER (default: less).
+    Without arguments, list the everyday commands on a terminal, and all commands in a pipe. SECTION and TASK are one or
+    more words of a heading. TASK is looked up in all guides, and several matches are listed. On a terminal, a
+    long page is shown with $PAGER (default: less).
     """
     root = ctx.find_root()
     if lists_all and not names:
+        root.meta[SECTIONS_KEY] = GROUPS
         formatter = root.make_formatter()
         root.command.format_help(root, formatter)
         _page(f"{formatter.getvalue()}\n{_listing(root, LISTINGS['topics'])}")
-    elif names == ("mirror",):
+        return
+    try:
+        _show_by_name(root, names)
+    except click.UsageError:  # a task may begin with the name of a command or topic, as in "mount at boot"
+        if not (text := _task_text(names)):
+            raise
+        _page(text)
+
+
+def _show_by_name(root: click.Context, names: tuple[str, ...]) -> None:
+    """Show a command's help, a listing or a topic; raise `UsageError` if there is none."""
+    if names == ("mirror",):
         click.echo(f"{_command_help(root, ('snapshot', 'pull'))}\n\n{_MIRROR_ALIAS}")
     elif not names or is_command(names[0].removeprefix("-")):
         click.echo(_command_help(root, names))
@@ -132,7 +144,7 @@ def _command_help(about: click.Context, names: Sequence[str]) -> str:
 def _listing(ctx: click.Context, parts: Sequence[str]) -> str:
     """Return the names and titles of the topics in `parts`."""
     formatter, topics = ctx.make_formatter(), all_topics().values()
-    formatter.write_text("Read a topic with `dfs help TOPIC`.")
+    formatter.write_text("Read a topic with `dfs help TOPIC`, or one task: `dfs help replace a disk`.")
     for part in parts:
         with formatter.section(part):
             formatter.write_dl([(topic.name, topic.title()) for topic in topics if topic.part == part])
@@ -141,27 +153,40 @@ def _listing(ctx: click.Context, parts: Sequence[str]) -> str:
 
 
 def _topic_text(topic: Topic, words: Sequence[str]) -> str:
-    """Return the rendered page, or only the sections that `words` select."""
+    """Return the sections that `words` select, or else the page. A task page begins with its headings."""
+    if words:
+        if not (sections := topic.search(words)):
+            raise UsageErrorWithHint(f"{topic.name} has no section {' '.join(words)!r}; see `dfs help {topic.name}`")
+        return _rendered("\n".join(section.text for section in sections), topic)
+    page = _rendered(topic.text(), topic)
+    if topic.part not in TASK_PARTS:
+        return page
+    headings = "".join(f"  {section.heading}\n" for section in topic.sections() if section.text.startswith("## "))
+    return f"Sections (`dfs help {topic.name} WORDS` shows those that match):\n{headings}\n{page}"
+
+
+def _task_text(words: Sequence[str]) -> str:
+    """Return the only section that `words` select, a list of several, or an empty string."""
+    found = find_tasks(words)
+    if len(found) > 1:
+        commands = (f"  dfs help {topic.name} {anchor(section.heading)}" for topic, section in found)
+        return "\n".join(["Several sections match:", *commands])
+    if not found:
+        return ""
+    topic, section = found[0]
+    return f"{_rendered(section.text, topic)}\n\nSee also: `dfs help {topic.name}`"
+
+
+def _rendered(markdown: str, topic: Topic) -> str:
     from dfs.cli.manual.render import render
 
-    markdown = "\n".join(section.text for section in topic.search(words)) if words else topic.text()
-    if not markdown:
-        raise UsageErrorWithHint(f"{topic.name} has no section {' '.join(words)!r}; see `dfs help {topic.name}`")
     columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else PIPE_WIDTH
     return render(markdown, topic, min(columns, WIDTH_MAX))
 
 
 def _hint(words: Sequence[str]) -> str:
-    """Return the sections of task pages that `words` select, or else advice or similar names."""
+    """Return advice or similar names."""
     topics = all_topics()
-    sections = [
-        f"`dfs help {name} {anchor(section.heading)}`"
-        for name, topic in topics.items()
-        if topic.part in TASK_PARTS
-        for section in topic.search(words)
-    ]
-    if 0 < len(sections) <= SUGGESTED_SECTIONS_MAX:
-        return f"see {' or '.join(sections)}"
     hint = ADVICE.get(words[0].lower()) or suggestion(words[0], (*COMMANDS, *LISTINGS, *topics), SIMILARITY_MIN)
     return f"{hint} (see `dfs help topics`)" if hint else "see `dfs help topics`"
 

@@ -102,7 +102,8 @@ def _inspect_directory(
     if is_writable and device not in synced:
         synced[device] = measure_sync(path)
     if synced.get(device) == math.inf:
-        return DirectoryFacts(str(path), node, is_master, exists=True, error=f"a write hangs for {SYNC_WAIT_S:g} s")
+        text = f"a write hangs for {SYNC_WAIT_S:g} s"
+        return DirectoryFacts(str(path), node, is_master, exists=True, error=text, is_hanging=True)
     file_system, mount_options = mounts.get(device, ("", frozenset()))
     return DirectoryFacts(
         path=str(path),

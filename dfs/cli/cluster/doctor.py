@@ -33,6 +33,9 @@ from dfs.net.security.auth import ClusterKey
 from dfs.s3.setting_survey import survey_settings
 
 _COLOUR: Final = {Level.OK: "good", Level.WARN: "doubtful", Level.FAIL: "bad"}
+_NODE_DOWN: Final = frozenset(
+    {Code.MASTER_DOWN, Code.NODE_UNREACHABLE, Code.SERVER_DEAD, Code.SERVER_LATE, Code.SERVER_UNREACHABLE_FROM_CLIENT}
+)
 
 
 @command("doctor")
@@ -72,12 +75,13 @@ def _show_summary(findings: Sequence[Finding], *, quiet: bool, offline: bool) ->
     shown = [finding for level in (Level.FAIL, Level.WARN) for finding in findings if finding.level is level]
     if not quiet:
         shown += [finding for finding in findings if finding.is_skipped]
+        shown += [finding for finding in findings if finding.topic == "key" and finding not in shown]  # its rights
     for finding in shown:
         _show(finding)
     if quiet:
         return
     troubled = {finding.topic for finding in findings if finding.level is not Level.OK}
-    if passed := dict.fromkeys(it.topic for it in findings if it.topic not in troubled and not it.is_skipped):
+    if passed := dict.fromkeys(it.topic for it in findings if it.topic not in troubled and it not in shown):
         output.message(f"{_label(Level.OK)}  {', '.join(passed)}", 6)
     if offline:
         output.message("not checked with --offline: the running nodes and the data")
@@ -211,4 +215,20 @@ def _check_cluster(cli: Cli, seen: Observation) -> Iterator[Finding]:
             "commands use the cluster in your settings",
         )
         yield problem(Code.CONFIG_AMBIGUOUS, str(cli.settings_path), what, why, hint)
-    yield from diagnose(seen).findings
+    stopped = _stopped_nodes(seen)
+    for finding in diagnose(seen).findings:
+        if finding.code in _NODE_DOWN and finding.node in stopped:
+            outlook = "".join(finding.todo.partition("; if it stays down")[1:])
+            yield replace(finding, todo=f"start it with `dfs up {finding.node}`{outlook}")
+        else:
+            yield finding
+
+
+def _stopped_nodes(seen: Observation) -> set[str]:
+    """Return the nodes of a running `dfs up` cluster that have stopped without logging a failure."""
+    if seen.config is not None:
+        local = LocalCluster(seen.config)
+        with suppress(DfsError, OSError):  # the cluster belongs to another user
+            if running := local.pids():
+                return {name for name in local.names if local.log_path(name).exists()} - {*running, *seen.log_reasons}
+    return set()

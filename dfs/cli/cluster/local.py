@@ -21,7 +21,7 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.client.rpc.cluster_search import system_config
 from dfs.clock import Deadline
 from dfs.config import DEFAULT_CONFIG, load_config
-from dfs.errors import ConfigError, DfsError, InvalidArgument, LocalError
+from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InvalidArgument, LocalError
 from dfs.formatting import shell_quote
 from dfs.local.cluster import LocalCluster
 from dfs.local.health import check_started, single_copy_notes, unresponsive_nodes
@@ -56,6 +56,9 @@ def up_command(cli: Cli, names: tuple[str, ...], wait_s: float) -> None:
 
     A NODE is the name of a section of cluster.ini, such as m1 or c4. With names, only those nodes are started. If too
     few masters run to elect a leader, the command says so and does not wait for one.
+
+    Exits with 0 once the nodes have joined the cluster, even if it is degraded. With names and too few masters, it is
+    enough that they respond. Use `dfs status` to test the health. After a failure, the nodes that started keep running.
     """
     path, is_new = _config_to_start(cli, names)
     config = load_config(path)
@@ -94,7 +97,7 @@ def _up_nodes(cli: Cli, path: Path, local: LocalCluster, names: Sequence[str], w
     """Start the named nodes, and report the state of the whole cluster."""
     config, deadline = local.config, Deadline.after(wait_s)
     started = local.start_all(names)
-    with _starting(cli, path, local):
+    with _starting(cli, path, local, names):
         has_quorum = local.wait_joined(names, deadline, _report)
     if started:
         output.message(f"started {', '.join(started)}")
@@ -181,7 +184,7 @@ def _report(text: str) -> None:
 
 
 @contextmanager
-def _starting(cli: Cli, path: Path, local: LocalCluster) -> Iterator[None]:
+def _starting(cli: Cli, path: Path, local: LocalCluster, names: Sequence[str] = ()) -> Iterator[None]:
     """Explain a failed start, and make the cluster the user's default if any of its nodes runs."""
     before = local.pids()
     try:
@@ -190,14 +193,18 @@ def _starting(cli: Cli, path: Path, local: LocalCluster) -> Iterator[None]:
         first, _, rest = error.message.partition("\n")
         for text in rest.splitlines():  # the final log lines of daemons that exited
             output.notice(f"  {output.escape_controls(text)}")
-        above = "; see above" if rest else ""
-        is_running = local.pids().keys() > before.keys()
-        recovery_text = (
-            "; the nodes that started are still running: see `dfs status`, or stop them with `dfs down`"
-            if is_running
-            else ""
-        )
-        raise type(error)(f"{first.rstrip(':')}{above}{recovery_text}", **error.details) from error
+        # The error of a single request suggests --timeout, which does not apply here.
+        parts = [first.rstrip(":").replace("; try again, or allow more time with --timeout", "")]
+        if rest:
+            parts.append("see above")
+        if isinstance(error, DeadlineExceeded):
+            parts.append("allow more time with --wait, or restart a node that hangs")
+        now = local.pids()
+        if running := [name for name in names if name in now]:
+            parts.append(f"still running: {', '.join(running)} (to stop: `dfs down {' '.join(running)}`)")
+        elif now.keys() > before.keys():
+            parts.append("the nodes that started are still running: see `dfs status`, or stop them with `dfs down`")
+        raise type(error)("; ".join(parts), **error.details) from error
     finally:
         if local.pids():
             _remember(cli, path)
@@ -211,7 +218,8 @@ def down_command(cli: Cli, names: tuple[str, ...], grace_s: float) -> None:
     """Stop the cluster's masters and chunk servers on this machine. The data stays on disk.
 
     A NODE is the name of a section of cluster.ini, such as m1 or c4. With names, only those nodes are stopped, and
-    `dfs up NODE` starts them again.
+    `dfs up NODE` starts them again. The command fails if a named node runs but was not started by `dfs up`, or if a
+    node does not exit after SIGKILL.
     """
     from dfs.mount.device import mounts
 
@@ -227,16 +235,23 @@ def down_command(cli: Cli, names: tuple[str, ...], grace_s: float) -> None:
         output.message(f"cluster {config.name!r} is not running on this machine{f'; {hint}' if hint else ''}")
     # The mount table has only the cluster's name, which several clusters may share. Scripts rely on the piped text.
     advice = "if it belongs to this cluster" if sys.stdout.isatty() else "to unmount"
-    for found in mounts():
-        if found.may_belong_to(config.name) and os.geteuid() in (0, found.user):
-            directory = str(found.mount_point)
-            hint = f"dfs umount {shell_quote(directory)}"
-            output.message(f"still mounted: {output.display(directory)} ({advice}: {hint})")
+    own = [str(it.mount_point) for it in mounts() if it.may_belong_to(config.name) and os.geteuid() in (0, it.user)]
+    for directory in own:
+        output.message(f"still mounted: {output.display(directory)} ({advice}: dfs umount {shell_quote(directory)})")
+    if own and sys.stdout.isatty():
+        output.message("mounts that you keep will resume after `dfs up`")
 
 
 def _down_nodes(local: LocalCluster, names: Sequence[str], grace_s: float) -> None:
     stopped = local.down(grace_s, names)
     if stopped:
         output.message(f"stopped {', '.join(sorted(stopped))}; still running: {', '.join(local.pids()) or 'none'}")
-    if others := [name for name in names if name not in stopped]:
+    foreign = [name for name in names if name not in stopped and local.is_listening(name)]
+    if others := [name for name in names if name not in (*stopped, *foreign)]:
         output.message(f"already stopped, or not started by `dfs up` on this machine: {', '.join(others)}")
+    if foreign:
+        addresses = ", ".join(local.config.nodes[name].address for name in foreign)
+        raise LocalError(
+            f"cannot stop {', '.join(foreign)}: a process that `dfs up` did not start here listens at {addresses};"
+            " stop it on its machine with `systemctl stop`, or find it with `ss -ltnp`"
+        )

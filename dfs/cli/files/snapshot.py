@@ -19,7 +19,8 @@ from dfs.cli.operands import REMOTE
 from dfs.cli.progress import waiting_printer
 from dfs.client.snapshots import Change, ChangeKind, name_for_now
 from dfs.documents import snapshot_json
-from dfs.errors import LinkLoop, NotADirectory, NotFound
+from dfs.errors import AccessDenied, LinkLoop, NotADirectory, NotFound
+from dfs.formatting import shell_quote
 from dfs.net.messages import ChangedRange, SnapshotSpace
 from dfs.net.parts import Kind, SnapshotStatus
 from dfs.paths import from_local, is_below, join, normalise
@@ -256,11 +257,18 @@ def snapshot_restore(cli: Cli, directory: str, name: str, inner: str | None, no_
     """Restore DIRECTORY, or only PATH in it, from snapshot NAME, atomically.
 
     PATH is relative to DIRECTORY, or an absolute path below it. The current state of DIRECTORY is first saved in a new
-    snapshot, so the restore can be undone.
+    snapshot, so the restore can be undone. This needs the cluster secret; with an access key, use `dfs cp`.
     """
     path = cli.resolve(directory)
     safety_name = "" if no_safety else name_for_now("before-restore-")
-    status = cli.client.snapshots.restore(path, name, _relative(cli, path, name, inner or ""), safety_name=safety_name)
+    inner = _relative(cli, path, name, inner or "")
+    try:
+        status = cli.client.snapshots.restore(path, name, inner, safety_name=safety_name)
+    except AccessDenied as error:
+        if not cli.client.access.uses_key:
+            raise
+        source = shell_quote(f"{cli.client.snapshots.path(path, name)}/{inner.lstrip('/')}".rstrip("/"))
+        raise AccessDenied(f"{error.message}; restore a copy with `dfs cp -r {source} TARGET`") from error
     kept = f"; the previous state is in snapshot {output.display(safety_name)}" if safety_name else ""
     output.message(f"restored {output.display(status.path)} from snapshot {output.display(name)}{kept}")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import click
@@ -16,6 +17,7 @@ from dfs.cli.versions import recovery_hint
 from dfs.documents import trash_entry_json
 from dfs.errors import DfsError, NotFound
 from dfs.formatting import count_text
+from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import TrashEntry
 
 
@@ -163,6 +165,8 @@ def grace_text(cli: Cli, *, is_garbage: bool = False) -> str:
     except DfsError:
         return ""  # the deletion itself succeeded, so do not fail the command
     when = f"in about {output.duration_text(grace_s)}" if grace_s else "immediately"
+    if grace_s and full_note(cli, status):
+        when = f"early as writes need it (the cluster is full), and the rest {when}"
     if status.rollback:
         return ", no space is freed until the rollback of the masters is resolved (see `dfs status`)"
     if status.backup.newer_copies:
@@ -172,3 +176,12 @@ def grace_text(cli: Cli, *, is_garbage: bool = False) -> str:
         ", except what snapshots hold (see `dfs snapshot du`)" if status.space.snapshot_count and not is_garbage else ""
     )
     return f", space is freed {when}{coded}{held}"
+
+
+def full_note(cli: Cli, status: GetClusterStatusReply) -> str:
+    """Describe a full cluster. Return "" if it has space, or in a pipe, where scripts rely on the text."""
+    if not sys.stdout.isatty():
+        return ""
+    from dfs.health.checks.chunks import full_text
+
+    return full_text(status, cli.client_config())

@@ -12,6 +12,7 @@ from dfs import paths as path_rules
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.files.quota import HEADER, columns
+from dfs.cli.files.trash import full_note
 from dfs.cli.group import command, human_option, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.output import count_text
@@ -119,6 +120,8 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
         (size(capacity), size(capacity - free), size(free), percent, servers),
     ]
     output.lines(output.table(rows, right=(0, 1, 2, 3)))
+    if full := full_note(cli, status):
+        output.message(f"the cluster is {full}; see `dfs help space full`")
     output.line()
     files = "files", space.live_size, f"{count_text(space.file_count, 'file')} (size without replicas)"
     if uses_key:

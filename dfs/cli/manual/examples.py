@@ -242,6 +242,7 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
     "completion": {"Enable completion in the current bash": "source <(dfs completion bash)"},
     "help": {
         "Show the help of a subcommand": "dfs help snapshot restore",
+        "Look up a task": "dfs help replace a disk",
         "Read a guide": "dfs help backup",
         "Read only the sections of a guide about disks": "dfs help servers disk",
         "Read a reference page": "dfs help reference/mount",

@@ -23,7 +23,8 @@ Cluster:
   key, login          Create an access key, or use one.
 
 Help:
+  dfs help TASK       Show the steps of a task: `dfs help replace a disk`.
   dfs help tutorial   Start a cluster and store your first files.
-  dfs help topics     List the guides: backup, servers, users, upgrade and more.
+  dfs help topics     List the guides.
   dfs help COMMAND    Show the options and examples of a command.
   dfs help --all      List all commands, global options and exit codes."""

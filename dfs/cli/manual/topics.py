@@ -24,6 +24,7 @@ PARTS: Final = {**TASK_PARTS, "Reference": ("reference/*.md",), "Internals": ("i
 # The arguments of `dfs help` that list topics, and the parts that each one lists.
 LISTINGS: Final = {"topics": tuple(TASK_PARTS), "reference": ("Reference",), "internals": ("Internals",)}
 
+_IGNORED_WORDS: Final = frozenset({"", "a", "an", "my", "the"})
 _CODE_OR_HEADING: Final = re.compile(r"^```(?s:.*?)^```$|^(#+) (.+)$", re.MULTILINE)
 
 
@@ -68,13 +69,13 @@ class Topic(NamedTuple):
         A word may be abbreviated. The subsections of a match are not returned separately.
         """
         wanted, sections = anchor(" ".join(words)), self.sections()
-        if not wanted.strip("-"):
+        if not (keywords := set(wanted.split("-")) - _IGNORED_WORDS):
             return []
         if exact := [section for section in sections if anchor(section.heading) == wanted]:
             return exact[:1]
         found: list[Section] = []
         for section in sections[1:]:
-            is_match = all(f"-{word}" in f"-{anchor(section.heading)}" for word in wanted.split("-"))
+            is_match = all(f"-{word}" in f"-{anchor(section.heading)}" for word in keywords)
             if is_match and not (found and section.text in found[-1].text):
                 found.append(section)
         return found
@@ -95,3 +96,13 @@ def find_topic(name: str) -> Topic | None:
     """Return the first topic whose path ends in `name`, so that `limits` and `docs/admin/backup.md` work too."""
     end = f"/{name.removesuffix('.md')}.md"
     return next((topic for topic in all_topics().values() if topic.path.as_posix().endswith(end)), None)
+
+
+def find_tasks(words: Sequence[str]) -> list[tuple[Topic, Section]]:
+    """Return the sections of task pages that `words` select.
+
+    Exact headings take precedence, and so do the guides over the tutorial, whose steps depend on each other.
+    """
+    found = [(topic, it) for topic in all_topics().values() if topic.part in TASK_PARTS for it in topic.search(words)]
+    exact = [(topic, it) for topic, it in found if anchor(it.heading) == anchor(" ".join(words))]
+    return exact or [(topic, it) for topic, it in found if topic.name != "tutorial"] or found

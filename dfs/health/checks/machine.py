@@ -53,6 +53,7 @@ class DirectoryFacts:
     sync_s: float | None = None
     error: str = ""
     is_foreign: bool = False
+    is_hanging: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,6 +233,8 @@ def _check_directory(directory: DirectoryFacts, config: ClusterConfig) -> Iterat
     if directory.error or not directory.is_writable:
         why = "the daemon cannot start, or stops using this disk"
         todo = "repair or mount the disk, and chown the directory to the daemon's user"
+        if directory.is_hanging:
+            todo = "check the disk (dmesg, smartctl), and that its file system is not frozen"
         yield problem(Code.DIRECTORY_UNUSABLE, where, directory.error or "not writable by the current user", why, todo)
         return
     yield _check_free_space(directory, where, config)

@@ -126,7 +126,7 @@ def _disk_finding(name: str, disk: DiskReport) -> Finding:
     summary = f"disk {disk.path} of chunk server {name} is {disk.state}"
     if disk.state == "failed":
         code, why = Code.DISK_FAILED, f"{why}, and its replicas are unavailable"
-        todo = "fix the cause; for a broken disk, see 'One disk' in `dfs help recovery`"
+        todo = "fix the cause; for a broken disk, see `dfs help servers replace-a-disk`"
     elif disk.state in ("draining", "drained"):
         code, why, todo, summary = Code.DISK_DRAINING, "", "", f"{summary}: {disk.reason}"
         if disk.is_blocked:

@@ -48,7 +48,8 @@ def cluster(tmp_path_factory):
     directory = tmp_path_factory.mktemp("tty")
     (directory / "sitecustomize.py").write_text(RESOLVER)
     hosts = dict.fromkeys(("m1", "c1", "c2"), "127.0.0.1")
-    made = ClusterUnderTest(directory, masters=1, chunk_servers=2, settings={"replication": "2"}, hosts=hosts)
+    settings = {"replication": "2", "encrypt": "yes"}
+    made = ClusterUnderTest(directory, masters=1, chunk_servers=2, settings=settings, hosts=hosts)
     made.config_path.write_text(made.config_path.read_text().replace("127.0.0.1", HOST))
     with pytest.MonkeyPatch.context() as patch, contextlib.closing(made):
         patch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
@@ -139,3 +140,14 @@ def test_doctor_shows_failures_then_warnings_then_skipped_checks_then_a_summary(
     assert not [line for line in on_terminal(unstarted, "doctor", "--offline", "-q")[1] if line.startswith("OK")]
     document = json.loads("".join(on_terminal(unstarted, "doctor", "--offline", "--json")[1]))
     assert document == json.loads(unstarted.run_cli("doctor", "--offline", "--json").stdout)
+
+
+def test_advice_for_the_user_of_an_access_key(cluster, tmp_path):
+    key = str(tmp_path / "ada.key")
+    made = cluster.run_cli("key", "create", "ada", "--path", "/projects", "--rights", "read,list", "--output", key)
+    assert made.returncode == 0, made
+    _, lines = on_terminal(cluster, "doctor", "--key-file", key, columns=500)
+    assert "ada: accepted by the cluster" in lines[-2]
+    refused = cluster.run_cli("snapshot", "restore", "/", "monday", "--key-file", key)
+    assert refused.returncode == 1
+    assert b"`dfs cp" in refused.stderr

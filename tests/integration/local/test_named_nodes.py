@@ -3,11 +3,12 @@
 import contextlib
 import os
 import signal
+import subprocess
 
 import pytest
 
 from dfs.config import load_config
-from dfs.local.cluster import LocalCluster
+from dfs.local.cluster import LocalCluster, node_command
 from dfs.local.ports import free_ports
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
@@ -32,6 +33,7 @@ def test_one_node_restarts_while_the_others_keep_running(cluster):
         assert dfs(cluster, "down", name, name) == f"stopped {name}; still running: {', '.join(others)}\n"
         assert cluster.local.pids() == others
         assert dfs(cluster, "down", name).startswith("already stopped")
+        assert f"start it with `dfs up {name}`".encode() in cluster.run_cli("doctor").stdout
         assert dfs(cluster, "up", name).startswith(f"started {name}\ncluster ")
         assert cluster.local.pids().items() > others.items()
     cluster.wait_settled()
@@ -81,3 +83,24 @@ def test_a_server_added_to_the_configuration_joins(cluster):
     assert dfs(cluster, "up", "c3").startswith("started c3\n")
     with cluster.client() as client:
         assert "c3" in {server.info.name for server in client.cluster_status().servers}
+
+
+def test_down_fails_for_a_node_that_was_started_by_hand(cluster):
+    dfs(cluster, "up", "c1")
+    with subprocess.Popen(node_command(cluster.config, "c2")) as server, cluster.client() as client:
+        try:
+            address = cluster.config.nodes["c2"].address
+            wait_until(lambda: client.inspection.ping([address], 3)[0].error is None, 60, "c2 responds")
+            assert "cannot stop c2" in dfs(cluster, "down", "c1", "c2", code=1)
+            assert not cluster.local.pids()
+        finally:
+            server.kill()
+
+
+def test_a_timeout_says_that_the_node_still_runs(cluster):
+    dfs(cluster, "up", "c1")
+    cluster.local.kill("c1", signal.SIGSTOP)
+    error = dfs(cluster, "up", "c1", "--wait", "1", code=4)
+    cluster.local.kill("c1")
+    assert not [text for text in ("still running: c1", "`dfs down c1`", "--wait", "restart") if text not in error]
+    assert "--timeout" not in error

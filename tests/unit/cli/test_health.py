@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import re
 import time
@@ -219,6 +220,20 @@ def test_a_full_cluster_is_not_healthy(client: MemoryClient, run: Run) -> None:
     assert check_started(CONFIG, cast(DfsClient, client), 0.0)[0].startswith("full")
 
 
+def test_df_and_expunge_mention_a_full_cluster_on_a_terminal(
+    client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reply = client.cluster_status()
+    servers = tuple(msgspec.structs.replace(server, free=1) for server in reply.servers)
+    client.status_reply = msgspec.structs.replace(reply, servers=servers)
+    for is_terminal in (False, True):
+        monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _, answer=is_terminal: answer)
+        client.put(io.BytesIO(b"12345"), "/f")
+        client.delete("/f")
+        assert ("cluster is full" in run("df").output) is is_terminal
+        assert ("freed early" in run("expunge").output) is is_terminal
+
+
 def test_never_started_server_is_a_note(client: MemoryClient, run: Run, tmp_path: Path) -> None:
     (tmp_path / "cluster.ini").write_text(DEFAULT_CONFIG.read_text("utf-8"))
     assert "not in the cluster" not in run("status").output
@@ -236,6 +251,7 @@ def test_down_lists_only_the_users_own_mounts(run: Run, tmp_path: Path, monkeypa
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     assert run("down").output.splitlines()[1:] == ["still mounted: /own (to unmount: dfs umount /own)"]
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
+    assert "resume after `dfs up`" in run("down").output
     assert "/own (if it belongs to this cluster: dfs umount /own)" in run("down").output
 
 

@@ -74,6 +74,12 @@ def test_overview_fits_a_terminal_and_a_pipe_gets_all_commands(arguments):
     assert re.findall(r"^  ([a-z][\w-]*)  ", run(*arguments).stdout, re.MULTILINE) == list(COMMANDS)
 
 
+def test_only_help_all_regroups_the_commands():
+    released = ["Options", "Browse", "Read and write", "Manage files", "Cluster", "Settings and help", "Exit codes"]
+    assert re.findall(r"^(\w.*):$", run("--help").stdout, re.MULTILINE) == released
+    assert "\nSnapshots and trash:\n" in run("help", "--all").stdout
+
+
 def test_help_all_lists_everything_on_a_terminal():
     shown = on_terminal("help", "--all")
     assert not [name for name in (*COMMANDS, "--config", "130", "undo") if f"paged:  {name} " not in shown]
@@ -143,7 +149,19 @@ def test_every_example_belongs_to_a_command():
         ("admin settings apply", 2, "`dfs admin settings apply --help`"),
         ("help trash ls x", 2, "`dfs trash ls --help`"),
         ("help bakup", 2, "did you mean backup"),
-        ("help uninstall", 2, "`dfs help upgrade uninstall"),
+        ("help uninstall", 0, "Uninstall\n---"),
+        ("help 'replace a disk'", 0, "Replace a disk\n---"),
+        ("help yesterday", 0, "version of a file\n---"),
+        ("help not healthy", 0, "not healthy\n---"),
+        ("help find the space", 0, "uses the space\n---"),
+        ("help upgrade a mount", 0, "Upgrade a mount\n---"),
+        ("help kill master", 0, "Kill a master\n---"),
+        ("help hanging", 0, "outage\n---"),
+        ("help disk", 0, "  dfs help servers replace-a-disk\n"),
+        ("help back up my cluster", 0, "  dfs help backup back-up-the-whole-cluster\n"),
+        ("help topics", 0, "`dfs help replace a disk`"),
+        ("help servers", 0, ":\n  Add a server\n  Replace a disk\n"),
+        ("help ls xyzzy", 2, "has no subcommands"),
         ("help recovery xyzzy", 2, "has no section 'xyzzy'"),
         ("help ../README", 2, "`dfs help topics`"),
         ("help '*'", 2, "`dfs help topics`"),
@@ -239,7 +257,7 @@ def test_no_message_names_a_file_under_docs():
 
 def test_cited_topics_and_sections_exist():
     cited = set(re.findall(r"(?:'([^'\n]+)' in `?)?dfs help((?: [a-z][\w/-]*)+)", messages()))
-    assert ("One disk", " recovery") in cited
+    assert ("", " servers replace-a-disk") in cited
     for heading, words in cited:
         result = run("help", *words.split())
         assert result.exit_code == 0, result.stderr

@@ -15,7 +15,7 @@ import pytest
 
 from dfs import __version__
 from dfs.client.inspection import NodeAnswer
-from dfs.config import ClusterConfig, parse_config
+from dfs.config import DEFAULT_CONFIG, ClusterConfig, parse_config
 from dfs.errors import AuthenticationFailed, ConfigError, ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.health.checks import clocks, state
 from dfs.health.checks import nodes as node_checks
@@ -250,6 +250,15 @@ def test_only_addresses_of_this_machine_are_local() -> None:
     assert is_own_address("127.0.0.1:7401")
     assert not is_own_address("192.0.2.1:7401")  # reserved for documentation
     assert not is_own_address("no.such.host.invalid:1")
+
+
+def test_hanging_disk_is_not_blamed_on_its_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = parse_config(DEFAULT_CONFIG.read_text("utf-8"), tmp_path / "cluster.ini")
+    config.masters[0].data_dir.mkdir(parents=True)
+    monkeypatch.setattr("dfs.local.machine.measure_sync", lambda _: float("inf"))
+    todo = next(diagnose_machine(inspect_machine(config), config)).todo
+    assert "frozen" in todo
+    assert "chown" not in todo
 
 
 def test_world_writable_directory_is_detected(tmp_path: Path) -> None:
