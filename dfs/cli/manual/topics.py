@@ -24,7 +24,19 @@ PARTS: Final = {**TASK_PARTS, "Reference": ("reference/*.md",), "Internals": ("i
 # The arguments of `dfs help` that list topics, and the parts that each one lists.
 LISTINGS: Final = {"topics": tuple(TASK_PARTS), "reference": ("Reference",), "internals": ("Internals",)}
 
-_IGNORED_WORDS: Final = frozenset({"", "a", "an", "my", "the"})
+_IGNORED_WORDS: Final = frozenset({"", "a", "an", "dfs", "my", "the"})
+# Other phrases for a task, and the words that its heading has instead.
+_SYNONYMS: Final = {
+    "add-(node|machine)": "add-a-server",
+    "add-user": "give-colleague",
+    "back-?up-site|site-backup": "back-up-whole-cluster",
+    "degraded|troubleshoot(ing)?|unhealthy": "not-healthy",
+    "disk-full|full-disk|no-space": "full-cluster",
+    "disk-usage": "uses-space",
+    "(replace-)?(broken|failed)-disk": "replace-a-disk",
+    "(restart|stop)-(node|server)": "restart-without-downtime",
+    "(restore-)?(old|yesterdays)-version": "get-yesterdays-version",
+}
 _CODE_OR_HEADING: Final = re.compile(r"^```(?s:.*?)^```$|^(#+) (.+)$", re.MULTILINE)
 
 
@@ -103,6 +115,8 @@ def find_tasks(words: Sequence[str]) -> list[tuple[Topic, Section]]:
 
     Exact headings take precedence, and so do the guides over the tutorial, whose steps depend on each other.
     """
+    phrase = "-".join(word for word in anchor(" ".join(words)).split("-") if word not in _IGNORED_WORDS)
+    words = next(([heading] for pattern, heading in _SYNONYMS.items() if re.fullmatch(pattern, phrase)), words)
     found = [(topic, it) for topic in all_topics().values() if topic.part in TASK_PARTS for it in topic.search(words)]
     exact = [(topic, it) for topic, it in found if anchor(it.heading) == anchor(" ".join(words))]
     return exact or [(topic, it) for topic, it in found if topic.name != "tutorial"] or found
