@@ -103,9 +103,7 @@ class ProcessIdentity:
 
     def send(self, number: signal.Signals) -> bool:
         """Send a signal to the process; return False if it has exited. Safe against pid reuse."""
-        try:
-            pidfd = pidfd_open(self.pid)
-        except ProcessLookupError:
+        if (pidfd := self._open()) is None:
             return False
         try:
             if not self.is_running:
@@ -124,9 +122,7 @@ class ProcessIdentity:
 
         `is_running` describes only the main thread, which SIGKILL ends even if others are blocked on a disk.
         """
-        try:
-            pidfd = pidfd_open(self.pid)
-        except ProcessLookupError:
+        if (pidfd := self._open()) is None:
             return True
         try:
             poll = select.poll()
@@ -136,6 +132,13 @@ class ProcessIdentity:
         finally:
             os.close(pidfd)
         return not self.is_running  # reaps a child
+
+    def _open(self) -> int | None:
+        """Return a pidfd, or None if the process no longer exists. The caller must verify the identity again."""
+        try:
+            return None if self._state() is None else pidfd_open(self.pid)  # which fails for the ID of a thread
+        except ProcessLookupError:
+            return None
 
     def _state(self) -> str | None:
         """Return the state letter of the main thread, or None if the process no longer exists."""

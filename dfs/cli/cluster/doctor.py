@@ -230,5 +230,6 @@ def _stopped_nodes(seen: Observation) -> set[str]:
         local = LocalCluster(seen.config)
         with suppress(DfsError, OSError):  # the cluster belongs to another user
             if running := local.pids():
-                return {name for name in local.names if local.log_path(name).exists()} - {*running, *seen.log_reasons}
+                started = {name for name in local.names if local.log_path(name).exists()}
+                return {name for name in started - {*running, *seen.log_reasons} if not local.is_listening(name)}
     return set()

@@ -26,6 +26,7 @@ from dfs.formatting import shell_quote
 from dfs.local.cluster import LocalCluster
 from dfs.local.health import check_started, single_copy_notes, unresponsive_nodes
 from dfs.net.parts import NewAttributes
+from dfs.net.sockets import is_own_address
 
 WAIT: Final = (
     "Seconds to wait for the cluster to become healthy, or for a loading master to make progress (default 60)."
@@ -224,15 +225,19 @@ def down_command(cli: Cli, names: tuple[str, ...], grace_s: float) -> None:
     from dfs.mount.device import mounts
 
     config = cli.cluster_config()
+    local = LocalCluster(config)
     if names:
-        _down_nodes(LocalCluster(config), [*dict.fromkeys(names)], grace_s)
+        _down_nodes(local, [*dict.fromkeys(names)], grace_s)
         return
-    stopped = LocalCluster(config).down(grace_s)
+    stopped = local.down(grace_s)
     if stopped:
         output.message(f"cluster {config.name!r} is down: stopped {', '.join(sorted(stopped))}")
     else:
         hint = cli.local_config_hint()
         output.message(f"cluster {config.name!r} is not running on this machine{f'; {hint}' if hint else ''}")
+    here = (name for name, node in config.nodes.items() if is_own_address(node.address))
+    if foreign := [name for name in here if local.is_listening(name)]:
+        output.notice(f"dfs: down: warning: {_cannot_stop(local, foreign)}")
     # The mount table has only the cluster's name, which several clusters may share. Scripts rely on the piped text.
     advice = "if it belongs to this cluster" if sys.stdout.isatty() else "to unmount"
     own = [str(it.mount_point) for it in mounts() if it.may_belong_to(config.name) and os.geteuid() in (0, it.user)]
@@ -250,8 +255,12 @@ def _down_nodes(local: LocalCluster, names: Sequence[str], grace_s: float) -> No
     if others := [name for name in names if name not in (*stopped, *foreign)]:
         output.message(f"already stopped, or not started by `dfs up` on this machine: {', '.join(others)}")
     if foreign:
-        addresses = ", ".join(local.config.nodes[name].address for name in foreign)
-        raise LocalError(
-            f"cannot stop {', '.join(foreign)}: a process that `dfs up` did not start here listens at {addresses};"
-            " stop it on its machine with `systemctl stop`, or find it with `ss -ltnp`"
-        )
+        raise LocalError(_cannot_stop(local, foreign))
+
+
+def _cannot_stop(local: LocalCluster, foreign: Sequence[str]) -> str:
+    addresses = ", ".join(local.config.nodes[name].address for name in foreign)
+    return (
+        f"cannot stop {', '.join(foreign)}: a process that `dfs up` did not start here listens at {addresses};"
+        " stop it on its machine with `systemctl stop`, or find it with `ss -ltnp`"
+    )

@@ -93,6 +93,7 @@ def test_down_fails_for_a_node_that_was_started_by_hand(cluster):
             wait_until(lambda: client.inspection.ping([address], 3)[0].error is None, 60, "c2 responds")
             assert "cannot stop c2" in dfs(cluster, "down", "c1", "c2", code=1)
             assert not cluster.local.pids()
+            assert b"warning: cannot stop c2" in cluster.run_cli("down").stderr
         finally:
             server.kill()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -90,3 +91,16 @@ def test_down_fails_while_a_thread_outlives_the_main_thread(tmp_path: Path, monk
     finally:
         os.kill(stuck.pid, signal.SIGKILL)
     assert stuck.wait_exited(TIMEOUT_S)
+
+
+def test_a_pid_that_a_thread_has_reused_counts_as_exited() -> None:
+    done = threading.Event()
+    thread = threading.Thread(target=done.wait)
+    thread.start()
+    try:
+        stale = ProcessIdentity(thread.native_id, 5, "an earlier boot")
+        assert stale.wait_exited(0)
+        assert not stale.send(signal.SIGCONT)
+    finally:
+        done.set()
+        thread.join()
