@@ -6,6 +6,7 @@ from unittest import mock
 import msgspec
 import pytest
 
+from dfs.net.messages.compaction import SpaceUsage
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs
 
@@ -50,9 +51,10 @@ def test_a_key_file_with_loopback_addresses_comes_with_a_warning(client, tmp_pat
 
 
 def test_df_explains_unlinked_files_on_a_terminal(client):
-    client.admin.survey_space()
     status = client.cluster_status()
-    status = msgspec.structs.replace(status, space=msgspec.structs.replace(status.space, unlinked_count=2))
+    space = msgspec.structs.replace(status.space, unlinked_count=2)
+    compaction = msgspec.structs.replace(status.compaction, usage=SpaceUsage(1, 2, 3, 4))
+    status = msgspec.structs.replace(status, space=space, compaction=compaction)
     with mock.patch.object(client, "cluster_status", return_value=status):
         piped = Dfs(client)("df").decode()
         with mock.patch("click.testing._NamedTextIOWrapper.isatty", return_value=True):
