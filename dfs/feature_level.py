@@ -68,4 +68,4 @@ LEVEL_ENABLED_KEYS: Final = 5  # a disabled key can be enabled with its old secr
 LEVEL_PULL_NOTES: Final = 5  # a pull records the source's position and what it lacks, and keeps what the source lost
 LEVEL_ANY_SNAPSHOT: Final = 5  # neither long paths nor large sparse files in a directory prevent its snapshot
 LEVEL_YIELDING_TRASH: Final = 5  # on a full cluster, the trash of an access key expires to make room for its writes
-LEVEL_QUEUED_ATTRIBUTES: Final = 5  # a mount's queued mode or owner yields to a later one (dfs.net.queued_attributes)
+LEVEL_TRACED_GAPS: Final = 5  # a mount's write names the source of the unchanged bytes that it stores again

@@ -28,7 +28,7 @@ SETTINGS = {"fsync": "no", "election_timeout_min": "5 s", "election_timeout_max"
 # Mutations, each of which takes at most one Raft entry, and other master calls per operation, rounded down. The index
 # of the Raft log is not pinned, because background commands advance it with time.
 DEFAULT = {
-    everyday.UNTAR: (2, 0),
+    everyday.UNTAR: (2, 1),
     everyday.READ_TREE: (0, 1),
     everyday.READ_AGAIN: (0, 1),
     everyday.REMOVE: (1, 0),
@@ -36,7 +36,7 @@ DEFAULT = {
     everyday.CLONE: (4, 2),  # with so few files, half of the work is in .git
     everyday.WRITE_LARGE: (0, 0),
     everyday.OVERWRITE: (1, 0),
-    everyday.SQLITE: (5, 1),
+    everyday.SQLITE: (5, 2),
 }
 RELAXED = DEFAULT | {everyday.READ_TREE: (0, 0), everyday.READ_AGAIN: (0, 0)}
 # With write-back, the mutations of the whole job. No timer sends a batch here.

@@ -11,7 +11,7 @@ from dfs.feature_level import LEVEL_EFFECTS, LEVEL_FIRST
 from dfs.mount.options import MountOptions
 from dfs.net.key_file import KeyFile
 from dfs.net.messages import KeyRecord, KeyRights
-from dfs.net.parts import FileStatus
+from dfs.net.parts import FileStatus, NewAttributes
 
 
 def options_for(key: KeyRecord, options: MountOptions, level: int = LEVEL_FIRST) -> MountOptions:
@@ -57,6 +57,10 @@ class OwnerMap:
         if self.owner is None:
             return uid, gid
         return self.owner[0] if uid == self.local[0] else uid, self.owner[1] if gid == self.local[1] else gid
+
+    def gives_away(self, new: NewAttributes) -> bool:
+        """Return whether `new` names another owner than that of the key."""
+        return self.owner is not None and (new.uid not in (None, self.owner[0]) or new.gid not in (None, self.owner[1]))
 
 
 def pinned(access: ClusterAccess, key_id: bytes = b"") -> ClusterAccess:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Final, TypeAlias
@@ -49,12 +48,6 @@ def is_growing(listed: FileStatus) -> bool:
 def with_mtime(new: NewAttributes, mtime_ns: int | None) -> NewAttributes:
     """Return `new` with this mtime, clamped to the range that the cluster stores. None removes the mtime."""
     return replace(new, mtime_us=None, mtime_rest_ns=0) if mtime_ns is None else attributes.with_mtime(new, mtime_ns)
-
-
-def is_redundant(status: FileStatus, new: NewAttributes) -> bool:
-    """Return whether `new` sets only the owner and the mode that a file has."""
-    is_same_owner = new.uid in (None, status.uid) and new.gid in (None, status.gid)
-    return is_same_owner and new.mode in (None, stat.S_IMODE(status.mode)) and new.mtime_us is None
 
 
 def attributes_of(status: FileStatus, inode: int, atime_ns: int | None = None) -> Attributes:

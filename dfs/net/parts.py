@@ -159,15 +159,6 @@ class NewExtent(Part, frozen=True, array_like=True, gc=False):
     length: int
 
 
-class SeenAttributes(Part, frozen=True, array_like=True, gc=False):
-    """The mode and the owner of a file when a mount queued a change of them. Changes up to `time_us` preceded it."""
-
-    mode: int
-    uid: int
-    gid: int
-    time_us: int
-
-
 class NewAttributes(Part, frozen=True, array_like=True, gc=False):
     """Attributes to set on a file or directory. None keeps the current value, or selects the default for a new entry.
 
@@ -184,7 +175,6 @@ class NewAttributes(Part, frozen=True, array_like=True, gc=False):
     xattr_flags: int = 0  # as in setxattr(2): 1 is XATTR_CREATE, 2 is XATTR_REPLACE
     creator: tuple[int, int] | None = None  # UID and GID for new entries; existing entries keep their owner
     mtime_rest_ns: int = 0  # nanoseconds to add to `mtime_us` (see `split_time`); dropped before feature level 3
-    seen: SeenAttributes | None = None  # used by mounts; dropped before feature level 5
 
 
 TIME_NOW = -1

@@ -14,7 +14,6 @@ import shutil
 import stat
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -41,7 +40,6 @@ from dfs.mount.supervisor import Held
 from dfs.mount.task import Task
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent
-from dfs.net.queued_attributes import without_seen
 from dfs.paths import PATH_SIZE_MAX
 from dfs.raft.replicated_log import COMMANDS
 from dfs.raft.storage.journal import Journal
@@ -75,6 +73,7 @@ data_dir = data/m1
 """ + "".join(f"\n[chunk:c{number}]\naddress = 127.0.0.1:2{number}\ndata_dirs = data/c{number}\n" for number in "123")
 TABLES: Final = ("working_set", "rejection", "snapshot_notes", "removed_snapshots", "mirror_repair")  # in an export
 KEY_FILE, SETTINGS_FILE, UNSENT = "data/app.key", "data/settings.json", "data/unsent"
+WRITTEN = b"written through a mount"
 DATA: Final = Random(5).randbytes(1031) * 500
 CODED_SIZE: Final = 140_000
 LONGEST: Final = ("/long" + f"/{'x' * 255}" * 16)[:PATH_SIZE_MAX]
@@ -262,30 +261,26 @@ def _reject_deferred_change(client: DfsClient) -> None:
 
 
 def _leave_mount(client: DfsClient, cluster_ini: Path) -> None:
-    """Commit a queued mode that yields to a later one. Save another as unsent, with an append of unknown outcome."""
+    """Commit writes with filled gaps. Save a file as unsent, with an append of unknown outcome."""
     client.put(b"old ", "/mounted/log", parents=True)
     mount = Server(load_config(cluster_ini), "/mounted")
     identity = mount.handover.cluster_identity()
     with contextlib.closing(MountClient(client.access, timeout_s=WAIT_S, identity=identity)) as identified:
         identified.cluster_status()  # records the identity in the handover state
 
-    def write_with_queued_attributes(name: str) -> int:
+    def write_with_attributes(name: str) -> int:
         node, handle = mount.create(name)
-        mount.write(handle, b"written", 0)
-        mount.ask(setattr_(k.SET_MODE | k.SET_GID, mode=0o666, gid=12), node)
-        queued_us = time.time_ns() // 1000
-
-        def is_later() -> bool:
-            client.chmod(f"/mounted/{name}", 0o600)
-            return client.stat(f"/mounted/{name}").ctime_us > queued_us
-
-        wait_until(is_later, WAIT_S, "the other client's mode is the later one")
+        mount.ask(setattr_(k.SET_MODE | k.SET_GID, mode=0o600, gid=12), node)
+        mount.write(handle, WRITTEN, 0)
         return handle
 
-    mount.ask(k.Flush(write_with_queued_attributes("committed")))
+    mount.ask(k.Flush(handle := write_with_attributes("committed")))
+    for offset in range(0, len(WRITTEN), 2):
+        mount.write(handle, WRITTEN[offset : offset + 1], offset)
+    mount.ask(k.Flush(handle))
     log = int.from_bytes(mount.ask(k.Lookup("log"))[:8], "little")
     appender = int.from_bytes(mount.ask(k.Open(os.O_WRONLY | os.O_APPEND), log)[:8], "little")
-    write_with_queued_attributes("unsent")
+    write_with_attributes("unsent")
     mount.client.tap.send = lambda *_: (m.ErrorReply.of(errors.SessionExpired("expired")), True)
     mount.ask(k.Write(appender, 4, memoryview(b"appended"), 0, os.O_APPEND))
     assert errno_of(mount, k.Flush(appender))
@@ -322,6 +317,7 @@ def check_journal_has_level5_commands(cluster_ini: Path) -> None:
     for kind, fields in {
         m.AcquireDirectory: ("has_working_set",),
         m.WriteBack: ("sessions", "more_extents"),
+        m.WriteRange: ("sources",),
         m.BeginPull: ("position",),
         m.ApplyPull: ("goes_on", "donors"),
         m.FinishPull: ("missing", "is_repair"),
@@ -329,7 +325,6 @@ def check_journal_has_level5_commands(cluster_ini: Path) -> None:
     }.items():
         assert [field for field in fields if not any(getattr(command, field) for command in of(kind))] == []
     assert any(len(command.chunks) > len(command.groups) for command in of(commands.FormGroups)), "a coded copy"
-    assert any(without_seen(command) != command for command in logged), "queued attributes"
 
 
 def check_unsent_state_has_level5_fields(cluster_ini: Path) -> None:
@@ -338,7 +333,6 @@ def check_unsent_state_has_level5_fields(cluster_ini: Path) -> None:
     os.close(memory)
     files = [file.state for file in handover.files().values()]
     assert any(file.uncertain for file in files)
-    assert any(file.new.seen for file in files)
     assert list(handover.latest(CLUSTER_IDENTITY))
 
 
@@ -392,4 +386,4 @@ def _check_unsent_changes(dfs: Commands, client: DfsClient) -> None:
     assert client.read_file("/mounted/log")[1] == b"old appended"
     for name in ("committed", "unsent"):
         status, data = client.read_file(f"/mounted/{name}")
-        assert (data, stat.S_IMODE(status.mode), status.gid) == (b"written", 0o600, 12), name
+        assert (data, stat.S_IMODE(status.mode), status.gid) == (WRITTEN, 0o600, 12), name

@@ -1,33 +1,51 @@
-"""Remembers the sources of the chunks that compaction has written, to answer `TraceExtents`.
+"""Remembers the sources of the bytes that compaction and mounts have copied, to answer `TraceExtents`.
 
 This is not replicated state. Every master fills it from the commands that it applies, so it survives a leader change.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Container, Iterator
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict
+from collections.abc import Container, Iterator, Sequence
 from itertools import accumulate
 from typing import Final
 
 from dfs.errors import LimitExceeded
+from dfs.ids import ID_SIZE
 from dfs.master.component import Component
-from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents
+from dfs.master.state.handlers.relocation import RelocateExtents
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.rights import READ, on_root
 from dfs.net import messages as m
 
-RANGES_MAX: Final = 200_000  # remembered source ranges, about 30 MB; the oldest chunks are forgotten first
+RANGES_MAX: Final = 200_000  # source ranges in one `_Copies`, about 30 MB
 STEPS_MAX: Final = 50_000  # source ranges that one request may visit
-DEPTH_MAX: Final = 16  # consecutive copies of the same bytes that are traced
+DEPTH_MAX: Final = 5_000  # consecutive copies of the same bytes that are traced
+
+
+class _Copies:
+    """The sources of the most recent chunks."""
+
+    def __init__(self) -> None:
+        self.chunks: OrderedDict[bytes, tuple[Sequence[m.ChunkSpan], list[int]]] = OrderedDict()  # and where each ends
+        self._count = 0
+
+    def add(self, handle: bytes, sources: Sequence[m.ChunkSpan]) -> None:
+        if not sources or handle in self.chunks:
+            return
+        self.chunks[handle] = sources, list(accumulate(length for _, _, length in sources))
+        self._count += len(sources)
+        while self._count > RANGES_MAX:
+            _, (oldest, _) = self.chunks.popitem(last=False)
+            self._count -= len(oldest)
 
 
 class RecentRelocations:
     """Not thread-safe."""
 
     def __init__(self) -> None:
-        self._chunks: dict[bytes, tuple[tuple[ChunkRange, ...], list[int]]] = {}  # sources, and where each ends
-        self._count = 0
+        self._compacted, self._written = _Copies(), _Copies()  # separate, so that neither displaces the other
         self._steps_left = 0
 
     def component(self) -> Component:
@@ -35,13 +53,12 @@ class RecentRelocations:
 
     def record(self, command: m.Message | None) -> None:
         """Take in a command that has been applied."""
-        if not isinstance(command, RelocateExtents) or command.chunk.handle in self._chunks:
-            return
-        sources = command.sources
-        self._chunks[command.chunk.handle] = sources, list(accumulate(source.length for source in sources))
-        self._count += len(sources)
-        while self._count > RANGES_MAX:
-            self._count -= len(self._chunks.pop(next(iter(self._chunks)))[0])
+        if isinstance(command, RelocateExtents):
+            self._compacted.add(command.chunk.handle, [(one.handle, one.offset, one.length) for one in command.sources])
+        elif isinstance(command, m.WriteRange):
+            for chunk, sources in zip(command.chunks, command.sources, strict=False):
+                if all(len(handle) <= ID_SIZE and length > 0 for handle, _, length in sources):
+                    self._written.add(chunk.handle, sources)
 
     @read(m.TraceExtents, paths={}, rights=on_root(READ), is_counted=True)
     def trace(self, request: m.TraceExtents) -> m.TracedExtents:
@@ -52,7 +69,7 @@ class RecentRelocations:
         found: list[m.ChunkSpan] = []
         for handle, offset, length in request.extents:
             position, end = offset, offset + length
-            for start, origin in self._copied((handle, offset, length), origins, DEPTH_MAX):
+            for start, origin in self._copied((handle, offset, length), origins):
                 if position < offset + start:
                     found.append((handle, position, offset + start - position))
                 found.append(origin)
@@ -61,23 +78,24 @@ class RecentRelocations:
                 found.append((handle, position, end - position))
         return m.TracedExtents(tuple(found))
 
-    def _copied(self, span: m.ChunkSpan, origins: Container[bytes], depth: int) -> Iterator[tuple[int, m.ChunkSpan]]:
-        """Yield the parts of `span` that come from `origins`, each with its distance from the start of `span`."""
-        handle, offset, length = span
-        if length < 1 or offset < 0:
-            return
-        if handle in origins:
-            yield 0, span
-        elif depth and handle in self._chunks:
-            sources, ends = self._chunks[handle]
-            for index in range(bisect_right(ends, offset), len(sources)):
-                source, first = sources[index], ends[index] - sources[index].length
-                start, stop = max(first, offset), min(ends[index], offset + length)
-                if start >= stop:
-                    return
-                self._steps_left -= 1
+    def _copied(self, span: m.ChunkSpan, origins: Container[bytes]) -> Iterator[tuple[int, m.ChunkSpan]]:
+        """Yield the parts of `span` that come from `origins`, in order, each with its distance from the start."""
+        stack = [(span, 0, DEPTH_MAX)]
+        while stack:
+            (handle, offset, length), distance, depth = stack.pop()
+            if length < 1 or offset < 0:
+                continue
+            if handle in origins:
+                yield distance, (handle, offset, length)
+            elif depth and (copy := self._compacted.chunks.get(handle) or self._written.chunks.get(handle)):
+                sources, ends = copy
+                indexes = range(bisect_right(ends, offset), min(bisect_left(ends, offset + length) + 1, len(ends)))
+                self._steps_left -= len(indexes)
                 if self._steps_left < 0:
                     raise LimitExceeded(f"the extents have more than {STEPS_MAX} sources; trace fewer at a time")
-                inner = source.handle, source.offset + start - first, stop - start
-                for distance, origin in self._copied(inner, origins, depth - 1):
-                    yield start - offset + distance, origin
+                for index in reversed(indexes):
+                    source, source_offset, source_length = sources[index]
+                    first = ends[index] - source_length
+                    start, stop = max(first, offset), min(ends[index], offset + length)
+                    inner = source, source_offset + start - first, stop - start
+                    stack.append((inner, distance + start - offset, depth - 1))

@@ -22,6 +22,7 @@ GAP_SIZE_MAX: Final = 64 * 1024  # the largest gap that is filled
 SMALL_GAP_SIZE_MAX: Final = 4096  # the same, in a commit that would otherwise store too many filled bytes
 FILLED_SIZE_MAX: Final = 16 * 1024 * 1024  # too many is more than this, and more than the program has written
 READ_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes that one call may read to fill its gaps
+GAP_COST_MIN: Final = 512  # the least that a gap counts towards that, which limits the sources that a call lists
 DENSE_COUNT_MIN: Final = 5  # the gaps between this many nearby ranges are filled even if they could be kept
 HOLES_MAX: Final = COMMIT_CHUNKS_MAX // 4  # in one call, which leaves enough extents for the data between them
 
@@ -31,9 +32,10 @@ class Rules(NamedTuple):
 
     gap_size_max: int
     may_keep: bool
+    end: int | None = None  # of the stored bytes; another mount's delayed truncation takes data there for an append
 
     def is_hole(self, part: Part) -> bool:
-        return part.is_zero and part.length > self.gap_size_max
+        return part.is_zero and (part.length > self.gap_size_max or part.offset == self.end)
 
 
 class Write(NamedTuple):
@@ -47,12 +49,10 @@ def rules_for(changes: DirtyRanges, *, may_keep: bool) -> Rules:
     """Choose the rules of a commit. Without kept extents a gap costs a call, so filling it is always cheaper."""
     if changes.written == changes.size:  # no gaps
         return Rules(GAP_SIZE_MAX, may_keep)
-    if may_keep and changes.kept and not changes.written:  # to a delayed truncation, stored zeros look like an append
-        return Rules(0, may_keep)
     gaps = (part.length for part in changes.parts(0, changes.size) if part.data is None)
     filled_size = sum(length for length in gaps if length <= GAP_SIZE_MAX)
     is_wasteful = may_keep and filled_size > max(FILLED_SIZE_MAX, changes.written)
-    return Rules(SMALL_GAP_SIZE_MAX if is_wasteful else GAP_SIZE_MAX, may_keep)
+    return Rules(SMALL_GAP_SIZE_MAX if is_wasteful else GAP_SIZE_MAX, may_keep, changes.kept or None)
 
 
 def uncommitted(changes: DirtyRanges, committed: Iterable[Range]) -> Iterator[Part]:
@@ -95,6 +95,10 @@ def _pieces(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
             yield from (Write([part], []) for part in group if not part.is_base)
 
 
+def _cost(gap: int) -> int:
+    return gap and max(gap, GAP_COST_MIN)
+
+
 def _nearby(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
     """Group parts whose gaps are short enough to be filled. A hole ends its group."""
     group, read_size = Write([], []), 0
@@ -102,13 +106,13 @@ def _nearby(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
         if group.parts:
             last = group.parts[-1]
             gap = part.offset - last.end
-            if gap > rules.gap_size_max or read_size + gap > READ_SIZE_MAX or rules.is_hole(last):
+            if gap > rules.gap_size_max or read_size + _cost(gap) > READ_SIZE_MAX or rules.is_hole(last):
                 yield group
                 group, read_size = Write([], []), 0
             elif gap:
                 group.parts.append(Part(last.end, gap))
                 group.filled.append((last.end, gap))
-                read_size += gap
+                read_size += _cost(gap)
         group.parts.append(part)
     if group.parts:
         yield group
@@ -120,7 +124,7 @@ def _joined(pieces: Iterable[Write], rules: Rules) -> Iterator[Write]:
     write, kept_count, hole_count, read_size = Write([], []), 0, 0, 0
     for piece in pieces:
         end = write.parts[-1].end if write.parts else piece.parts[0].offset
-        gap, size = piece.parts[0].offset - end, sum(length for _, length in piece.filled)
+        gap, size = piece.parts[0].offset - end, sum(_cost(length) for _, length in piece.filled)
         holes = rules.is_hole(piece.parts[-1])
         if kept_count + bool(gap) > kept_max or hole_count + holes > HOLES_MAX or read_size + size > READ_SIZE_MAX:
             yield write

@@ -2,8 +2,9 @@
 
 `> file` is committed together with the data that follows it, so that other clients do not see an empty file. The
 truncation is nevertheless ordered at the time of the call: it removes the bytes that the file had then, and none that
-another client has stored since. Chunks are immutable, so comparing two extent lists tells the two apart. Extents that
-compaction has moved meanwhile must first be traced back to their old chunks (`TraceExtents`).
+another client has stored since. Chunks are immutable, so comparing two extent lists tells the two apart. Bytes that
+were only copied meanwhile, by compaction or to fill a gap between writes, must first be traced back to their old chunks
+(`TraceExtents`).
 """
 
 from __future__ import annotations

@@ -37,12 +37,13 @@ from dfs.errors import (
 )
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.changes.access import may_join_commit
 from dfs.mount.changes.changes import NO_HISTORY, Changes, History
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.appenders import Appenders, LogFile
-from dfs.mount.data.layers import NOTHING_NEW, Layers
+from dfs.mount.data.layers import NOTHING_NEW, Layers, merged
 from dfs.mount.data.memory import Memory
 from dfs.mount.data.reader import Reader
 from dfs.mount.handover.calls import COMMIT
@@ -107,7 +108,6 @@ class Commit:
         layers.prepare_changes(self._journal)
         self.lock = threading.RLock()
         self.count = 0  # successful commits of all earlier changes
-        self.is_outcome_unknown = False  # an earlier attempt may still be applied
         self.is_first = True  # no commit has started
         self.losses: tuple[DfsError, ...] = ()  # discarded changes and uncertain appends; reported once per handle
         self._backoff = 1
@@ -140,7 +140,6 @@ class Commit:
         self._enter(State.LATE if record.is_late else State.NORMAL)
         self._tail_serial, self._uncertain = record.tail_serial, record.uncertain
         self._is_outdated = self._services.handover.is_outdated
-        self.is_outcome_unknown = True
 
     def resume_stale(self) -> None:
         """Become stale, for a handle that was so under the previous daemon."""
@@ -211,15 +210,12 @@ class Commit:
         is_refused &= not isinstance(error, DeadlineExceeded)
         self._backoff = min(2 * self._backoff, BACKOFF_MAX) if is_refused else 1
         self._is_over_quota = isinstance(error, QuotaExceeded)
-        self.is_outcome_unknown |= (
-            not isinstance(error, DfsError) or error.may_have_happened or self._calls.is_unanswered
-        )
         if self.state is State.NORMAL:
             self._enter(State.FAILED)
         self._node.cached_version, self._layers.dirty_since_s = NO_VERSION, time.monotonic()
 
     def _mark_succeeded(self) -> None:
-        self._backoff, self._is_over_quota, self.is_outcome_unknown = 1, False, False
+        self._backoff, self._is_over_quota = 1, False
         if self.state is State.FAILED or self.state is State.LATE:
             self.history = self.history._replace(is_guarded=False)
             self._enter(State.NORMAL)
@@ -237,12 +233,15 @@ class Commit:
 
     # --- starting a commit ----------------------------------------------------------------------------------
 
-    def run(self) -> None:
-        """Commit all earlier changes."""
+    def run(self, access: NewAttributes | None = None) -> bool:
+        """Commit all earlier changes, if possible together with a change of `access`. Return whether it was included.
+
+        `access` is not kept for a retry, except in a call whose outcome is unknown.
+        """
         with self.lock:
             self.require_usable()
             try:
-                self._run()
+                return self._run(access)
             except DfsError as error:
                 if isinstance(error, GONE) or self.is_rejected:
                     with suppress(DfsError):  # the next attempt checks again
@@ -250,11 +249,11 @@ class Commit:
                     self.require_usable()
                 raise
 
-    def _run(self) -> None:
+    def _run(self, access: NewAttributes | None) -> bool:
         layers, self.is_first = self._layers, False
         if self._is_outdated and layers.is_dirty and not self._has_version(version_of(layers.base)):
             self._set_aside()
-            return
+            return False
         self._is_outdated = False
         if self._is_over_quota:
             self._check_room()
@@ -262,7 +261,10 @@ class Commit:
         with layers.lock:
             if layers.dirty.is_dirty:
                 self._freeze()
-        self._commit_frozen()
+            # Late changes may be superseded, which would drop `access` too.
+            if access and (layers.frozen is None or self.state is State.LATE or not may_join_commit(access)):
+                access = None
+        self._commit_frozen(access)
         if layers.appended.sending_size:  # a replay
             self._send_appended()
         if layers.appended.data:
@@ -270,6 +272,7 @@ class Commit:
         self._send_queued()
         self._mark_succeeded()
         self.count += 1
+        return access is not None
 
     def _check_room(self) -> None:
         """Fail without uploading the data again. The chunks of refused commits count against an access key's quota."""
@@ -404,17 +407,18 @@ class Commit:
         layers.frozen, layers.dirty = layers.dirty, DirtyRanges(layers.dirty.size)
         layers.dirty_since_s = 0.0
 
-    def _commit_frozen(self) -> None:
+    def _commit_frozen(self, access: NewAttributes | None = None) -> None:
         """Commit the frozen ranges, if any. The caller holds `lock`."""
         if self._member is not None:
             self._finish_pack(self._member)
         if self._layers.frozen is not None:
             with self._calls.recording(self._journal.commit_key), changing(self.scope):
-                self._send_frozen(self._layers.frozen)
+                self._send_frozen(self._layers.frozen, access)
 
-    def _send_frozen(self, frozen: DirtyRanges) -> None:
-        layers, asked_s = self._layers, time.monotonic()
-        changes = Changes(layers.base, frozen, layers.new, layers.mtime_ns, self.history, self.yields)
+    def _send_frozen(self, frozen: DirtyRanges, access: NewAttributes | None) -> None:
+        layers, queued, asked_s = self._layers, self._layers.new, time.monotonic()
+        new = queued if access is None else merged(queued, access)
+        changes = Changes(layers.base, frozen, new, layers.mtime_ns, self.history, self.yields)
         is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
         is_guarded = False
         try:
@@ -430,7 +434,10 @@ class Commit:
                 else:
                     self._thaw(frozen)
             raise
-        self._end(frozen, done, changes.attributes, asked_s, is_replay=is_replay)
+        self._end(frozen, done, queued, asked_s, is_replay=is_replay)
+        if access is not None:
+            self._node.acls = dict(done.status.xattrs)
+            layers.show_stored_ctime()
 
     def _thaw(self, frozen: DirtyRanges) -> None:
         """Merge the ranges of a failed commit with the later ones. The caller holds both locks."""

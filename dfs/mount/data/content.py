@@ -13,6 +13,7 @@ invariants:
 4. Each change is in the handover state before its request is answered.
 5. The base never passes from a version that a restore has lost to one of the restored state. The content becomes
    *stale* instead: its handles fail, and later opens get a new `Content`.
+6. A change of access is never queued (dfs.mount.changes.access).
 """
 
 from __future__ import annotations
@@ -20,32 +21,29 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
 
 from msgspec import structs
 
-from dfs import acl
 from dfs.client.read.open_file import DfsFile, inline_bytes
 from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute
 from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER, is_end_current
 from dfs.mount.cache.nodes import Node
+from dfs.mount.changes.access import grants_nothing, is_redundant, sets_access
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.append_buffer import ANY_THREAD
 from dfs.mount.data.commit import Commit, Services, State, send_attributes
-from dfs.mount.data.layers import NOTHING_NEW, Layers
+from dfs.mount.data.layers import Layers
 from dfs.mount.data.reader import Reader
 from dfs.mount.handover.state import APPENDED, Orphan, RecoveredFile
 from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
 from dfs.mount.remote.lost_versions import is_distant
-from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_redundant, is_set_back, version_of
+from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
 from dfs.net.attributes import CAPABILITY
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
-
-ACCESS_XATTRS: Final = (acl.ACCESS, CAPABILITY)  # grant access, so they must not overtake queued changes
 
 log = get_logger(__name__)
 
@@ -506,22 +504,16 @@ class Content:
     def set_attributes(self, new: NewAttributes) -> None:
         """Change attributes, ordered after all earlier changes. `NOTHING_NEW` changes only the ctime."""
         layers, commit = self._layers, self._commit or self._prepare_changes()
+        is_access = sets_access(new)
         with self._lock:
             self.require_usable()
-            is_plain = not new.xattrs and new != NOTHING_NEW
-            seems_redundant = is_plain and self.is_new and is_redundant(layers.base, new)
-            may_wait = (is_plain and layers.has_changes) or (seems_redundant and new.mode is None)  # SQLite's chown
-            if may_wait and (new.mode, new.uid, new.gid) == (None, None, None):
+            if not is_access and new.mtime_us is not None and not new.xattrs and layers.has_changes:
                 layers.queue(new)
                 return
-        if may_wait and self._queue_access(new, commit):
-            return
-        if seems_redundant and self._queue_ctime_instead(new):
-            return
         with commit.lock:
-            if any(name in ACCESS_XATTRS and value is not None for name, value in new.xattrs):
-                self.commit()
-            self.confirm_queued()
+            if is_access and (self._queue_ctime_instead(new, commit) or self._commit_with(new, commit)):
+                return
+            self.require_usable()
             try:
                 self.update(send_attributes(self._client, self._nodes, self.node, new), is_own=True)
             except DfsError as error:
@@ -529,59 +521,43 @@ class Content:
                 raise
             self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
 
-    def _queue_access(self, new: NewAttributes, commit: Commit) -> bool:
-        """Queue a mode or an owner with the values that it replaces. Return False if nothing is left to wait for.
+    def _commit_with(self, new: NewAttributes, commit: Commit) -> bool:
+        """Commit the changes that precede a change of access. Return whether that commit has also set `new`.
 
-        A `Stat` orders it among the changes of other clients. A new file saves that round trip unless the feed has
-        reported a change, and the clock then orders those that it has not reported yet.
+        A change that grants nothing may overtake a bare truncation, and data that the cluster does not accept.
         """
         layers = self._layers
-        with commit.lock:
-            if layers.new.seen is not None and commit.is_outcome_unknown:
-                self.commit()  # if applied later, that attempt would look like another client's change
-            is_new = self.is_new
-            if is_new and not layers.base.size and not self.is_appended and self.is_current:
-                status, time_us = layers.base, time.time_ns() // 1000
-            else:
-                status = self._fetch_status()
-                time_us = status.ctime_us
-            with self._lock:
-                self.require_usable()
-                if is_queued := is_new or layers.has_changes:
-                    layers.queue_access(new, status, time_us)
-                return is_queued
+        with self._lock:
+            if not layers.has_changes:
+                return False
+            may_overtake = grants_nothing(layers.base, new) and not sets_access(layers.new)
+            if may_overtake and not layers.size and not commit.is_in_flight:
+                return False
+        try:
+            return commit.run(new)
+        except DfsError as error:
+            if not may_overtake or error.may_have_happened or commit.is_in_flight:
+                raise
+            return False
 
-    def confirm_queued(self) -> None:
-        """Settle the order of a queued mode or owner before this mount changes the ctime, which decides it."""
-        layers = self._layers
-        if layers.new.seen is None:
-            return
-        with self._prepare_changes().lock, suppress(*GONE):
-            status = self._fetch_status()
-            with self._lock:
-                if layers.new.seen is not None:
-                    layers.queue_access(NOTHING_NEW, status, status.ctime_us)
+    def _queue_ctime_instead(self, new: NewAttributes, commit: Commit) -> bool:
+        """Queue a change of only the ctime if a new file has these attributes already. Return whether it is queued.
 
-    def _fetch_status(self) -> FileStatus:
-        asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
-        self.update(status, asked_s)
-        self._nodes.cache_change(self.node, status, asked_s)
-        return status
-
-    def _queue_ctime_instead(self, new: NewAttributes) -> bool:
-        """Queue a change of only the ctime if the masters have these attributes already. Return whether it is queued.
-
-        rsync sets the mode that it has created a file with. A `Stat` orders that among the changes of other clients
-        without a Raft entry.
+        rsync sets the mode that it has created a file with, and tar and SQLite the owner. A `Stat` orders that among
+        the changes of other clients without a Raft entry.
         """
-        if self._client.delegations.fence():  # the masters check the token only in a mutation
+        if not self.is_new or not is_redundant(self._layers.base, new):
+            return False
+        if new.mode is not None and self._client.delegations.fence():  # the masters check a token only in a mutation
             return False
         if not self._client.adapter.has_inodes:  # the commit would fail if another client deleted the file
             return False
-        status = self._fetch_status()
+        asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
+        self.update(status, asked_s)
+        self._nodes.cache_change(self.node, status, asked_s)
         with self._lock:
             self.require_usable()
-            if is_queued := self.is_new and is_redundant(status, new):
+            if is_queued := commit.is_first and is_redundant(status, new):
                 self._layers.queue_ctime()
             return is_queued
 

@@ -7,8 +7,9 @@ What a program reads consists of these layers, from the bottom:
 - `dirty`: ranges written since then.
 - `appended`: O_APPEND data.
 
-`new` holds the mode, owner and mtime that are queued behind dirty data, or `ONLY_CTIME`. `is_dirty` decides whether the
-file needs a commit. `has_changes` decides what programs see: a file with only a queued ctime behaves like a clean one.
+`new` holds the mtime that is queued behind dirty data, or `ONLY_CTIME`. A daemon of an earlier release may also have
+queued a mode and an owner. `is_dirty` decides whether the file needs a commit. `has_changes` decides what programs see:
+a file with only a queued ctime behaves like a clean one.
 """
 
 from __future__ import annotations
@@ -25,15 +26,14 @@ from dfs.mount.data.append_buffer import AppendBuffer
 from dfs.mount.data.memory import Memory
 from dfs.mount.handover.state import FileJournal
 from dfs.mount.status import with_mtime
-from dfs.net.parts import FileStatus, NewAttributes, SeenAttributes
-from dfs.net.queued_attributes import still_valid
+from dfs.net.parts import FileStatus, NewAttributes
 
 NOTHING_NEW: Final = NewAttributes()
 ONLY_CTIME: Final = NewAttributes(creator=(0, 0))  # can be queued; the masters ignore the creator of an existing file
 _NO_APPENDS: Final = AppendBuffer(threading.Lock())  # shared by the files that are only read, and never modified
 
 
-def _merged(old: NewAttributes, new: NewAttributes) -> NewAttributes:
+def merged(old: NewAttributes, new: NewAttributes) -> NewAttributes:
     """Return the effect of setting `new` after `old`."""
     timed = old if new.mtime_us is None else new
     return structs.replace(
@@ -43,6 +43,7 @@ def _merged(old: NewAttributes, new: NewAttributes) -> NewAttributes:
         gid=old.gid if new.gid is None else new.gid,
         mtime_us=timed.mtime_us,
         mtime_rest_ns=timed.mtime_rest_ns,
+        xattrs=old.xattrs + new.xattrs,
         creator=new.creator,
     )
 
@@ -100,8 +101,7 @@ class Layers:
 
     def dirty_status(self) -> FileStatus:
         """Return the status with the uncommitted changes applied."""
-        size, base = self.size, self.base
-        new = self.new if self.new.seen is None else still_valid(self.new, base, base.ctime_us)
+        size, new, base = self.size, self.new, self.base
         mtime_ns = (self.mtime_ns or base.mtime_ns) if new.mtime_us is None else new.mtime_us * 1000
         kept = min(self.dirty.kept, (self.frozen or self.dirty).kept, base.size - base.hole_size)
         return structs.replace(
@@ -156,15 +156,9 @@ class Layers:
 
     def queue(self, new: NewAttributes) -> None:
         """Queue attributes for the next commit."""
-        self.new, self._changed_us = _merged(self.new, new), time.time_ns() // 1000
+        self.new, self._changed_us = merged(self.new, new), time.time_ns() // 1000
         self.journal.save_state()
         self.dirty_since_s = self.dirty_since_s or time.monotonic()
-
-    def queue_access(self, new: NewAttributes, status: FileStatus, time_us: int) -> None:
-        """Queue a mode or an owner, ordered after `status` and after the changes of other clients up to `time_us`."""
-        seen = SeenAttributes(status.mode, status.uid, status.gid, time_us)
-        self.new = structs.replace(still_valid(self.new, status, status.ctime_us), seen=seen)
-        self.queue(new)
 
     def queue_ctime(self) -> None:
         """Queue a change of only the ctime, and show that time with the base."""

@@ -22,7 +22,8 @@ from dfs.mount.handlers.file_io import FileIo
 from dfs.mount.handlers.names import PERMISSIONS, Handler, Names, os_error
 from dfs.mount.handlers.open_files import OpenFiles
 from dfs.mount.status import with_mtime
-from dfs.net.parts import PORTABLE_XATTR, SYSTEM_XATTRS, NewAttributes
+from dfs.net.attributes import SET_IDS
+from dfs.net.parts import PORTABLE_XATTR, SYSTEM_XATTRS, FileStatus, NewAttributes
 
 UNSTORED_MAX: Final = 5  # paths in a message
 _OWNED: Final = k.SET_MODE | k.SET_UID | k.SET_GID
@@ -59,6 +60,8 @@ class AttributeRequests:
             self._io.truncate(header, node, wanted.size, handle, is_killing=bool(wanted.valid & k.SET_KILL_SUIDGID))
         if wanted.valid & (_OWNED | _TIMES | k.SET_ATIME):  # the access time is not stored, but it changes the ctime
             self._files.set_attributes(node, self._new(header, node, wanted))
+        if wanted.valid & _OWNED and not wanted.valid & k.SET_MODE and node in self._contents:
+            self._files.drop_privileges(header, node)  # see `_status_before_chown`
         if not wanted.valid and header.uid in (0, self._names.owners.shown(self._names.current(node))[0]):
             # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
             # keep the bits that the write keeps.
@@ -73,8 +76,7 @@ class AttributeRequests:
         valid = wanted.valid
         mode = wanted.mode & PERMISSIONS if valid & k.SET_MODE else None
         if valid & (k.SET_UID | k.SET_GID) and mode is None:
-            content = self._contents.get(node)
-            status = self._names.current(node, is_fresh=content is None or not content.is_new)
+            status = self._status_before_chown(node)
             if (cleared := without_privileges(header, status)) != status.mode:
                 mode = cleared & PERMISSIONS
         new = NewAttributes(mode=mode)
@@ -85,6 +87,14 @@ class AttributeRequests:
             mtime_ns = time.time_ns() if valid & k.SET_MTIME_NOW else wanted.mtime_ns
             new = with_mtime(new, self._files.stored_time_ns(mtime_ns))
         return new
+
+    def _status_before_chown(self, node: Node) -> FileStatus:
+        """Return the status whose set-id bits a chown clears. A new file saves the request: if another client has just
+        set such bits, the result of the chown shows them."""
+        content = self._contents.get(node)
+        if content is not None and content.is_new and not (status := content.status).mode & SET_IDS:
+            return status
+        return self._names.status(node)
 
     # --- extended attributes --------------------------------------------------------------------------------
 
@@ -149,9 +159,6 @@ class AttributeRequests:
         mode = status.mode
         if mode & stat.S_ISGID and not may_keep_setgid(header, status.gid):
             mode &= ~stat.S_ISGID
-        is_queued = (content := self._contents.get(node)) is not None and content.has_changes
-        if is_queued and acl.is_plain(value) and acl.ACCESS not in node.acls:  # equivalent to chmod
-            return NewAttributes(mode=acl.mode_of(value, mode) & PERMISSIONS)
         return NewAttributes(mode=None if mode == status.mode else mode & PERMISSIONS, xattrs=((acl.ACCESS, value),))
 
     def _remove_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:

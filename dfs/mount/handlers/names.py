@@ -218,11 +218,11 @@ class Names:
         content.update(status, asked_s)  # otherwise reads would stop at the old size
         return status, asked_s
 
-    def current(self, node: Node, *, is_fresh: bool = False) -> FileStatus:
-        """Return the status of a node, including uncommitted changes. `is_fresh` bypasses the cache."""
+    def current(self, node: Node) -> FileStatus:
+        """Return the status of a node, including uncommitted changes."""
         content = self._contents.get(node)
         dirty = None if content is None else content.dirty_status()
-        return dirty or self._committed_status(node, is_fresh=is_fresh)[0]
+        return dirty or self._committed_status(node)[0]
 
     def xattrs(self, node: Node) -> dict[str, bytes]:
         """Return the extended attributes of a node."""
@@ -447,8 +447,6 @@ class Names:
             return ()
         if new_name in new_parent.children:  # a crash of this machine must not lose both the old and the new content
             self._commit(parent.children.get(name))
-        if (node := parent.children.get(name)) is not None and (content := self._contents.get(node)) is not None:
-            content.confirm_queued()
         source, target = parent.entry_path(name), new_parent.entry_path(new_name)
         overwrite, asked_s = not flags & RENAME_NOREPLACE, time.monotonic()
         try:

@@ -614,7 +614,8 @@ class OpenFiles:
         """Change the attributes of any node, in order with its other changes."""
         if (content := self._contents.get(node)) is None:
             send_attributes(self._client, self._nodes, node, new)
-        elif self._is_append_only:  # a queued change that the masters deny would fail the commit of the data
+        elif self._is_append_only or self._names.owners.gives_away(new):
+            # Sent with data, a change that the key may not make would fail the commit, or be ignored.
             content.commit()
             content.update(send_attributes(self._client, self._nodes, node, new), is_own=True)
         else:
@@ -652,8 +653,6 @@ class OpenFiles:
             with self._handover.calls.unrecorded():
                 self.set_attributes(node, NewAttributes(mode=mode & PERMISSIONS))
             self._notify(k.invalidate_inode(node.id, with_pages=False))
-            if content is not None:
-                content.commit()  # the new data must never be stored under the old mode
 
     # --- background work ------------------------------------------------------------------------------------
 

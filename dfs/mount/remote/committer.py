@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from dfs import errors, paths
 from dfs.client.core import Core
 from dfs.client.parallel import Cancellation
+from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
@@ -22,7 +23,7 @@ from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.commit_plan import Rules, Write, plan_safe_writes, plan_writes, rules_for, uncommitted
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
-from dfs.mount.changes.shared_chunks import store_parts
+from dfs.mount.changes.shared_chunks import Copy, sources_of, store_parts
 from dfs.mount.changes.truncation import Erase, Extent, Layout, layout_of, resolve
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.legacy.path_adapter import PathAdapter
@@ -39,6 +40,7 @@ from dfs.net.parts import (
 )
 
 CONFLICTS_MAX: Final = 50  # retries of one commit; each conflict means that another client has made progress
+COPIES_MAX: Final = 16_384  # extents from which one call may fill its gaps
 
 log = get_logger(__name__)
 
@@ -68,6 +70,18 @@ def _first_call(changes: DirtyRanges, rules: Rules) -> list[Part]:
     """Return the parts at the start of a completely rewritten file that fit in one call."""
     parts = list(changes.parts(0, changes.size))
     return parts if len(parts) <= 1 else next(plan_writes(parts, rules)).parts
+
+
+def _copies(file: DfsFile, ranges: Iterable[Range]) -> Iterator[Copy]:
+    """Yield where ranges of a file are stored."""
+    for start, length in ranges:
+        offset, end = start, min(start + length, sealed_size_of(file))
+        while offset < end:
+            located = extent_at(file, offset)
+            extent, inner = located.extent, offset - located.offset
+            size = min(end - offset, extent.length - inner)
+            yield Copy(offset, extent.handle, extent.chunk_offset + inner, size)
+            offset += size
 
 
 class Committer:
@@ -215,8 +229,8 @@ class Committer:
         raise errors.Conflict(f"{emptied.status.path!r} changes too often to be truncated")
 
     def _traced_layout(self, path: str, old: Layout) -> Layout:
-        """Return all extents of a file, without an open tail. Those that compaction has copied from the chunks of `old`
-        are reported as ranges of these chunks."""
+        """Return all extents of a file, without an open tail. Those that were copied from the chunks of `old` are
+        reported as ranges of these chunks."""
         now = layout_of(*self._core.download.extents(path, with_tail=False))
         origins = tuple({extent.handle for extent in old.extents if extent.handle})
         if not self._adapter.has_inodes and not self._core.has_feature_level(LEVEL_COMPACTION):
@@ -230,16 +244,19 @@ class Committer:
                 yield from map(Extent._make, self._core.ask(m.TraceExtents(asked, origins), m.TracedExtents).extents)
             except errors.LimitExceeded:
                 if len(asked) == 1:
-                    yield from asked
-                else:
-                    yield from self._traced(asked[: len(asked) // 2], origins)
-                    yield from self._traced(asked[len(asked) // 2 :], origins)
+                    handle, offset, length = asked[0]
+                    if not (half := length // 2):
+                        raise
+                    asked = Extent(handle, offset, half), Extent(handle, offset + half, length - half)
+                yield from self._traced(asked[: len(asked) // 2], origins)
+                yield from self._traced(asked[len(asked) // 2 :], origins)
 
     def _erase(self, target: _Target, status: FileStatus, plan: Erase) -> FileStatus:
         """Apply `plan` to the version of `status`; raise `Conflict` if the file has another one."""
         with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
-            for offset, length in plan.holes:
-                status = self._punch_hole(target.path, status, offset, length)
+            punched = _Target(target.path, rules=Rules(0, target.rules.may_keep))
+            for write in plan_writes((Part(*hole, is_zero=True) for hole in plan.holes), punched.rules):
+                status = self._write(punched, Committed(status, is_alone=False), write.parts, tries=1).status
             return self._truncate(target, status, plan.size, tries=1) if plan.size < status.size else status
 
     def _read_parts(self, target: _Target, status: FileStatus, source: Range, offset: int) -> Iterator[Part]:
@@ -303,23 +320,27 @@ class Committer:
             return self._write(target, done, write.parts)
         if (zeros is None or done.status.size <= zeros.offset) and (done.is_alone or not write.filled):
             try:
-                if (parts := self._fill(target.path, done.status, write)) is not None:
-                    return self._write(target, done, parts, tries=1)
+                if (filled := self._fill(target.path, done.status, write)) is not None:
+                    return self._write(target, done, *filled, tries=1)
             except errors.Conflict:
                 done = Committed(self._refreshed(target.path, done.status), is_alone=False)
         for safe in plan_safe_writes(write.parts, target.rules):
             done = self._write(target, done, safe.parts)
         return self._extend(target, done, write.parts[-1].end) if write.parts[-1].is_zero else done
 
-    def _fill(self, path: str, status: FileStatus, write: Write) -> list[Part] | None:
-        """Return the parts of a call, with its gaps filled from the version of `status`. Return None if those are
-        unreadable, which must not prevent the commit."""
+    def _fill(self, path: str, status: FileStatus, write: Write) -> tuple[list[Part], list[Copy]] | None:
+        """Return the parts of a call, with its gaps filled from the version of `status`, and the sources of the gaps.
+
+        Return None if they are unreadable or too fragmented, which must not prevent the commit.
+        """
         if not write.filled:
-            return write.parts
+            return write.parts, []
         file = self._core.download.open(path, range(write.filled[0][0], sum(write.filled[-1])), retain=False)
         if file.version != status.version:
             raise errors.Conflict(f"{status.path!r} was changed by another client")
         try:
+            if len(copies := list(_copies(file, write.filled))) > COPIES_MAX:
+                return None
             found = file.read_ranges(write.filled)
         except errors.DfsError:
             return None
@@ -327,7 +348,7 @@ class Committer:
             offset: Part(offset, length, memoryview(data.ljust(length, b"\0")))  # another client may have truncated
             for (offset, length), data in zip(write.filled, found, strict=True)
         }
-        return [gaps.get(part.offset, part) for part in write.parts]
+        return [gaps.get(part.offset, part) for part in write.parts], copies
 
     def _extend(self, target: _Target, done: Committed, size: int) -> Committed:
         """Extend a file to at least `size` bytes."""
@@ -340,12 +361,21 @@ class Committer:
                 done = Committed(self._refreshed(target.path, done.status), is_alone=False)
         raise errors.Conflict(f"{done.status.path!r} changes too often to be extended")
 
-    def _write(self, target: _Target, done: Committed, parts: list[Part], tries: int = CONFLICTS_MAX) -> Committed:
+    def _write(
+        self,
+        target: _Target,
+        done: Committed,
+        parts: list[Part],
+        copies: Sequence[Copy] = (),
+        tries: int = CONFLICTS_MAX,
+    ) -> Committed:
         """Store contiguous parts and commit them with one call."""
-        content = target.path, parts[0].offset, *self._store(target, parts, done.status)
+        offset, (chunks, extents) = parts[0].offset, self._store(target, parts, done.status)
+        content = target.path, offset, chunks, extents
+        sources = sources_of(offset, extents, len(chunks), copies) if copies else ()
 
         def commit(base: FileStatus) -> FileStatus:
-            message = m.WriteRange(NO_CALL, *content, base.version, mtime_ns=target.mtime_after(base))
+            message = m.WriteRange(NO_CALL, *content, base.version, mtime_ns=target.mtime_after(base), sources=sources)
             return self._core.upload.commit(message, message.chunks, m.StatReply).status
 
         status, is_alone = self._commit(target.path, done.status, commit, tries)

@@ -18,7 +18,6 @@ from dfs.net import attributes as rules
 from dfs.net import messages as m
 from dfs.net.directory_keys import IMPLICIT
 from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes, split_time
-from dfs.net.queued_attributes import still_valid
 
 _NOTHING: Final = NewAttributes()
 _EXTENTS_MAX: Final = 32  # a longer list may count towards the limit of the cluster
@@ -94,7 +93,7 @@ def _write(context: Context, message: m.CommitFile | m.AppendExtents) -> Plan:
     is_plain = stat.S_ISREG(old.mode) and not old.hole_size and old.replication == context.replication
     if not (is_expected and is_plain) or old.version >= context.number or count > _EXTENTS_MAX:
         raise Undecided
-    new = still_valid(new or _NOTHING, old, old.ctime_us)
+    new = new or _NOTHING
     made = rules.without_content_xattrs(rules.changed(_attributes(old), new))
     _require_permitted(context, message, new, made)
     written = replace(old, size=size, stored_size=size * old.replication, version=context.number, extent_count=count)
@@ -104,8 +103,7 @@ def _write(context: Context, message: m.CommitFile | m.AppendExtents) -> Plan:
 
 
 def _set_attributes(context: Context, message: m.SetAttributes) -> Plan:
-    old = context.view.existing(context.view.resolve(*split_request_path(message.path)))
-    new = still_valid(message.attributes, old, old.ctime_us)
+    old, new = context.view.existing(context.view.resolve(*split_request_path(message.path))), message.attributes
     may_exceed = context.credentials.is_key and new.xattrs  # a key does not see all attributes that count
     if message.inode != old.inode or message.version or IMPLICIT in old.xattrs or may_exceed:
         raise Undecided

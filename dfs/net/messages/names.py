@@ -18,6 +18,7 @@ from dfs.net.messages.base import Message, Mutation, message
 from dfs.net.messages.compaction import CompactionStatus
 from dfs.net.messages.erasure import ErasureStatus
 from dfs.net.messages.members import MemberList
+from dfs.net.messages.relocations import ChunkSpan
 from dfs.net.messages.repair import RollbackStatus
 from dfs.net.messages.write_back import RejectionStatus
 
@@ -682,6 +683,8 @@ class WriteRange(Mutation, frozen=True, array_like=True):
     version: int = 0
     is_same_content: bool = False
     mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
+    # For `TraceExtents`: where the bytes of each chunk come from. New bytes have an empty handle.
+    sources: tuple[tuple[ChunkSpan, ...], ...] = ()  # dropped before feature level 5
 
 
 # --- snapshots

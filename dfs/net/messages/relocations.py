@@ -1,4 +1,4 @@
-"""The request that tells data which compaction has moved from data which a client has written."""
+"""The request that tells data which was only copied from data which a client has written."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ ChunkSpan = tuple[bytes, int, int]  # a chunk's handle, an offset in the chunk, 
 
 @message(0x07D0)
 class TraceExtents(Message, frozen=True, array_like=True):
-    """Find the parts of `extents` that compaction has recently copied from the chunks `origins`. Reply: TracedExtents.
+    """Find the parts of `extents` that were recently copied from the chunks `origins`. Reply: TracedExtents.
 
-    Requires feature level 3.
+    Compaction makes such copies, and so does a `WriteRange` with `sources`. Requires feature level 3.
     """
 
     extents: tuple[ChunkSpan, ...]

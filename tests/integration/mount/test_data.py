@@ -155,7 +155,7 @@ def test_a_truncation_during_a_partly_failed_commit_is_not_lost(here, monkeypatc
         return change(build, *arguments)
 
     here.write(handle, b"abcdef", 10)
-    here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), node)
+    here.ask(k.SetAttributes(k.SET_MTIME, 0, 0, 0, 7 * 10**9, 0, 0, 0), node)
     with monkeypatch.context() as patch:
         patch.setattr(here.client.tap, "change", refuse_attributes)
         with pytest.raises(errors.NoQuorum):

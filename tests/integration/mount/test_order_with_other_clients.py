@@ -2,111 +2,139 @@
 
 import os
 import stat
-import time
-from itertools import count, product
+import struct
+from itertools import count
+from random import Random
 
 import pytest
 
-from dfs import errors
+from dfs import acl, errors
+from dfs.client import ClusterAccess
 from dfs.client.rpc.masters import Masters
-from dfs.feature_level import LEVEL_WRITE_BACK
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.net import messages as m
 from dfs.testing.cluster import wait_until
-from tests.support.in_process.commands import cluster_at_level
 from tests.support.mount.daemon import Killed, begin, copy
 from tests.support.mount.machine import Machine
 from tests.support.mount.requests import setattr_
 
 _names = (f"file-{number}" for number in count())
-OWN = {"mode": 0o640, "uid": 11, "gid": 12}
-REMOTE = {"mode": 0o600, "uid": 21, "gid": 22}
+VALUES = {"mode": [0o600, 0o644, 0o666], "uid": [0, 11, 21], "gid": [0, 12, 22]}
 FLAGS = {"mode": k.SET_MODE, "uid": k.SET_UID, "gid": k.SET_GID}
 STARTS = ["new", "overwritten", "emptied", "appended"]
 
 
 def written(machine, start):
-    """Return the path, the node and a handle of a file whose content is b"data", which is not committed."""
+    """Return the path, node and handle of a file. After any of `STARTS`, it has the uncommitted content b"data"."""
     name = next(_names)
-    if start == "new":
+    if start in ("new", "created"):
         node, handle = machine.create(name)
     else:
         node = machine.put(name, b"da")
         handle = machine.open(node, os.O_RDWR | os.O_APPEND * (start == "appended"))
-    if start == "emptied":
+    if start.endswith("emptied"):
         machine.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=0), node)
     if start == "appended":
         machine.ask(k.Write(handle, 2, memoryview(b"ta"), 0, os.O_APPEND))
-    else:
+    elif start in STARTS:
         machine.write(handle, b"data")
     return f"/{name}", node, handle
+
+
+def node_on(machine, path):
+    wait_until(lambda: machine.look(path[1:]), 30, "the mount sees the file")
+    return machine.look(path[1:])
 
 
 def change_here(machine, node, field, value):
     machine.ask(setattr_(FLAGS[field], **{field: value}), node)
 
 
-def wait_for_next_millisecond(client):
-    def is_later():
-        client.utime("/")
-        return client.stat("/").ctime_us > before_us
-
-    before_us = time.time_ns() // 1000
-    wait_until(is_later, 30, "the clock of the masters advances")
-
-
 def change_remotely(client, path, field, value):
-    """Make a change whose time differs from those before and after it, although the masters count milliseconds."""
-    wait_for_next_millisecond(client)
     if field == "mode":
         client.chmod(path, value)
     else:
         client.chown(path, **{"uid": -1, "gid": -1, field: value})
-    wait_until(lambda: time.time_ns() // 1000 > client.stat(path).ctime_us, 30, "the local clock advances")
+
+
+def refuse(*_arguments):
+    raise errors.QuotaExceeded("the quota is full")
 
 
 def access_of(status):
     return {"mode": stat.S_IMODE(status.mode), "uid": status.uid, "gid": status.gid}
 
 
-@pytest.mark.parametrize("start", STARTS)
-@pytest.mark.parametrize("is_noticed", [False, True])
-def test_the_later_mode_or_owner_wins(counted, other, start, is_noticed):
-    for own, remote, order in product(OWN, REMOTE, ["own remote", "remote own", "own remote own"]):
+@pytest.mark.parametrize("start", [*STARTS, "created", "only emptied"])
+def test_every_client_sees_the_last_mode_and_owner(counted, there, other, start):
+    """Two mounts with uncommitted writes and the library take turns. Values repeat, so some calls change nothing."""
+    for seed in range(12):
+        rng = Random(f"{start} {seed}")
         path, node, handle = written(counted, start)
-        expected = access_of(other.stat(path))
-        for who in order.split():
-            if who == "own":
-                expected[own] = OWN[own]
-                change_here(counted, node, own, OWN[own])
+        far = node_on(there, path)
+        files = {counted: (node, handle), there: (far, there.open(far))}
+        expected, fields = access_of(other.stat(path)), rng.sample(list(VALUES), rng.choice([1, 1, 3]))
+        for step in range(8):
+            who, field = rng.choice([counted, counted, there, other]), rng.choice(fields)
+            if (roll := rng.random()) < 0.1:
+                counted.poll_feed()
+            elif roll < 0.35 and who is other:
+                other.write_at(path, 0, b"d")
+            elif roll < 0.35:
+                who.write(files[who][1], b"d")
             else:
-                expected[remote] = REMOTE[remote]
-                change_remotely(other, path, remote, REMOTE[remote])
-                if is_noticed:
-                    counted.poll_feed()
-        counted.close(handle)
+                expected[field] = value = rng.choice(VALUES[field])
+                if who is other:
+                    change_remotely(other, path, field, value)
+                else:
+                    change_here(who, files[who][0], field, value)
+            assert access_of(other.stat(path)) == expected, (seed, step)
+        for machine in rng.sample(list(files), 2):
+            machine.close(files[machine][1])
         status, data = other.read_file(path)
-        assert (access_of(status), data) == (expected, b"data"), (own, remote, order)
-
-
-def test_a_redundant_chown_does_not_undo_a_later_one(counted, other):
-    node, handle = counted.create("journal")
-    change_here(counted, node, "uid", 0)
-    change_remotely(other, "/journal", "uid", 21)
-    counted.close(handle)
-    assert other.stat("/journal").uid == 21
+        assert access_of(status) == expected, seed
+        assert data.startswith(b"data") or start not in STARTS, seed
 
 
 @pytest.mark.parametrize("start", STARTS)
-@pytest.mark.parametrize(("own", "remote"), [("mode", "uid"), ("uid", "mode")])
-def test_set_id_bits_never_pass_to_an_owner_that_another_client_has_set(counted, other, start, own, remote):
-    values = {"mode": 0o6755, "uid": 21}
+@pytest.mark.parametrize(("field", "value"), [("mode", 0o600), ("mode", 0o666), ("uid", 11)])
+def test_a_client_that_sees_the_mode_or_owner_sees_the_earlier_writes(counted, other, start, field, value):
     path, node, handle = written(counted, start)
-    change_here(counted, node, own, values[own])
-    change_remotely(other, path, remote, values[remote])
+    change_here(counted, node, field, value)
+    status, data = other.read_file(path)
+    assert (access_of(status)[field], data) == (value, b"data")
     counted.close(handle)
-    assert access_of(other.stat(path)) == {"mode": 0o755, "uid": 21, "gid": 0}
+
+
+@pytest.mark.parametrize(("mode", "shown"), [(0o600, b"da"), (0o644, b"da"), (0o666, b"")])
+def test_only_a_mode_that_grants_access_commits_a_bare_truncation(counted, other, mode, shown):
+    path, node, handle = written(counted, "only emptied")
+    change_here(counted, node, "mode", mode)
+    status, data = other.read_file(path)
+    assert (stat.S_IMODE(status.mode), data) == (mode, shown)
+    counted.close(handle)
+
+
+@pytest.mark.parametrize("start", [*STARTS, "created"])
+@pytest.mark.parametrize("uid", [0, 21])
+def test_chown_clears_the_set_id_bits_that_another_client_has_set(counted, other, start, uid):
+    path, node, handle = written(counted, start)
+    other.chmod(path, 0o6755)
+    change_here(counted, node, "uid", uid)
+    assert access_of(other.stat(path)) == {"mode": 0o755, "uid": uid, "gid": 0}
+    counted.close(handle)
+
+
+@pytest.mark.parametrize("start", STARTS)
+def test_chown_does_not_bring_back_a_cached_mode(counted, other, start):
+    path, node, handle = written(counted, start)
+    change_here(counted, node, "mode", 0o4755)
+    counted.write(handle, b"d")
+    other.chmod(path, 0o600)
+    change_here(counted, node, "uid", 11)
+    counted.close(handle)
+    assert access_of(other.stat(path)) == {"mode": 0o600, "uid": 11, "gid": 0}
 
 
 @pytest.mark.parametrize("start", STARTS)
@@ -118,25 +146,63 @@ def test_set_id_bits_follow_the_same_clients_chown(counted, other, start):
     assert access_of(other.stat(path)) == {"mode": 0o4755, "uid": 11, "gid": 0}
 
 
-def test_a_commit_of_unknown_outcome_is_not_taken_for_another_clients_change(counted, other, monkeypatch):
-    def delayed(*arguments, **options):
-        late.append(lambda: send(*arguments, **options))
-        raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+@pytest.mark.parametrize("start", STARTS)
+def test_a_minimal_acl_replaces_the_one_that_another_client_has_set(counted, other, start):
+    def packed(*entries):
+        return acl.VERSION + b"".join(struct.pack("<HHi", *entry) for entry in entries)
 
-    path, node, handle = written(counted, "appended")
-    change_here(counted, node, "mode", 0o666)
-    late, send = [], counted.client.set_attributes
-    with monkeypatch.context() as patch:
-        patch.setattr(counted.client, "set_attributes", delayed)
-        with pytest.raises((OSError, errors.DfsError)):
-            counted.ask(k.Fsync(handle))
-    change_here(counted, node, "mode", 0o600)
-    late[-1]()
+    path, node, handle = written(counted, start)
+    other.setxattr(path, acl.ACCESS, packed((1, 6, -1), (2, 6, 21), (4, 4, -1), (16, 6, -1), (32, 0, -1)))
+    counted.ask(k.SetXattr(acl.ACCESS, packed((1, 6, -1), (4, 4, -1), (32, 0, -1)), 0), node)
     counted.close(handle)
-    assert stat.S_IMODE(other.stat(path).mode) == 0o600
+    assert (stat.S_IMODE(other.stat(path).mode), other.stat(path).xattrs) == (0o640, ())
 
 
-def test_a_successor_does_not_take_an_inherited_commit_for_another_clients_change(cluster, monkeypatch):
+@pytest.mark.parametrize("start", ["new", "overwritten", "emptied"])
+@pytest.mark.parametrize("mode", [0o600, 0o644])
+def test_a_chmod_of_unknown_outcome_does_not_undo_the_next_one(cluster, other, monkeypatch, start, mode):
+    def lose(masters, message, *arguments, **options):
+        if is_cut_off and getattr(getattr(message, "attributes", None), "mode", None) == 0o666:
+            raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+        return call(masters, message, *arguments, **options)
+
+    call, is_cut_off = Masters.call_reporting_resends, True
+    monkeypatch.setattr(Masters, "call_reporting_resends", lose)
+    server = begin(cluster)
+    node, handle = server.create(name := next(_names))
+    if start != "new":
+        server.write(handle, b"older")
+        server.ask(k.Flush(handle))
+    if start == "emptied":
+        server.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=0), node)
+    server.write(handle, b"data", 0)
+    with pytest.raises(errors.DeadlineExceeded):
+        change_here(server, node, "mode", 0o666)
+    is_cut_off = False
+    change_here(server, node, "mode", mode)
+    server.ask(k.Flush(handle))
+    status, data = other.read_file(f"/{name}")
+    assert (stat.S_IMODE(status.mode), data[:4]) == (mode, b"data")
+    server.end()
+
+
+@pytest.mark.parametrize("start", STARTS)
+def test_a_key_with_an_owner_gets_an_error_for_giving_a_file_away(cluster, other, monkeypatch, start):
+    other.make_directory(directory := f"/{next(_names)}")
+    key = other.keys.create(directory[1:], directory, "read,list,append,write", owner=(7, 8))
+    access = ClusterAccess(other.access.cluster, other.access.masters, key=other.keys.key_file(key).key)
+    monkeypatch.setattr(cluster, "access", lambda: access)
+    machine = Machine(cluster, path=directory)
+    path, node, handle = written(machine, start)
+    with pytest.raises(errors.AccessDenied):
+        change_here(machine, node, "uid", 11)
+    machine.close(handle)
+    machine.end()
+    status, data = other.read_file(directory + path)
+    assert (status.uid, data) == (7, b"data")
+
+
+def test_a_successor_finishes_an_inherited_commit_before_a_chmod(cluster, monkeypatch):
     def die_before_sending(masters, message, *arguments, **options):
         if isinstance(message, m.CommitFile) and not first.left:
             first.left = copy(first.handover.records)
@@ -148,9 +214,8 @@ def test_a_successor_does_not_take_an_inherited_commit_for_another_clients_chang
     first = begin(cluster)
     node, handle = first.create("inherited")
     first.write(handle, b"data")
-    change_here(first, node, "mode", 0o666)
     with pytest.raises(Killed):
-        first.ask(k.Flush(handle))
+        change_here(first, node, "mode", 0o666)
     second = first.successor()
     change_here(second, node, "mode", 0o600)
     second.ask(k.Flush(handle))
@@ -158,46 +223,19 @@ def test_a_successor_does_not_take_an_inherited_commit_for_another_clients_chang
     second.end()
 
 
-@pytest.mark.parametrize("start", STARTS)
-@pytest.mark.parametrize("then", ["rename", "setxattr"])
-def test_a_later_ctime_from_this_mount_does_not_make_an_earlier_remote_mode_win(counted, other, start, then):
+@pytest.mark.parametrize("start", ["new", "overwritten", "emptied"])
+def test_access_can_be_revoked_but_not_granted_while_the_commit_is_refused(counted, other, monkeypatch, start):
     path, node, handle = written(counted, start)
-    change_remotely(other, path, "mode", 0o666)
-    change_here(counted, node, "mode", 0o600)
-    wait_for_next_millisecond(other)
-    if then == "rename":
-        counted.ask(k.Rename(path[1:], k.ROOT, f"{path[1:]}-renamed", 0))
-        path += "-renamed"
-    else:
-        counted.ask(k.SetXattr("user.a", b"b", 0), node)
-    counted.close(handle)
-    assert stat.S_IMODE(other.stat(path).mode) == 0o600
-
-
-def test_mode_and_owner_can_be_changed_while_the_commit_is_refused(counted, other, monkeypatch):
-    def refuse(*_arguments):
-        raise errors.QuotaExceeded("the quota is full")
-
-    path, node, handle = written(counted, "new")
     with monkeypatch.context() as patch:
         patch.setattr(counted.client.committer, "apply", refuse)
-        for field, value in OWN.items():
-            change_here(counted, node, field, value)
+        change_here(counted, node, "mode", 0o600)
+        assert stat.S_IMODE(other.stat(path).mode) == 0o600
+        for field, value in [("mode", 0o640), ("uid", 11), ("gid", 12)]:
             with pytest.raises(errors.QuotaExceeded):
-                counted.ask(k.Fsync(handle))
+                change_here(counted, node, field, value)
     counted.close(handle)
-    assert access_of(other.stat(path)) == OWN
-
-
-def test_masters_apply_a_queued_mode_as_earlier_releases_do_until_the_upgrade_is_finished(tmp_path):
-    with cluster_at_level(tmp_path, LEVEL_WRITE_BACK) as cluster, cluster.client() as other:
-        here = Machine(cluster)
-        path, node, handle = written(here, "new")
-        change_here(here, node, "mode", 0o640)
-        change_remotely(other, path, "mode", 0o600)
-        here.close(handle)
-        here.end()
-        assert stat.S_IMODE(other.stat(path).mode) == 0o640
+    status, data = other.read_file(path)
+    assert (access_of(status), data) == ({"mode": 0o600, "uid": 0, "gid": 0}, b"data")
 
 
 @pytest.mark.parametrize("start", STARTS)
@@ -220,6 +258,34 @@ def test_truncation_and_punching_remove_what_another_client_has_added(counted, o
 @pytest.mark.parametrize("size", [12, 100_000])
 def test_another_mounts_extension_is_not_taken_for_an_append(here, there, other, start, size):
     path, _, handle = written(here, start)
-    there.ask(setattr_(k.SET_SIZE, size=size), there.look(path[1:]))
+    there.ask(setattr_(k.SET_SIZE, size=size), node_on(there, path))
     here.close(handle)
     assert other.read_file(path)[1] == b"data".ljust(size, b"\0")
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "40"))))
+def test_a_delayed_truncation_leaves_what_an_immediate_one_would(here, there, other, tmp_path, monkeypatch, seed):
+    """A write at the old end of the file is left out: it counts as an append."""
+    if seed % 3 == 0:
+        monkeypatch.setattr("dfs.master.files.recent_relocations.STEPS_MAX", 20)
+    rng, path = Random(seed), f"/{next(_names)}"
+    size = rng.choice([2, 100, 3000, 200_000])
+    other.put(b"o" * size, path)
+    handle = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC)
+    far = there.open(node := node_on(there, path))
+    with (tmp_path / "local").open("wb", buffering=0) as local:
+        for _ in range(rng.randint(1, 3)):
+            reach = rng.choice([range(size), range(size + 1, size + 500), range(2 * size + 50)])
+            if rng.random() < 0.2 and (cut := rng.choice(reach)) != size:
+                there.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=far, size=cut), node)
+                local.truncate(cut)
+            for offset in sorted(set(rng.choices(reach, k=rng.choice([1, 3, 10, 100]))) - {size}):
+                there.write(far, data := rng.choice([b"o", b"x", b"xyz"]), offset)
+                os.pwrite(local.fileno(), data, offset)
+            there.ask(k.Fsync(far))
+        if seed % 2:
+            here.write(handle, b"data")
+            local.write(b"data")
+    there.close(far)
+    here.close(handle)
+    assert other.read_file(path)[1] == (tmp_path / "local").read_bytes()

@@ -163,11 +163,11 @@ def test_an_open_file_that_is_undeleted_keeps_its_node(here: Machine, there: Mac
     assert here.client.read_file("/is-back")[1] == b"new"
 
 
-def test_a_failed_chmod_behind_an_append_is_retried(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    node = here.put("mode-later", b"")
+def test_a_failed_time_change_behind_an_append_is_retried(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = here.put("time-later", b"")
     handle = here.open(node, os.O_WRONLY | os.O_APPEND)
     here.write(handle, b"line")
-    here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), node)
+    here.ask(k.SetAttributes(k.SET_MTIME, 0, 0, 0, 7 * 10**9, 0, 0, 0), node)
 
     def fail(*_: Any, **__: Any) -> Any:
         raise errors.NoQuorum("not now")
@@ -178,7 +178,7 @@ def test_a_failed_chmod_behind_an_append_is_retried(here: Machine, monkeypatch: 
             here.ask(k.Fsync(handle))
     monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
     here.filesystem.commit_due()
-    wait_until(lambda: here.client.lookup("/mode-later").mode == 0o100600, 30, "the mode is set")
+    wait_until(lambda: here.client.lookup("/time-later").mtime_us == 7_000_000, 30, "the time is set")
 
 
 def test_an_append_is_committed_while_the_file_stays_open(
@@ -439,7 +439,7 @@ def test_an_unanswered_commit_is_applied_once_and_keeps_later_remote_writes(
 def test_attributes_set_after_an_unanswered_commit_are_applied(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     node, mine = here.create("mode-after-silence")
     here.write(mine, b"1")
-    here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o640, 0, 0), node)
+    here.ask(k.SetAttributes(k.SET_MTIME, 0, 0, 0, 5 * 10**9, 0, 0, 0), node)
 
     def lose_reply(message: Any, deadline: Any) -> Any:
         here.client.core.masters.call_reporting_resends(message, deadline)

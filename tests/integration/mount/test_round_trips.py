@@ -120,7 +120,7 @@ def test_a_commit_uses_chunk_servers_when_the_masters_refuse_inline_data(
 @pytest.mark.parametrize(
     ("change", "stored", "sent"),
     [
-        pytest.param(setattr_(k.SET_UID, uid=0), (0, 0o644), {}, id="same-owner"),
+        pytest.param(setattr_(k.SET_UID, uid=0), (0, 0o644), {"Stat": 1}, id="same-owner"),
         pytest.param(setattr_(k.SET_MODE, mode=0o644), (0, 0o644), {"Stat": 1}, id="same-mode"),
         pytest.param(setattr_(k.SET_MODE, mode=0o755), (0, 0o755), SET, id="more-permissions"),
         pytest.param(setattr_(k.SET_MTIME, mtime_s=1), (0, 0o644), SET, id="time"),
@@ -139,6 +139,21 @@ def test_attributes_of_a_new_file_travel_with_its_data_if_they_change_nothing(he
     assert here.calls == {**sent, "CommitFile": 1}
     status = here.client.stat(f"/{name}")
     assert (status.uid, status.mode & 0o7777) == stored
+
+
+@pytest.mark.parametrize(("uid", "extra"), [(None, {}), (0, {"Stat": 1}), (7, SET)])
+def test_the_attributes_that_tar_sets_travel_with_the_data(here, uid, extra):
+    node, handle = here.create(name := f"extracted-{uid}")
+    here.calls.clear()
+    here.write(handle, b"data")
+    here.ask(setattr_(k.SET_MTIME, mtime_s=7), node)
+    if uid is not None:
+        here.ask(setattr_(k.SET_UID, uid=uid), node)
+    here.ask(setattr_(k.SET_MODE, mode=0o755), node)
+    here.close(handle)
+    assert here.calls == {**extra, "CommitFile": 1}
+    status = here.client.stat(f"/{name}")
+    assert (status.uid, status.mode & 0o7777, status.mtime_us) == (uid or 0, 0o755, 7_000_000)
 
 
 @pytest.mark.parametrize("steps", [*product(["same", "local", "remote", "unnoticed"], repeat=2)], ids="-".join)

@@ -142,10 +142,10 @@ def test_a_commit_with_more_extents_than_one_call_takes_is_split(
     if before.startswith("emptied"):
         mount.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 0, 0, 0, 0, 0, 0), node)
     expected = content_of(scatter(mount, handle, range(FAR, 30 * FAR, FAR), 10))
-    mount.ask(k.SetAttributes(k.SET_MODE | k.SET_MTIME, 0, 0, 0, 7 * 10**9, 0o600, 0, 0), node)
     if before.endswith("appended to"):
         expected += b"theirs"
         other.append(b"theirs", "/f")
+    mount.ask(k.SetAttributes(k.SET_MODE | k.SET_MTIME, 0, 0, 0, 7 * 10**9, 0o600, 0, 0), node)
     mount.ask(k.Flush(handle))
     status, content = other.read_file("/f")
     assert content == expected

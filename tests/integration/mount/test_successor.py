@@ -118,7 +118,7 @@ def test_a_successor_commits_with_a_current_mtime(first: Server, is_committed: b
 
 
 @pytest.mark.parametrize("is_whole", [True, False], ids=["whole", "in part"])
-def test_attributes_set_during_a_commit_survive_a_crash(
+def test_a_time_set_during_a_commit_survives_a_crash(
     first: Server, monkeypatch: pytest.MonkeyPatch, is_whole: bool
 ) -> None:
     node, handle = first.create("f")
@@ -126,12 +126,12 @@ def test_attributes_set_during_a_commit_survive_a_crash(
         first.write(handle, b"older")
         first.ask(k.Flush(handle))
     first.write(handle, b"new")
-    first.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o640, 0, 0), node)
+    first.ask(k.SetAttributes(k.SET_MTIME, 0, 0, 0, 5 * 10**9, 0, 0, 0), node)
     apply = first.client.committer.apply
 
     def late(*arguments: Any, **options: Any) -> Any:
         apply(*arguments, **options)
-        first.ask(k.SetAttributes(k.SET_MODE | k.SET_MTIME, 0, 0, 0, 7 * 10**9, 0o600, 0, 0), node)
+        first.ask(k.SetAttributes(k.SET_MTIME, 0, 0, 0, 7 * 10**9, 0, 0, 0), node)
         first.left = copy(first.handover.records)
         raise Killed
 
@@ -140,8 +140,7 @@ def test_attributes_set_during_a_commit_survive_a_crash(
         first.ask(k.Flush(handle))
     second = first.successor()
     second.ask(k.Flush(handle))
-    status = second.client.lookup("/f")
-    assert (status.mode & 0o777, status.mtime_us) == (0o600, 7_000_000)
+    assert second.client.lookup("/f").mtime_us == 7_000_000
     second.end()
 
 

@@ -7,6 +7,7 @@ import fcntl
 import hashlib
 import os
 import shutil
+import stat
 import struct
 import time
 from collections.abc import Callable
@@ -490,6 +491,29 @@ def read_descriptor(actor: Actor) -> None:
         if style == "uncached":
             os.posix_fadvise(descriptor.fd, 0, 0, os.POSIX_FADV_DONTNEED)
         operation.content = read_all(descriptor.fd)
+
+
+@step(2, "descriptors")
+def chmod_descriptor(actor: Actor) -> None:
+    """Another client sees the mode of a file with uncommitted writes at once, and no commit undoes its own chmod."""
+    descriptor, client = _current_descriptor(actor), actor.admin.client
+    file, mount, content = descriptor.file, descriptor.mount, actor.data()
+    path = actor.pick(actor.model.paths_of(file))
+    if actor.bursting:  # the other client would recall the delegation
+        raise Skip
+
+    def stored_mode() -> int:
+        return stat.S_IMODE(client.stat(f"{ROOT}/{path}").mode)
+
+    effect = {"contents": [(file, _overwritten(file.content, 0, content))], "is_committed": True}
+    with actor.change("pwrite", mount, "fsync", "", "", detail=f"{len(content)} at 0, and fchmod", **effect):
+        mode = stored_mode()
+        write_all(descriptor.fd, content, 0)
+        os.fchmod(descriptor.fd, mode ^ stat.S_IXUSR)
+        expect(stored_mode, lambda: mode ^ stat.S_IXUSR, 0)
+        client.chmod(f"{ROOT}/{path}", mode)
+        os.fsync(descriptor.fd)
+        expect(stored_mode, lambda: mode, 0)
 
 
 # --- logs that all actors append to

@@ -32,6 +32,15 @@ def send(file: bytearray, write: Write, rules: Rules) -> None:
     assert all(0 < chunk.length <= CHUNK_SIZE for chunk in chunks)
     assert sum(chunk.length for chunk in chunks) == sum(extent.length for extent in extents if extent.chunk >= 0)
     offset = parts[0].offset
+    copies = [shared_chunks.Copy(start, b"file", start, length) for start, length in write.filled]
+    copied_size = 0
+    for chunk, sources in zip(chunks, shared_chunks.sources_of(offset, extents, len(chunks), copies), strict=True):
+        rest = chunk.content
+        for handle, start, length in sources:
+            assert not handle or rest[:length] == file[start : start + length]
+            rest, copied_size = rest[length:], copied_size + length * bool(handle)
+        assert not rest
+    assert copied_size == sum(length for _, length in write.filled)
     file += bytes(max(0, parts[-1].end - len(file)))
     for extent in extents:
         if extent.chunk != KEPT_NUMBER:
@@ -45,6 +54,7 @@ def send(file: bytearray, write: Write, rules: Rules) -> None:
 def test_random_changes_are_stored_exactly(monkeypatch: pytest.MonkeyPatch, may_keep: bool) -> None:
     for name, value in ("KEPT_EXTENTS_MAX", 3), ("HOLES_MAX", 2), ("READ_SIZE_MAX", 20), ("GAP_SIZE_MAX", 8):
         monkeypatch.setattr(commit_plan, name, value)
+    monkeypatch.setattr(commit_plan, "GAP_COST_MIN", 2)
     monkeypatch.setattr(shared_chunks, "COPIED_SIZE_MAX", 10)
     for seed in range(500):
         rng = random.Random(seed)

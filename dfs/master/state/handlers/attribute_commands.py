@@ -32,7 +32,6 @@ from dfs.net.attributes import (
     new_entry,
 )
 from dfs.net.parts import TIME_NOW, NewAttributes
-from dfs.net.queued_attributes import still_valid
 from dfs.paths import shown
 
 _TYPES: Final = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
@@ -63,7 +62,7 @@ def _path_if_access_changes(command: m.SetAttributes) -> Sequence[str]:
 def set_attributes(parts: StateParts, command: m.SetAttributes) -> m.StatReply:
     resolved, node = existing(parts, command.path)
     require_expected(command.path, node, command.inode, command.version)
-    attributes = changed(node.attributes, still_valid(command.attributes, node.attributes, node.ctime_us))
+    attributes = changed(node.attributes, command.attributes)
     if isinstance(node, Directory) and attributes != node.attributes and parts.level >= LEVEL_EMPTIED_DIRECTORIES:
         attributes = without_implicit(attributes)
     mtime_us = node.mtime_us

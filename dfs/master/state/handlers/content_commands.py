@@ -30,6 +30,7 @@ from dfs.feature_level import (
     LEVEL_KEPT_RANGES,
     LEVEL_OBJECT_LINKS,
     LEVEL_OBJECTS,
+    LEVEL_TRACED_GAPS,
 )
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.master.state import error_texts, file_extents
@@ -73,7 +74,6 @@ from dfs.net.parts import (
     NewExtent,
     PackedFile,
 )
-from dfs.net.queued_attributes import still_valid
 from dfs.paths import is_below, shown
 from dfs.small_data import INLINE_ACCEPTED_SIZE_MAX
 
@@ -321,7 +321,6 @@ def attributes_at(parts: StateParts, resolved: ResolvedPath, replication: int, n
     if resolved.node is None:
         return new_file(parts.namespace.inheritance_at(resolved), replication, new)
     old = resolved.node.attributes
-    new = new and still_valid(new, old, resolved.node.ctime_us)
     return changed(
         with_replication(without_content_xattrs(old) if parts.level >= LEVEL_OBJECTS else old, replication), new
     )
@@ -660,7 +659,7 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
 
 @mutation(
     m.WriteRange,
-    since=LEVEL_FIRST,
+    since=Since(LEVEL_FIRST, drops={"sources": LEVEL_TRACED_GAPS}),
     paths={"path": follow(on_deleted=True)},
     rights=write_or_append(effects.writes_past_end),
     seals=True,

@@ -7,19 +7,10 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.feature_level import (
-    LEVEL,
-    LEVEL_ATTRIBUTES,
-    LEVEL_DELEGATIONS,
-    LEVEL_FIRST,
-    LEVEL_INODES,
-    LEVEL_QUEUED_ATTRIBUTES,
-    LEVEL_WRITE_BACK,
-)
+from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_DELEGATIONS, LEVEL_FIRST, LEVEL_INODES, LEVEL_WRITE_BACK
 from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.net import messages as m
 from dfs.net.attributes import check_new, without_attributes, without_nanoseconds
-from dfs.net.queued_attributes import without_seen
 
 MutationT = TypeVar("MutationT", bound=m.Mutation)
 
@@ -61,8 +52,6 @@ def in_logged_form(mutation: MutationT, level: int, replication: int) -> Mutatio
         mutation = without_attributes(mutation)
     if level < LEVEL_INODES:
         mutation = without_nanoseconds(mutation)
-    if level < LEVEL_QUEUED_ATTRIBUTES:
-        mutation = without_seen(mutation)
     for name, needed in declared.since.drops.items():
         if level < needed:
             mutation = replace(mutation, **{name: _default(mutation, name)})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from dfs.client.write.upload import NO_CALL
 from dfs.errors import LimitExceeded
 from dfs.ids import ChunkHandle
 from dfs.master.files import recent_relocations
@@ -43,3 +44,21 @@ def test_the_work_of_a_request_is_limited(recent: RecentRelocations, monkeypatch
     monkeypatch.setattr(recent_relocations, "STEPS_MAX", 4)
     with pytest.raises(LimitExceeded):
         recent.trace(m.TraceExtents(((b"second", 0, 25),), (b"old",)))
+
+
+def write(target, *sources):
+    return m.WriteRange(NO_CALL, "/f", 0, (NewChunk(ChunkHandle(target), 10, 0, ()),), (), sources=(sources,))
+
+
+def test_a_gap_is_traced_through_many_writes_and_a_compaction(recent):
+    recent.record(write(b"0", (b"", 0, 2), (b"first", 2, 8)))
+    for number in range(2000):
+        recent.record(write(b"%d" % (number + 1), (b"%d" % number, 0, 9), (b"", 0, 1)))
+    reply = recent.trace(m.TraceExtents(((b"2000", 0, 10),), (b"old",)))
+    assert reply.extents == ((b"2000", 0, 2), (b"old", 102, 7), (b"2000", 9, 1))
+
+
+@pytest.mark.parametrize("source", [(b"own", 0, 10), (b"old", -1, 10), (b"old", 0, -10)])
+def test_invalid_sources_count_as_new_data(recent, source):
+    recent.record(write(b"own", source))
+    assert recent.trace(m.TraceExtents(((b"own", 0, 10),), (b"old",))).extents == ((b"own", 0, 10),)
