@@ -18,6 +18,7 @@ from dfs.master.state.handlers.relocation import RelocateExtents
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.rights import READ, on_root
 from dfs.net import messages as m
+from dfs.net.messages.relocations import ZEROS
 
 RANGES_MAX: Final = 200_000  # source ranges in one `_Copies`, about 30 MB
 STEPS_MAX: Final = 50_000  # source ranges that one request may visit
@@ -65,7 +66,7 @@ class RecentRelocations:
         """Answer a request. The reply names only chunks that the request names, so it reveals no other file."""
         if max(len(request.extents), len(request.origins)) > m.TRACED_EXTENTS_MAX:
             raise LimitExceeded(f"a request can trace at most {m.TRACED_EXTENTS_MAX} extents and origins")
-        origins, self._steps_left = frozenset(request.origins), STEPS_MAX
+        origins, self._steps_left = {*request.origins, ZEROS}, STEPS_MAX
         found: list[m.ChunkSpan] = []
         for handle, offset, length in request.extents:
             position, end = offset, offset + length

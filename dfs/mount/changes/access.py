@@ -9,7 +9,7 @@ from __future__ import annotations
 import stat
 
 from dfs import acl
-from dfs.net.attributes import CAPABILITY
+from dfs.net.attributes import CAPABILITY, SET_IDS
 from dfs.net.parts import FileStatus, NewAttributes
 
 
@@ -21,15 +21,22 @@ def sets_access(new: NewAttributes) -> bool:
     )
 
 
-def grants_nothing(status: FileStatus, new: NewAttributes) -> bool:
-    """Return whether all that `new` does to a file is to clear some of its mode bits, or none."""
-    is_same_owner = new.uid in (None, status.uid) and new.gid in (None, status.gid)
-    return is_same_owner and not (new.mode or 0) & ~status.mode and new.mtime_us is None and not new.xattrs
-
-
 def is_redundant(status: FileStatus, new: NewAttributes) -> bool:
     """Return whether `new` sets only the owner and the mode that a file has."""
-    return new.mode in (None, stat.S_IMODE(status.mode)) and grants_nothing(status, new)
+    return new.mode in (None, stat.S_IMODE(status.mode)) and _sets_only_mode(status, new)
+
+
+def exposes_nothing(status: FileStatus, new: NewAttributes) -> bool:
+    """Return whether `new` gives the stored content of a file no further readers, and no privileges."""
+    harmless = status.mode | 0o222 | (status.mode & 0o444) >> 2  # whoever can read a program can run a copy
+    if (new.mode or 0) & SET_IDS:
+        harmless = status.mode
+    return not (new.mode or 0) & ~harmless and _sets_only_mode(status, new)
+
+
+def _sets_only_mode(status: FileStatus, new: NewAttributes) -> bool:
+    is_same_owner = new.uid in (None, status.uid) and new.gid in (None, status.gid)
+    return is_same_owner and new.mtime_us is None and not new.xattrs
 
 
 def may_join_commit(new: NewAttributes) -> bool:

@@ -32,10 +32,9 @@ class Rules(NamedTuple):
 
     gap_size_max: int
     may_keep: bool
-    end: int | None = None  # of the stored bytes; another mount's delayed truncation takes data there for an append
 
     def is_hole(self, part: Part) -> bool:
-        return part.is_zero and (part.length > self.gap_size_max or part.offset == self.end)
+        return part.is_zero and part.length > self.gap_size_max
 
 
 class Write(NamedTuple):
@@ -52,7 +51,7 @@ def rules_for(changes: DirtyRanges, *, may_keep: bool) -> Rules:
     gaps = (part.length for part in changes.parts(0, changes.size) if part.data is None)
     filled_size = sum(length for length in gaps if length <= GAP_SIZE_MAX)
     is_wasteful = may_keep and filled_size > max(FILLED_SIZE_MAX, changes.written)
-    return Rules(SMALL_GAP_SIZE_MAX if is_wasteful else GAP_SIZE_MAX, may_keep, changes.kept or None)
+    return Rules(SMALL_GAP_SIZE_MAX if is_wasteful else GAP_SIZE_MAX, may_keep)
 
 
 def uncommitted(changes: DirtyRanges, committed: Iterable[Range]) -> Iterator[Part]:

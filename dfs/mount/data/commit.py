@@ -236,7 +236,7 @@ class Commit:
     def run(self, access: NewAttributes | None = None) -> bool:
         """Commit all earlier changes, if possible together with a change of `access`. Return whether it was included.
 
-        `access` is not kept for a retry, except in a call whose outcome is unknown.
+        `access` is not kept for a retry.
         """
         with self.lock:
             self.require_usable()

@@ -29,7 +29,7 @@ from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute
 from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER, is_end_current
 from dfs.mount.cache.nodes import Node
-from dfs.mount.changes.access import grants_nothing, is_redundant, sets_access
+from dfs.mount.changes.access import exposes_nothing, is_redundant, may_join_commit, sets_access
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.append_buffer import ANY_THREAD
@@ -63,6 +63,7 @@ class Content:
         self._commit: Commit | None = None  # until `_prepare_changes`
         self._asked_s = asked_s  # of the last reply whose version is the one that reads return
         self._located_s = time.monotonic()
+        self._access_asked_s = NEVER  # see `refresh_access`
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
         # Maintained by `OpenFiles`
         self.user_count = 0
@@ -70,6 +71,7 @@ class Content:
         self.is_created = False  # the last open has created it for writing
         self.is_appended = False  # it was opened with O_APPEND
         self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
+        self.has_failed_chown = False  # the last one; maintained by `AttributeRequests`
         # For dfs.mount.data.object_metadata
         self.described: FileStatus | None = None  # the status with S3 metadata that the open writers have started from
         self.written_size = 0  # since that status
@@ -229,6 +231,8 @@ class Content:
             is_restored = before is base and version < version_of(base) and not has_changes
             if is_restored or (version > version_of(base) and self._may_follow()):
                 self._follow(status)
+            elif version > version_of(base) or layers.ahead is not None:
+                layers.follow_access(status)
             if version <= version_of(layers.base):
                 self._asked_s = max(self._asked_s, asked_s)
             return NO_VERSION if has_changes else version
@@ -287,6 +291,14 @@ class Content:
     def refresh(self) -> FileStatus:
         """Locate the current version for reading, and return its status."""
         return self._locate(0, 0).status
+
+    def refresh_access(self) -> None:
+        """Fetch the mode and the owner if the feed has reported a change. Try once, so writes go on in an outage."""
+        if not self._nodes.freshness.is_content_current(max(self._asked_s, self._access_asked_s), self.node):
+            asked_s = time.monotonic()
+            with suppress(DfsError):
+                self.update(self._client.lookup(self.node.path), asked_s)
+            self._access_asked_s = asked_s
 
     def find_mounted_path(self) -> str | None:
         """Return the file's current path below the mount point, or None if the file is deleted."""
@@ -524,21 +536,30 @@ class Content:
     def _commit_with(self, new: NewAttributes, commit: Commit) -> bool:
         """Commit the changes that precede a change of access. Return whether that commit has also set `new`.
 
-        A change that grants nothing may overtake a bare truncation, and data that the cluster does not accept.
+        Unless it would expose replaced bytes, it may overtake a bare truncation, and data that cannot be stored now.
         """
         layers = self._layers
         with self._lock:
             if not layers.has_changes:
                 return False
-            may_overtake = grants_nothing(layers.base, new) and not sets_access(layers.new)
-            if may_overtake and not layers.size and not commit.is_in_flight:
+            if not layers.size and self._may_overtake(new, commit):
                 return False
         try:
-            return commit.run(new)
+            # A commit has the fencing token of the file's writers, which may not be that of the caller.
+            return commit.run(None if self._client.delegations.fence() else new)
         except DfsError as error:
-            if not may_overtake or error.may_have_happened or commit.is_in_flight:
-                raise
+            with self._lock:
+                if error.may_have_happened or not self._may_overtake(new, commit):
+                    raise
             return False
+
+    def _may_overtake(self, new: NewAttributes, commit: Commit) -> bool:
+        """Return whether a change of access may be stored before the uncommitted changes. The caller holds the lock."""
+        layers = self._layers
+        if commit.is_in_flight or sets_access(layers.new) or new.mtime_us is not None or not may_join_commit(new):
+            return False
+        only_adds = not commit.is_cut and all(part.is_base for part in layers.dirty.parts(0, layers.base.size))
+        return only_adds or exposes_nothing(layers.base, new)
 
     def _queue_ctime_instead(self, new: NewAttributes, commit: Commit) -> bool:
         """Queue a change of only the ctime if a new file has these attributes already. Return whether it is queued.

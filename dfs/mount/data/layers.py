@@ -56,6 +56,7 @@ class Layers:
     def __init__(self, status: FileStatus, memory: Memory) -> None:
         self.lock = threading.Lock()
         self.base = status
+        self.ahead: FileStatus | None = None  # the latest version that could not become the base
         self.frozen: DirtyRanges | None = None
         self.dirty = DirtyRanges(status.size)
         self.appended = _NO_APPENDS
@@ -176,9 +177,17 @@ class Layers:
             self.journal.save_state()
         self.account()
 
+    def follow_access(self, status: FileStatus) -> None:
+        """Give the base the mode, owner and ACL of the latest known version, while its content must stay as it is."""
+        if self.ahead is None or (status.version, status.ctime_us) > (self.ahead.version, self.ahead.ctime_us):
+            self.ahead = status
+        ahead, base = self.ahead, self.base
+        if (ahead.version, ahead.ctime_us) > (base.version, base.ctime_us):
+            self.base = structs.replace(base, mode=ahead.mode, uid=ahead.uid, gid=ahead.gid, xattrs=ahead.xattrs)
+
     def set_base(self, status: FileStatus) -> None:
         """Continue from another version, with the dirty ranges on top. Nothing is frozen."""
-        self.base = status
+        self.base, self.ahead = status, None
         if self.dirty.is_dirty:
             self.dirty.rebase(status.size)
         else:

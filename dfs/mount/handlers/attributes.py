@@ -55,13 +55,15 @@ class AttributeRequests:
     def _set(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         assert isinstance(body, k.SetAttributes), "the table of handlers"
         node, wanted = self._nodes[header.node], body
+        if (content := self._contents.get(node)) is not None:
+            content.end_append(header.pid)
         if wanted.valid & k.SET_SIZE:
             handle = wanted.handle if wanted.valid & k.SET_HANDLE else None
             self._io.truncate(header, node, wanted.size, handle, is_killing=bool(wanted.valid & k.SET_KILL_SUIDGID))
-        if wanted.valid & (_OWNED | _TIMES | k.SET_ATIME):  # the access time is not stored, but it changes the ctime
+        if content is not None and wanted.valid & _OWNED:
+            self._set_access(header, content, wanted)
+        elif wanted.valid & (_OWNED | _TIMES | k.SET_ATIME):  # the access time is not stored, but it changes the ctime
             self._files.set_attributes(node, self._new(header, node, wanted))
-        if wanted.valid & _OWNED and not wanted.valid & k.SET_MODE and node in self._contents:
-            self._files.drop_privileges(header, node)  # see `_status_before_chown`
         if not wanted.valid and header.uid in (0, self._names.owners.shown(self._names.current(node))[0]):
             # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
             # keep the bits that the write keeps.
@@ -71,6 +73,17 @@ class AttributeRequests:
         node.kernel_size.begin_setattr(header.pid)
         with node.kernel_size.replacing():  # the kernel never discards the size in this reply
             return (self._names.attributes_reply(node),)
+
+    def _set_access(self, header: k.Header, content: Content, wanted: k.SetAttributes) -> None:
+        """Change the mode or the owner of an open file."""
+        node, is_chown = content.node, bool(wanted.valid & (k.SET_UID | k.SET_GID))
+        if content.has_failed_chown and not is_chown and wanted.mode & SET_IDS:
+            raise os_error(errno.EPERM)  # GNU tar goes on, and would leave a program that runs as root
+        content.has_failed_chown |= is_chown
+        self._files.set_attributes(node, self._new(header, node, wanted))
+        content.has_failed_chown &= not is_chown
+        if not wanted.valid & k.SET_MODE:
+            self._files.drop_privileges(header, node)  # see `_status_before_chown`
 
     def _new(self, header: k.Header, node: Node, wanted: k.SetAttributes) -> NewAttributes:
         valid = wanted.valid
@@ -91,10 +104,12 @@ class AttributeRequests:
     def _status_before_chown(self, node: Node) -> FileStatus:
         """Return the status whose set-id bits a chown clears. A new file saves the request: if another client has just
         set such bits, the result of the chown shows them."""
-        content = self._contents.get(node)
-        if content is not None and content.is_new and not (status := content.status).mode & SET_IDS:
+        if (content := self._contents.get(node)) is None:
+            return self._names.status(node)
+        if content.is_new and not (status := content.status).mode & SET_IDS:
             return status
-        return self._names.status(node)
+        content.update(status := self._names.status(node))
+        return content.dirty_status() or status
 
     # --- extended attributes --------------------------------------------------------------------------------
 
@@ -114,7 +129,7 @@ class AttributeRequests:
         value = (node.acls if name in _ACLS else self._names.xattrs(node)).get(name)
         if value is None or (name == PORTABLE_XATTR and self._cleared.is_hidden(header)):
             raise os_error(errno.ENODATA)
-        if name == acl.ACCESS:  # an uncommitted chmod has changed the mask
+        if name == acl.ACCESS:  # a chmod that an earlier release has queued changes the mask
             value = acl.with_mode(value, self._names.current(node).mode)
         return _sized(value, size)
 
@@ -134,6 +149,8 @@ class AttributeRequests:
         if _is_hidden(name):
             raise os_error(errno.EOPNOTSUPP)
         node = self._nodes[header.node]
+        if (content := self._contents.get(node)) is not None:
+            content.end_append(header.pid)
         new = (
             self._new_acl(header, value)
             if name == acl.ACCESS
@@ -148,8 +165,7 @@ class AttributeRequests:
                 self._files.set_attributes(node, new)
         except LimitExceeded:
             raise os_error(errno.ENOSPC) from None  # as on a local disk; programs go on without the attribute
-        if new.xattrs:
-            node.no_xattrs_s = NEVER
+        node.no_xattrs_s = NEVER
         return ()
 
     def _new_acl(self, header: k.Header, value: bytes) -> NewAttributes:

@@ -645,7 +645,8 @@ class OpenFiles:
 
         `unless_capable`: the kernel has not checked for CAP_FSETID, which preserves them.
         """
-        content = self._contents.get(node)
+        if (content := self._contents.get(node)) is not None:
+            content.refresh_access()
         status = self._names.status(node) if content is None else content.dirty_status() or content.status
         if not status.mode & SET_IDS or (unless_capable and has_capability(caller, CAP_FSETID)):
             return

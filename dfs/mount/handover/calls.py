@@ -105,6 +105,16 @@ def _signature(message: m.Message) -> tuple[object, ...]:
     return type(message), length, is_seal, *(getattr(message, name, None) for name in _MATCHED_FIELDS)
 
 
+def _resent(sent: m.Message, wanted: m.Message) -> m.Message:
+    """Return an unanswered call of a commit with the attributes that its retry wants.
+
+    A chmod that has returned an error must not take effect with the retry, which may follow other clients' changes.
+    """
+    if isinstance(wanted, m.CommitFile | m.SetAttributes):
+        return msgspec.structs.replace(sent, attributes=wanted.attributes)
+    return sent
+
+
 def _paths(message: m.Message) -> list[str]:
     return [getattr(message, name, "") for name in _PATH_FIELDS]
 
@@ -244,6 +254,7 @@ class CallJournal(Interceptor):
                 is_resent = call.reply is None
                 if is_resent:
                     log.info("mount_call_again", call=type(message).__name__)
+                    call.message = _resent(call.message, message) if operation.key & COMMIT else call.message
                 reply = (
                     self._send(send, operation, call, deadline, is_resent=True)[0] if call.reply is None else call.reply
                 )

@@ -20,7 +20,15 @@ from dfs.clock import Deadline
 from dfs.feature_level import LEVEL_COMPACTION
 from dfs.log import get_logger
 from dfs.mount.changes.changes import Changes
-from dfs.mount.changes.commit_plan import Rules, Write, plan_safe_writes, plan_writes, rules_for, uncommitted
+from dfs.mount.changes.commit_plan import (
+    SMALL_GAP_SIZE_MAX,
+    Rules,
+    Write,
+    plan_safe_writes,
+    plan_writes,
+    rules_for,
+    uncommitted,
+)
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.changes.shared_chunks import Copy, sources_of, store_parts
@@ -31,6 +39,7 @@ from dfs.mount.remote.lost_versions import is_lost, is_number_lost, lost_error
 from dfs.mount.status import GONE, version_of, with_mtime
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
+from dfs.net.messages.relocations import ZEROS
 from dfs.net.parts import (
     HOLE_NUMBER,
     FileStatus,
@@ -241,7 +250,8 @@ class Committer:
         for start in range(0, len(extents), m.TRACED_EXTENTS_MAX):
             asked = extents[start : start + m.TRACED_EXTENTS_MAX]
             try:
-                yield from map(Extent._make, self._core.ask(m.TraceExtents(asked, origins), m.TracedExtents).extents)
+                for handle, offset, length in self._core.ask(m.TraceExtents(asked, origins), m.TracedExtents).extents:
+                    yield Extent(b"" if handle == ZEROS else handle, offset, length)
             except errors.LimitExceeded:
                 if len(asked) == 1:
                     handle, offset, length = asked[0]
@@ -254,9 +264,16 @@ class Committer:
     def _erase(self, target: _Target, status: FileStatus, plan: Erase) -> FileStatus:
         """Apply `plan` to the version of `status`; raise `Conflict` if the file has another one."""
         with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
-            punched = _Target(target.path, rules=Rules(0, target.rules.may_keep))
-            for write in plan_writes((Part(*hole, is_zero=True) for hole in plan.holes), punched.rules):
-                status = self._write(punched, Committed(status, is_alone=False), write.parts, tries=1).status
+            sparse = _Target(target.path, target.chunk_size, rules=Rules(0, target.rules.may_keep))
+            dense = sparse._replace(rules=Rules(SMALL_GAP_SIZE_MAX, target.rules.may_keep))
+            done = Committed(status, is_alone=False)
+            for write in plan_writes((Part(*hole, is_zero=True) for hole in plan.holes), dense.rules):
+                if write.filled and (filled := self._fill(target.path, done.status, write)) is not None:
+                    done = self._write(dense, done, *filled, tries=1)  # many short holes would fragment the file
+                    continue
+                for holes in plan_writes((part for part in write.parts if part.is_zero), sparse.rules):
+                    done = self._write(sparse, done, holes.parts, tries=1)
+            status = done.status
             return self._truncate(target, status, plan.size, tries=1) if plan.size < status.size else status
 
     def _read_parts(self, target: _Target, status: FileStatus, source: Range, offset: int) -> Iterator[Part]:
@@ -321,7 +338,10 @@ class Committer:
         if (zeros is None or done.status.size <= zeros.offset) and (done.is_alone or not write.filled):
             try:
                 if (filled := self._fill(target.path, done.status, write)) is not None:
-                    return self._write(target, done, *filled, tries=1)
+                    parts, copies = filled
+                    if zeros is not None and not target.rules.is_hole(zeros):  # else they would look like an append
+                        copies.append(Copy(zeros.offset, ZEROS, 0, zeros.length))
+                    return self._write(target, done, parts, sorted(copies), tries=1)
             except errors.Conflict:
                 done = Committed(self._refreshed(target.path, done.status), is_alone=False)
         for safe in plan_safe_writes(write.parts, target.rules):

@@ -316,6 +316,14 @@ def test_an_append_that_ends_with_a_full_part_is_committed(here, monkeypatch):
     assert here.client.lookup("/full").size == 2 * PART
 
 
+def test_a_chmod_does_not_wait_for_more_of_its_own_threads_append(here, monkeypatch):
+    handle = here.open(node := here.put("full-then-mode", b""), os.O_WRONLY | os.O_APPEND)
+    monkeypatch.setattr("dfs.mount.data.append_buffer.PART_WAIT_S", 3600.0)
+    here.write(handle, bytes(PART))
+    here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), node)
+    assert here.client.lookup("/full-then-mode").size == PART
+
+
 def test_a_stream_of_full_parts_is_committed_in_bounded_pieces(here, monkeypatch):
     monkeypatch.setattr("dfs.mount.data.append_buffer.WHOLE_SIZE_MAX", 2 * PART)
     handle = here.open(here.put("stream", b""), os.O_WRONLY | os.O_APPEND)

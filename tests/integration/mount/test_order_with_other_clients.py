@@ -13,7 +13,9 @@ from dfs.client import ClusterAccess
 from dfs.client.rpc.masters import Masters
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
+from dfs.mount.remote.fencing import current_change
 from dfs.net import messages as m
+from dfs.net.parts import NewAttributes
 from dfs.testing.cluster import wait_until
 from tests.support.mount.daemon import Killed, begin, copy
 from tests.support.mount.machine import Machine
@@ -107,9 +109,10 @@ def test_a_client_that_sees_the_mode_or_owner_sees_the_earlier_writes(counted, o
     counted.close(handle)
 
 
-@pytest.mark.parametrize(("mode", "shown"), [(0o600, b"da"), (0o644, b"da"), (0o666, b"")])
-def test_only_a_mode_that_grants_access_commits_a_bare_truncation(counted, other, mode, shown):
+@pytest.mark.parametrize(("mode", "shown"), [(0o600, b"da"), (0o770, b"da"), (0o644, b""), (0o641, b""), (0o4640, b"")])
+def test_only_a_mode_that_exposes_the_old_content_commits_a_bare_truncation(counted, other, mode, shown):
     path, node, handle = written(counted, "only emptied")
+    change_here(counted, node, "mode", 0o640)
     change_here(counted, node, "mode", mode)
     status, data = other.read_file(path)
     assert (stat.S_IMODE(status.mode), data) == (mode, shown)
@@ -160,7 +163,8 @@ def test_a_minimal_acl_replaces_the_one_that_another_client_has_set(counted, oth
 
 @pytest.mark.parametrize("start", ["new", "overwritten", "emptied"])
 @pytest.mark.parametrize("mode", [0o600, 0o644])
-def test_a_chmod_of_unknown_outcome_does_not_undo_the_next_one(cluster, other, monkeypatch, start, mode):
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_a_chmod_of_unknown_outcome_does_not_undo_the_next_one(cluster, other, monkeypatch, start, mode, is_remote):
     def lose(masters, message, *arguments, **options):
         if is_cut_off and getattr(getattr(message, "attributes", None), "mode", None) == 0o666:
             raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
@@ -176,10 +180,14 @@ def test_a_chmod_of_unknown_outcome_does_not_undo_the_next_one(cluster, other, m
     if start == "emptied":
         server.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=0), node)
     server.write(handle, b"data", 0)
+    server.ask(setattr_(k.SET_MTIME, mtime_s=7), node)
     with pytest.raises(errors.DeadlineExceeded):
         change_here(server, node, "mode", 0o666)
     is_cut_off = False
-    change_here(server, node, "mode", mode)
+    if is_remote:
+        other.chmod(f"/{name}", mode)
+    else:
+        change_here(server, node, "mode", mode)
     server.ask(k.Flush(handle))
     status, data = other.read_file(f"/{name}")
     assert (stat.S_IMODE(status.mode), data[:4]) == (mode, b"data")
@@ -223,8 +231,8 @@ def test_a_successor_finishes_an_inherited_commit_before_a_chmod(cluster, monkey
     second.end()
 
 
-@pytest.mark.parametrize("start", ["new", "overwritten", "emptied"])
-def test_access_can_be_revoked_but_not_granted_while_the_commit_is_refused(counted, other, monkeypatch, start):
+@pytest.mark.parametrize("start", ["overwritten", "emptied"])
+def test_replaced_bytes_are_not_exposed_while_the_commit_is_refused(counted, other, monkeypatch, start):
     path, node, handle = written(counted, start)
     with monkeypatch.context() as patch:
         patch.setattr(counted.client.committer, "apply", refuse)
@@ -236,6 +244,82 @@ def test_access_can_be_revoked_but_not_granted_while_the_commit_is_refused(count
     counted.close(handle)
     status, data = other.read_file(path)
     assert (access_of(status), data) == ({"mode": 0o600, "uid": 0, "gid": 0}, b"data")
+
+
+def test_a_new_file_gets_its_owner_and_mode_while_the_commit_is_refused(counted, other, monkeypatch):
+    path, node, handle = written(counted, "new")
+    with monkeypatch.context() as patch:
+        patch.setattr(counted.client.committer, "apply", refuse)
+        change_here(counted, node, "uid", 11)
+        change_here(counted, node, "mode", 0o4755)
+        with pytest.raises(errors.QuotaExceeded):
+            counted.ask(k.Flush(handle))
+    counted.close(handle)
+    status, data = other.read_file(path)
+    assert (access_of(status), data) == ({"mode": 0o4755, "uid": 11, "gid": 0}, b"data")
+
+
+def test_set_id_bits_are_refused_after_a_failed_chown(counted, other, monkeypatch):
+    """GNU tar sets the mode anyway, which would make the program run as root."""
+    path, node, handle = written(counted, "emptied")
+    with monkeypatch.context() as patch:
+        patch.setattr(counted.client.committer, "apply", refuse)
+        with pytest.raises(errors.QuotaExceeded):
+            change_here(counted, node, "uid", 11)
+    with pytest.raises(PermissionError):
+        change_here(counted, node, "mode", 0o4755)
+    assert access_of(other.stat(path)) == {"mode": 0o644, "uid": 0, "gid": 0}
+    change_here(counted, node, "uid", 11)
+    change_here(counted, node, "mode", 0o4755)
+    counted.close(handle)
+    assert access_of(other.stat(path)) == {"mode": 0o4755, "uid": 11, "gid": 0}
+
+
+def test_a_mode_that_overtakes_a_truncation_is_shown(counted, other):
+    path, node, handle = written(counted, "only emptied")
+    before = other.append(b"more", path)
+    change_here(counted, node, "mode", 0o600)
+    content = counted.filesystem._files.by_handle(handle).content
+    content.update(before)  # a late reply
+    assert stat.S_IMODE(content.dirty_status().mode) == 0o600
+    counted.close(handle)
+
+
+@pytest.mark.parametrize(("field", "value", "mode"), [("uid", 11, 0o600), ("mode", 0o400, 0o400)])
+def test_a_change_follows_the_mode_that_an_earlier_release_has_queued(counted, other, field, value, mode):
+    path, node, handle = written(counted, "only emptied")
+    other.chmod(path, 0o4755)
+    counted.filesystem._files.by_handle(handle).content._layers.queue(NewAttributes(mode=0o600))
+    change_here(counted, node, field, value)
+    counted.close(handle)
+    assert stat.S_IMODE(other.stat(path).mode) == mode
+
+
+@pytest.mark.parametrize("start", [*STARTS, "only emptied"])
+def test_an_unprivileged_write_clears_the_set_id_bits_that_the_feed_has_reported(counted, other, start):
+    path, _, handle = written(counted, start)
+    other.append(b"more", path)
+    other.chmod(path, 0o4755)
+    counted.poll_feed()
+    counted.ask(k.Write(handle, 0, memoryview(b"d"), k.WRITE_KILL_SUIDGID, 0))
+    counted.close(handle)
+    assert stat.S_IMODE(other.stat(path).mode) == 0o755
+
+
+def test_a_lock_holders_chmod_is_fenced_although_another_process_has_written_the_file(counted, other, monkeypatch):
+    path, node, handle = written(counted, "new")
+    counted.filesystem._files.by_handle(handle).content.writers._ids = {111}
+    with monkeypatch.context() as patch:
+        patch.setattr("dfs.mount.filesystem.session_of", lambda _: 222)
+        patch.setattr(counted.client.delegations, "fence", lambda: bytes(16) * is_by(222))
+        with pytest.raises(errors.Fenced):
+            change_here(counted, node, "mode", 0o666)
+    counted.close(handle)
+    assert stat.S_IMODE(other.stat(path).mode) == 0o644
+
+
+def is_by(session):
+    return (change := current_change.get()) is not None and session in change.sessions
 
 
 @pytest.mark.parametrize("start", STARTS)
@@ -289,3 +373,15 @@ def test_a_delayed_truncation_leaves_what_an_immediate_one_would(here, there, ot
     there.close(far)
     here.close(handle)
     assert other.read_file(path)[1] == (tmp_path / "local").read_bytes()
+
+
+def test_a_delayed_truncation_does_not_fragment_dense_writes(here, there, other):
+    other.put(b"o" * 4000, path := f"/{next(_names)}")
+    handle, far = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), there.open(node_on(there, path))
+    for offset in range(3, 4000, 4):
+        there.write(far, b"x", offset)
+    there.close(far)
+    here.close(handle)
+    status, data = other.read_file(path)
+    assert data == b"\0\0\0x" * 1000
+    assert status.extent_count < 10
