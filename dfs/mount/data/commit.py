@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import enum
 import math
+import stat
 import threading
 import time
 from collections.abc import Callable
@@ -37,7 +38,7 @@ from dfs.errors import (
 )
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.changes.access import may_join_commit
+from dfs.mount.changes.access import may_join_commit, without_set_ids
 from dfs.mount.changes.changes import NO_HISTORY, Changes, History
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
@@ -98,7 +99,7 @@ class Commit:
         reader: Reader,
         *,
         scope: Scope,
-        update: Callable[[FileStatus], object],
+        update: Callable[..., object],
     ) -> None:
         """`update` takes in a status that may have the changes of other clients. The caller holds the layers' lock."""
         self._update = update
@@ -109,6 +110,7 @@ class Commit:
         self.lock = threading.RLock()
         self.count = 0  # successful commits of all earlier changes
         self.is_first = True  # no commit has started
+        self.clears_set_ids = False  # as in `FileState`
         self.losses: tuple[DfsError, ...] = ()  # discarded changes and uncertain appends; reported once per handle
         self._backoff = 1
         self._is_over_quota = False  # that is why the last attempt failed
@@ -128,8 +130,8 @@ class Commit:
         retry = layers.appended.record, tried_size, emptied, is_cut_refused
         pack = None if self._member is None else (self._member.pack.key, self._member.position)
         guards = self.state is State.LATE, is_guarded, self.scope.sessions.ids
-        appends = self._tail_serial, self._uncertain
-        return FileState(layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, *appends)
+        rest = self._tail_serial, self._uncertain, self.clears_set_ids
+        return FileState(layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, *rest)
 
     def resume(self, record: FileState, packs: dict[int, Pack]) -> None:
         """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""
@@ -139,6 +141,7 @@ class Commit:
         self.history = History(record.tried_size, record.emptied, record.is_cut_refused, record.is_guarded)
         self._enter(State.LATE if record.is_late else State.NORMAL)
         self._tail_serial, self._uncertain = record.tail_serial, record.uncertain
+        self.clears_set_ids = record.clears_set_ids
         self._is_outdated = self._services.handover.is_outdated
 
     def resume_stale(self) -> None:
@@ -172,6 +175,12 @@ class Commit:
         if is_refused != self.history.is_cut_refused:
             self.history = self.history._replace(is_cut_refused=is_refused)
             self._journal.save_state()
+
+    def record_clearing(self, *, is_due: bool) -> None:
+        """Record whether the next commit must clear the set-id bits. The caller holds the layers' lock."""
+        if is_due != self.clears_set_ids:
+            self.clears_set_ids = is_due
+            self._journal.refresh_state()
 
     def record_emptied(self, layout: Layout) -> None:
         """Record the version that is about to be truncated to size 0. The caller holds the layers' lock."""
@@ -409,6 +418,8 @@ class Commit:
 
     def _commit_frozen(self, access: NewAttributes | None = None) -> None:
         """Commit the frozen ranges, if any. The caller holds `lock`."""
+        if self.clears_set_ids and self._layers.has_changes:
+            self._clear_set_ids()
         if self._member is not None:
             self._finish_pack(self._member)
         if self._layers.frozen is not None:
@@ -643,6 +654,23 @@ class Commit:
                 self._client.set_attributes(node.path, new, follow_symlinks=False, inode=self._layers.base.inode)
 
     # --- attributes -----------------------------------------------------------------------------------------
+
+    def _clear_set_ids(self) -> None:
+        """Clear the stored set-id bits. For an access key, which may be denied that, the masters clear them."""
+        try:
+            with self._calls.unrecorded(), changing(self.scope), suppress(AccessDenied, *GONE):
+                asked_s, status = time.monotonic(), self._client.lookup(self._node.path)
+                if (mode := without_set_ids(status.mode)) != status.mode:
+                    new = NewAttributes(mode=stat.S_IMODE(mode))
+                    status = send_attributes(self._client, self._services.nodes, self._node, new)
+                self._update(status, asked_s)
+        except DfsError as error:
+            with self._layers.lock:
+                self._mark_failed(error)
+            raise
+        self.require_usable()
+        with self._layers.lock:
+            self.record_clearing(is_due=False)
 
     def _send_queued(self) -> None:
         """Commit the attributes that no data has taken along."""

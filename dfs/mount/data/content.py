@@ -42,7 +42,7 @@ from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
 from dfs.mount.remote.lost_versions import is_distant
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
-from dfs.net.attributes import CAPABILITY
+from dfs.net.attributes import CAPABILITY, SET_IDS
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
 
 log = get_logger(__name__)
@@ -63,7 +63,6 @@ class Content:
         self._commit: Commit | None = None  # until `_prepare_changes`
         self._asked_s = asked_s  # of the last reply whose version is the one that reads return
         self._located_s = time.monotonic()
-        self._access_asked_s = NEVER  # see `refresh_access`
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
         # Maintained by `OpenFiles`
         self.user_count = 0
@@ -71,7 +70,7 @@ class Content:
         self.is_created = False  # the last open has created it for writing
         self.is_appended = False  # it was opened with O_APPEND
         self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
-        self.has_failed_chown = False  # the last one; maintained by `AttributeRequests`
+        self.failed_chown = 0  # SET_UID and SET_GID, if their last change has failed; for `AttributeRequests`
         # For dfs.mount.data.object_metadata
         self.described: FileStatus | None = None  # the status with S3 metadata that the open writers have started from
         self.written_size = 0  # since that status
@@ -291,14 +290,6 @@ class Content:
     def refresh(self) -> FileStatus:
         """Locate the current version for reading, and return its status."""
         return self._locate(0, 0).status
-
-    def refresh_access(self) -> None:
-        """Fetch the mode and the owner if the feed has reported a change. Try once, so writes go on in an outage."""
-        if not self._nodes.freshness.is_content_current(max(self._asked_s, self._access_asked_s), self.node):
-            asked_s = time.monotonic()
-            with suppress(DfsError):
-                self.update(self._client.lookup(self.node.path), asked_s)
-            self._access_asked_s = asked_s
 
     def find_mounted_path(self) -> str | None:
         """Return the file's current path below the mount point, or None if the file is deleted."""
@@ -531,6 +522,9 @@ class Content:
             except DfsError as error:
                 self.is_created &= not error.may_have_happened  # it can still be applied after a later `Stat`
                 raise
+            if commit.clears_set_ids and (new.mode or 0) & SET_IDS:  # the writes that it was meant for never came
+                with self._lock:
+                    commit.record_clearing(is_due=False)
             self.may_have_capability |= any(name == CAPABILITY for name, _ in new.xattrs)
 
     def _commit_with(self, new: NewAttributes, commit: Commit) -> bool:
@@ -548,8 +542,11 @@ class Content:
             # A commit has the fencing token of the file's writers, which may not be that of the caller.
             return commit.run(None if self._client.delegations.fence() else new)
         except DfsError as error:
+            if error.may_have_happened:
+                raise
+            self.update(self._client.lookup(self.node.path))
             with self._lock:
-                if error.may_have_happened or not self._may_overtake(new, commit):
+                if not self._may_overtake(new, commit):
                     raise
             return False
 
@@ -558,7 +555,10 @@ class Content:
         layers = self._layers
         if commit.is_in_flight or sets_access(layers.new) or new.mtime_us is not None or not may_join_commit(new):
             return False
-        only_adds = not commit.is_cut and all(part.is_base for part in layers.dirty.parts(0, layers.base.size))
+        if commit.clears_set_ids and (new.mode or 0) & SET_IDS:
+            return False
+        stored = layers.dirty.parts(0, layers.base.size)
+        only_adds = layers.ahead is None and not commit.is_cut and all(part.is_base for part in stored)
         return only_adds or exposes_nothing(layers.base, new)
 
     def _queue_ctime_instead(self, new: NewAttributes, commit: Commit) -> bool:
@@ -567,7 +567,7 @@ class Content:
         rsync sets the mode that it has created a file with, and tar and SQLite the owner. A `Stat` orders that among
         the changes of other clients without a Raft entry.
         """
-        if not self.is_new or not is_redundant(self._layers.base, new):
+        if not self.is_new or commit.clears_set_ids or not is_redundant(self._layers.base, new):
             return False
         if new.mode is not None and self._client.delegations.fence():  # the masters check a token only in a mutation
             return False
@@ -581,6 +581,12 @@ class Content:
             if is_queued := commit.is_first and is_redundant(status, new):
                 self._layers.queue_ctime()
             return is_queued
+
+    def clear_set_ids_at_commit(self) -> None:
+        """Make the next commit clear any set-id bits before it stores data. This makes no request."""
+        commit = self._commit or self._prepare_changes()
+        with self._lock:
+            commit.record_clearing(is_due=True)
 
     def drop_capability(self, xattrs: Callable[[Node], dict[str, bytes]]) -> None:
         """Remove the file capabilities, if there are any. `xattrs` returns the extended attributes of a node."""

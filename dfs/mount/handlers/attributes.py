@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dfs import acl, paths
-from dfs.errors import LimitExceeded, NoAttribute
+from dfs.errors import DfsError, LimitExceeded, NoAttribute
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.content import Content
@@ -76,12 +76,18 @@ class AttributeRequests:
 
     def _set_access(self, header: k.Header, content: Content, wanted: k.SetAttributes) -> None:
         """Change the mode or the owner of an open file."""
-        node, is_chown = content.node, bool(wanted.valid & (k.SET_UID | k.SET_GID))
-        if content.has_failed_chown and not is_chown and wanted.mode & SET_IDS:
-            raise os_error(errno.EPERM)  # GNU tar goes on, and would leave a program that runs as root
-        content.has_failed_chown |= is_chown
-        self._files.set_attributes(node, self._new(header, node, wanted))
-        content.has_failed_chown &= not is_chown
+        node, chown = content.node, wanted.valid & (k.SET_UID | k.SET_GID)
+        # GNU tar goes on after a failed chown, and would leave a program that runs as root.
+        if content.failed_chown and not chown and wanted.mode & SET_IDS:
+            raise os_error(errno.EPERM)
+        try:
+            self._files.set_attributes(node, self._new(header, node, wanted))
+        except DfsError:
+            content.failed_chown |= chown
+            if chown and content.has_changes:
+                content.clear_set_ids_at_commit()
+            raise
+        content.failed_chown &= ~chown
         if not wanted.valid & k.SET_MODE:
             self._files.drop_privileges(header, node)  # see `_status_before_chown`
 
@@ -104,12 +110,10 @@ class AttributeRequests:
     def _status_before_chown(self, node: Node) -> FileStatus:
         """Return the status whose set-id bits a chown clears. A new file saves the request: if another client has just
         set such bits, the result of the chown shows them."""
-        if (content := self._contents.get(node)) is None:
-            return self._names.status(node)
-        if content.is_new and not (status := content.status).mode & SET_IDS:
+        content = self._contents.get(node)
+        if content is not None and content.is_new and not (status := content.status).mode & SET_IDS:
             return status
-        content.update(status := self._names.status(node))
-        return content.dirty_status() or status
+        return self._names.fetched(node)
 
     # --- extended attributes --------------------------------------------------------------------------------
 

@@ -101,6 +101,8 @@ class FileIo:
             file.content.add_writer(session_of(header.pid))
         if write_flags & k.WRITE_KILL_SUIDGID:
             self._files.drop_privileges(header, file.node)
+            if not file.content.is_current:  # another client may have set some
+                file.content.clear_set_ids_at_commit()
         if file.is_direct and not write_flags & k.WRITE_FROM_CACHE:  # the kernel does this for buffered writes only
             file.content.drop_capability(self._names.xattrs)
         if not file.is_appending or not flags & os.O_APPEND or write_flags & k.WRITE_FROM_CACHE:
@@ -142,10 +144,12 @@ class FileIo:
         if handle is not None:
             self._files.by_handle(handle).content.require_usable()
             self._files.by_handle(handle).content.add_writer(session_of(caller.pid))
-            if is_killing:
-                self._files.drop_privileges(caller, node)
             layout = None if size else self._files.layout(self._files.by_handle(handle).node)
             content = (self._refreshed(handle) if layout is None else self._files.by_handle(handle)).content
+            if is_killing:
+                if layout is not None:
+                    content.update(layout.status)
+                self._files.drop_privileges(caller, node)
             self._resize(content, size, layout)
             return
         content, status, _ = self._files.acquire(node)

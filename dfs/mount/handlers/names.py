@@ -224,6 +224,14 @@ class Names:
         dirty = None if content is None else content.dirty_status()
         return dirty or self._committed_status(node)[0]
 
+    def fetched(self, node: Node) -> FileStatus:
+        """Return what `current` does, after a request to the masters."""
+        status = self.status(node)
+        if (content := self._contents.get(node)) is None:
+            return status
+        content.update(status)
+        return content.dirty_status() or status
+
     def xattrs(self, node: Node) -> dict[str, bytes]:
         """Return the extended attributes of a node."""
         if self._freshness.is_current(node.no_xattrs_s):

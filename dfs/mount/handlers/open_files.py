@@ -645,11 +645,12 @@ class OpenFiles:
 
         `unless_capable`: the kernel has not checked for CAP_FSETID, which preserves them.
         """
-        if (content := self._contents.get(node)) is not None:
-            content.refresh_access()
+        content = self._contents.get(node)
         status = self._names.status(node) if content is None else content.dirty_status() or content.status
         if not status.mode & SET_IDS or (unless_capable and has_capability(caller, CAP_FSETID)):
             return
+        if content is not None and without_privileges(caller, status) != status.mode:
+            status = self._names.fetched(node)  # the other bits of a cached mode would undo another client's chmod
         if (mode := without_privileges(caller, status)) != status.mode:
             with self._handover.calls.unrecorded():
                 self.set_attributes(node, NewAttributes(mode=mode & PERMISSIONS))

@@ -160,6 +160,7 @@ class FileState(msgspec.Struct, array_like=True):
     writers: tuple[int, ...] | None = None  # their sessions; earlier releases did not record them
     tail_serial: int = 0
     uncertain: tuple[int, int] | None = None  # the version before an append whose outcome the masters cannot tell
+    clears_set_ids: bool = False  # the writes must not be stored while the file is setuid or setgid
 
 
 class RecoveredFile(NamedTuple):

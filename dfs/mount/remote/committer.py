@@ -269,8 +269,9 @@ class Committer:
             done = Committed(status, is_alone=False)
             for write in plan_writes((Part(*hole, is_zero=True) for hole in plan.holes), dense.rules):
                 if write.filled and (filled := self._fill(target.path, done.status, write)) is not None:
-                    done = self._write(dense, done, *filled, tries=1)  # many short holes would fragment the file
-                    continue
+                    with contextlib.suppress(errors.DfsError):  # holes fragment the file, but need no space
+                        done = self._write(dense, done, *filled, tries=1)
+                        continue
                 for holes in plan_writes((part for part in write.parts if part.is_zero), sparse.rules):
                     done = self._write(sparse, done, holes.parts, tries=1)
             status = done.status

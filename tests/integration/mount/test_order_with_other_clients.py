@@ -266,6 +266,7 @@ def test_set_id_bits_are_refused_after_a_failed_chown(counted, other, monkeypatc
         patch.setattr(counted.client.committer, "apply", refuse)
         with pytest.raises(errors.QuotaExceeded):
             change_here(counted, node, "uid", 11)
+    change_here(counted, node, "gid", 0)
     with pytest.raises(PermissionError):
         change_here(counted, node, "mode", 0o4755)
     assert access_of(other.stat(path)) == {"mode": 0o644, "uid": 0, "gid": 0}
@@ -273,6 +274,45 @@ def test_set_id_bits_are_refused_after_a_failed_chown(counted, other, monkeypatc
     change_here(counted, node, "mode", 0o4755)
     counted.close(handle)
     assert access_of(other.stat(path)) == {"mode": 0o4755, "uid": 11, "gid": 0}
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_data_whose_chown_has_failed_is_not_stored_under_the_old_set_id_bits(cluster, other, monkeypatch, is_restarted):
+    server = begin(cluster)
+    node, handle = server.create(name := next(_names))
+    server.write(handle, b"old")
+    change_here(server, node, "mode", 0o6755)
+    server.write(handle, b"new")
+    with monkeypatch.context() as patch:
+        patch.setattr(server.client.committer, "apply", refuse)
+        with pytest.raises(errors.QuotaExceeded):
+            change_here(server, node, "uid", 11)
+    server = server.successor() if is_restarted else server
+    server.ask(k.Flush(handle))
+    server.end()
+    status, data = other.read_file(f"/{name}")
+    assert (stat.S_IMODE(status.mode), data) == (0o755, b"new")
+
+
+def test_another_clients_replaced_bytes_are_not_exposed_while_the_commit_is_refused(counted, other, monkeypatch):
+    path, node, handle = written(counted, "created")
+    change_here(counted, node, "mode", 0o600)
+    other.append(b"secret", path)
+    counted.write(handle, b"public")
+    with monkeypatch.context() as patch:
+        patch.setattr(counted.client.committer, "apply", refuse)
+        with pytest.raises(errors.QuotaExceeded):
+            change_here(counted, node, "mode", 0o644)
+    counted.close(handle)
+
+
+def test_an_unprivileged_write_does_not_bring_back_a_cached_mode(counted, other):
+    path, node, handle = written(counted, "new")
+    change_here(counted, node, "mode", 0o4777)
+    other.chmod(path, 0o600)
+    counted.ask(k.Write(handle, 0, memoryview(b"d"), k.WRITE_KILL_SUIDGID, 0))
+    counted.close(handle)
+    assert stat.S_IMODE(other.stat(path).mode) == 0o600
 
 
 def test_a_mode_that_overtakes_a_truncation_is_shown(counted, other):
@@ -301,7 +341,9 @@ def test_an_unprivileged_write_clears_the_set_id_bits_that_the_feed_has_reported
     other.append(b"more", path)
     other.chmod(path, 0o4755)
     counted.poll_feed()
-    counted.ask(k.Write(handle, 0, memoryview(b"d"), k.WRITE_KILL_SUIDGID, 0))
+    counted.calls.clear()
+    counted.ask(k.Write(handle, 0, memoryview(b"d"), k.WRITE_KILL_SUIDGID, os.O_APPEND))
+    assert not counted.calls, "a write must not wait for the masters"
     counted.close(handle)
     assert stat.S_IMODE(other.stat(path).mode) == 0o755
 
@@ -375,13 +417,16 @@ def test_a_delayed_truncation_leaves_what_an_immediate_one_would(here, there, ot
     assert other.read_file(path)[1] == (tmp_path / "local").read_bytes()
 
 
-def test_a_delayed_truncation_does_not_fragment_dense_writes(here, there, other):
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_delayed_truncation_fragments_dense_writes_only_without_space(here, there, other, monkeypatch, is_full):
     other.put(b"o" * 4000, path := f"/{next(_names)}")
     handle, far = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), there.open(node_on(there, path))
     for offset in range(3, 4000, 4):
         there.write(far, b"x", offset)
     there.close(far)
+    if is_full:
+        monkeypatch.setattr(type(here.client.core.upload), "store_pack", refuse)
     here.close(handle)
     status, data = other.read_file(path)
     assert data == b"\0\0\0x" * 1000
-    assert status.extent_count < 10
+    assert (status.extent_count > 10) == is_full
