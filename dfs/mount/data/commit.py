@@ -17,9 +17,9 @@ import math
 import stat
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -85,6 +85,7 @@ class Services:
     background: Executor
     chunk_size: int
     on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
+    on_new_mode: Callable[[Node], object]  # a commit has changed the mode without the kernel's knowledge
     failed: set[Commit] = field(default_factory=set)
 
 
@@ -214,7 +215,11 @@ class Commit:
         since_s = self._layers.dirty_since_s
         return bool(since_s) and now_s - since_s >= COMMIT_AFTER_S * self._backoff and self._layers.is_dirty
 
-    def _mark_failed(self, error: BaseException) -> None:
+    def _mark_failed(self, error: BaseException, *, is_guarded: bool = False) -> None:
+        """`is_guarded`: the writers held a lock when the attempt began. The caller holds the layers' lock."""
+        if is_guarded and not self.history.is_guarded:
+            self.history = self.history._replace(is_guarded=True)
+            self._journal.save_state()
         is_refused = isinstance(error, DfsError) and error.retry is Retry.NEVER
         is_refused &= not isinstance(error, DeadlineExceeded)
         self._backoff = min(2 * self._backoff, BACKOFF_MAX) if is_refused else 1
@@ -289,12 +294,20 @@ class Commit:
         with layers.lock:
             sizes = layers.dirty.size if layers.has_ranges else 0, len(layers.appended.data)
             base, yields = layers.base, self.yields and layers.has_ranges
-        try:
+        with self._preparing():
             self._client.committer.check_room(self._node.path, base, *sizes, yields=yields)
-        except QuotaExceeded as error:
-            with layers.lock:
-                self._mark_failed(error)
-            raise
+
+    @contextmanager
+    def _preparing(self) -> Iterator[None]:
+        """Run a step that precedes the data. Its failure is that of the commit."""
+        with self._calls.unrecorded(), changing(self.scope):
+            is_guarded = bool(self._client.delegations.fence())
+            try:
+                yield
+            except DfsError as error:
+                with self._layers.lock:
+                    self._mark_failed(error, is_guarded=is_guarded)
+                raise
 
     def run_quietly(self, work: Callable[[], None] | None = None) -> bool:
         """Commit, and return whether that succeeded. After a failure the file stays dirty."""
@@ -438,8 +451,7 @@ class Commit:
             done = self._client.committer.apply(self._node.path, changes, self._services.chunk_size)
         except BaseException as error:
             with layers.lock:
-                self._mark_failed(error)
-                self.history = self.history._replace(is_guarded=self.history.is_guarded or is_guarded)
+                self._mark_failed(error, is_guarded=is_guarded)
                 if self._calls.is_unanswered:  # the next commit replays the same calls
                     self._journal.save_state()
                 else:
@@ -657,17 +669,13 @@ class Commit:
 
     def _clear_set_ids(self) -> None:
         """Clear the stored set-id bits. For an access key, which may be denied that, the masters clear them."""
-        try:
-            with self._calls.unrecorded(), changing(self.scope), suppress(AccessDenied, *GONE):
-                asked_s, status = time.monotonic(), self._client.lookup(self._node.path)
-                if (mode := without_set_ids(status.mode)) != status.mode:
-                    new = NewAttributes(mode=stat.S_IMODE(mode))
-                    status = send_attributes(self._client, self._services.nodes, self._node, new)
-                self._update(status, asked_s)
-        except DfsError as error:
-            with self._layers.lock:
-                self._mark_failed(error)
-            raise
+        with self._preparing(), suppress(AccessDenied, *GONE):
+            asked_s, status = time.monotonic(), self._client.lookup(self._node.path)
+            self._update(status, asked_s)
+            if (mode := without_set_ids(status.mode)) != status.mode:
+                new = NewAttributes(mode=stat.S_IMODE(mode))
+                self._update(send_attributes(self._client, self._services.nodes, self._node, new), is_own=True)
+                self._services.on_new_mode(self._node)
         self.require_usable()
         with self._layers.lock:
             self.record_clearing(is_due=False)

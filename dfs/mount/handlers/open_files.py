@@ -135,7 +135,15 @@ class OpenFiles:
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
         self._appenders = Appenders(client, chunk_size)
         self._services = Services(
-            client, nodes, handover, memory, self._appenders, self._background, chunk_size, self._detach
+            client,
+            nodes,
+            handover,
+            memory,
+            self._appenders,
+            self._background,
+            chunk_size,
+            self._detach,
+            on_new_mode=lambda node: notify(k.invalidate_inode(node.id, with_pages=False)),
         )
         self._metadata = ObjectMetadata(client, nodes, handover.calls)
         self._pages = PageFollower(nodes.freshness, notify)

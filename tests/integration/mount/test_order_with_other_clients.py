@@ -11,6 +11,7 @@ import pytest
 from dfs import acl, errors
 from dfs.client import ClusterAccess
 from dfs.client.rpc.masters import Masters
+from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.mount.remote.fencing import current_change
@@ -60,7 +61,7 @@ def change_remotely(client, path, field, value):
         client.chown(path, **{"uid": -1, "gid": -1, field: value})
 
 
-def refuse(*_arguments):
+def refuse(*_arguments, **_options):
     raise errors.QuotaExceeded("the quota is full")
 
 
@@ -346,6 +347,27 @@ def test_an_unprivileged_write_clears_the_set_id_bits_that_the_feed_has_reported
     assert not counted.calls, "a write must not wait for the masters"
     counted.close(handle)
     assert stat.S_IMODE(other.stat(path).mode) == 0o755
+
+
+@pytest.mark.parametrize("step", ["set-id check", "quota check", "commit"])
+def test_a_late_commit_yields_to_the_next_lock_holder_whichever_step_has_failed(counted, other, monkeypatch, step):
+    handle = counted.open(counted.put(name := next(_names), bytes(8)))
+    if step == "set-id check":
+        other.chmod(f"/{name}", 0o666)
+        counted.poll_feed()
+    counted.ask(k.Write(handle, 0, memoryview(b"old"), k.WRITE_KILL_SUIDGID, 0))
+    with monkeypatch.context() as patch:
+        patch.setattr(counted.client, "lookup", refuse)
+        patch.setattr(counted.client.committer, "apply", refuse)
+        patch.setattr(counted.client.committer, "check_room", refuse)
+        if step == "quota check":  # it follows a refusal, here from before the lock
+            with pytest.raises(errors.QuotaExceeded):
+                counted.ask(k.Fsync(handle))
+        patch.setattr(counted.client.delegations, "fence", lambda: b"token")
+        counted.ask(k.Release(handle))
+    other.write_at(f"/{name}", 0, b"next")
+    counted.ask(k.GetXattr(STORED, 128))
+    assert other.read_file(f"/{name}")[1].startswith(b"next")
 
 
 def test_a_lock_holders_chmod_is_fenced_although_another_process_has_written_the_file(counted, other, monkeypatch):
