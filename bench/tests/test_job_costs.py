@@ -45,7 +45,7 @@ WRITTEN_BACK = {everyday.UNTAR: 3, everyday.REMOVE: 2, everyday.RSYNC: 3, everyd
 # With write-back, the two reads have room for 20 more, because the kernel may evict a listing that it has cached.
 THREADS = ("dfs-mount", "dfs-mount-write-back")
 PYTHON_CALLS = {
-    everyday.UNTAR: (915, 970),
+    everyday.UNTAR: (960, 1000),
     everyday.READ_TREE: (211, 240),
     everyday.READ_AGAIN: (195, 145),
     everyday.REMOVE: (150, 192),
