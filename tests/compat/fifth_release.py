@@ -317,7 +317,7 @@ def check_journal_has_level5_commands(cluster_ini: Path) -> None:
     for kind, fields in {
         m.AcquireDirectory: ("has_working_set",),
         m.WriteBack: ("sessions", "more_extents"),
-        m.WriteRange: ("sources",),
+        m.WriteRange: ("copied_from",),
         m.BeginPull: ("position",),
         m.ApplyPull: ("goes_on", "donors"),
         m.FinishPull: ("missing", "is_repair"),

@@ -57,7 +57,7 @@ class RecentRelocations:
         if isinstance(command, RelocateExtents):
             self._compacted.add(command.chunk.handle, [(one.handle, one.offset, one.length) for one in command.sources])
         elif isinstance(command, m.WriteRange):
-            for chunk, sources in zip(command.chunks, command.sources, strict=False):
+            for chunk, sources in zip(command.chunks, command.copied_from, strict=False):
                 if all(len(handle) <= ID_SIZE and length > 0 for handle, _, length in sources):
                     self._written.add(chunk.handle, sources)
 

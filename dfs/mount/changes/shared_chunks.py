@@ -43,7 +43,7 @@ def store_parts(
 def sources_of(
     offset: int, extents: Iterable[NewExtent], chunk_count: int, copies: Iterable[Copy]
 ) -> tuple[tuple[ChunkSpan, ...], ...]:
-    """Return `WriteRange.sources` for a result of `store_parts` that starts at `offset`. `copies` are in file order."""
+    """Return `WriteRange.copied_from` for a result of `store_parts` at `offset`. `copies` are in file order."""
     sources: list[list[ChunkSpan]] = [[] for _ in range(chunk_count)]
     left = deque(copies)
     for extent in extents:

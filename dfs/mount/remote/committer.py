@@ -396,7 +396,9 @@ class Committer:
         sources = sources_of(offset, extents, len(chunks), copies) if copies else ()
 
         def commit(base: FileStatus) -> FileStatus:
-            message = m.WriteRange(NO_CALL, *content, base.version, mtime_ns=target.mtime_after(base), sources=sources)
+            message = m.WriteRange(
+                NO_CALL, *content, base.version, mtime_ns=target.mtime_after(base), copied_from=sources
+            )
             return self._core.upload.commit(message, message.chunks, m.StatReply).status
 
         status, is_alone = self._commit(target.path, done.status, commit, tries)

@@ -684,7 +684,7 @@ class WriteRange(Mutation, frozen=True, array_like=True):
     is_same_content: bool = False
     mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
     # For `TraceExtents`: where the bytes of each chunk come from. New bytes have an empty handle.
-    sources: tuple[tuple[ChunkSpan, ...], ...] = ()  # dropped before feature level 5
+    copied_from: tuple[tuple[ChunkSpan, ...], ...] = ()  # dropped before feature level 5
 
 
 # --- snapshots

@@ -14,7 +14,7 @@ ChunkSpan = tuple[bytes, int, int]  # a chunk's handle, an offset in the chunk, 
 class TraceExtents(Message, frozen=True, array_like=True):
     """Find the parts of `extents` that were recently copied from the chunks `origins`. Reply: TracedExtents.
 
-    Compaction makes such copies, and so does a `WriteRange` with `sources`. Requires feature level 3.
+    Compaction makes such copies, and so does a `WriteRange` with `copied_from`. Requires feature level 3.
     """
 
     extents: tuple[ChunkSpan, ...]

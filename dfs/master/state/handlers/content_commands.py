@@ -659,7 +659,7 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
 
 @mutation(
     m.WriteRange,
-    since=Since(LEVEL_FIRST, drops={"sources": LEVEL_TRACED_GAPS}),
+    since=Since(LEVEL_FIRST, drops={"copied_from": LEVEL_TRACED_GAPS}),
     paths={"path": follow(on_deleted=True)},
     rights=write_or_append(effects.writes_past_end),
     seals=True,

@@ -116,7 +116,7 @@ class Requests:
             "hidden": lambda: "d",
             "inode": lambda: 0,
             "whiteout": lambda: (0, 0),
-            **dict.fromkeys(("target_version", "trash_id", "mtime_ns", "seen"), lambda: ...),
+            **dict.fromkeys(("target_version", "trash_id", "mtime_ns", "seen", "copied_from"), lambda: ...),
         }
         return makers.get(name, lambda: rng.random() < 0.6)()  # all other fields are flags
 

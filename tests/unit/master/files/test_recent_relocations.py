@@ -47,7 +47,7 @@ def test_the_work_of_a_request_is_limited(recent: RecentRelocations, monkeypatch
 
 
 def write(target, *sources):
-    return m.WriteRange(NO_CALL, "/f", 0, (NewChunk(ChunkHandle(target), 10, 0, ()),), (), sources=(sources,))
+    return m.WriteRange(NO_CALL, "/f", 0, (NewChunk(ChunkHandle(target), 10, 0, ()),), (), copied_from=(sources,))
 
 
 def test_a_gap_is_traced_through_many_writes_and_a_compaction(recent):
