@@ -28,7 +28,7 @@ def is_redundant(status: FileStatus, new: NewAttributes) -> bool:
 
 def exposes_nothing(status: FileStatus, new: NewAttributes) -> bool:
     """Return whether `new` gives the stored content of a file no further readers, and no privileges."""
-    harmless = status.mode | 0o222 | (status.mode & 0o444) >> 2  # whoever can read a program can run a copy
+    harmless = status.mode | 0o222 | (status.mode & 0o444) >> 2  # add write, and execute where read is set
     if (new.mode or 0) & SET_IDS:
         harmless = status.mode
     return not (new.mode or 0) & ~harmless and _sets_only_mode(status, new)
