@@ -79,7 +79,9 @@ async def _serve(config: ClusterConfig, own: MasterConfig, key: ClusterKey) -> b
         stack.callback(audit.close)
         port = _open_metrics_port(stack, own.metrics_address)
         stack.push_async_callback(master.log.close)
-        await _start_log(master.log, own)
+        if not await _start_log_unless_stopped(master.log, own, stop):
+            log.info("master_stopped")
+            return False
         if found := differences(config, master.leadership.member_list()):
             log.warning("cluster_ini_differs", text="; ".join(found), why="see `dfs admin masters --ini`")
         server = await master.service.listen(own.bind_address, advertised=own.address)
@@ -164,6 +166,20 @@ def _serve_metrics(stack: contextlib.AsyncExitStack, port: MetricsPort, master: 
     stack.push_async_callback(_cancel, loop.create_task(master.meter.watch_loop(), name="loop-lag"))
 
 
+async def _start_log_unless_stopped(raft: ReplicatedLog, master: MasterConfig, stop: asyncio.Event) -> bool:
+    """Start the log, which may wait for the lock of its directory; return False if the master is stopped first."""
+    starting, stopping = asyncio.create_task(_start_log(raft, master)), asyncio.create_task(stop.wait())
+    try:
+        await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await _cancel(starting)
+        await _cancel(stopping)
+    if starting.cancelled():
+        return False
+    starting.result()
+    return True
+
+
 async def _start_log(raft: ReplicatedLog, master: MasterConfig) -> None:
     try:
         _check_directory(master)
@@ -201,7 +217,7 @@ def _check_directory(master: MasterConfig) -> None:
         )
 
 
-async def _cancel(task: asyncio.Task[None]) -> None:
+async def _cancel(task: asyncio.Task[object]) -> None:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 

@@ -9,6 +9,7 @@ permanently and is reported through `on_failure`.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import os
 import time
@@ -40,6 +41,7 @@ from dfs.raft.wire import JoinQuery, PreVote, TakeOver
 from dfs.system.files import make_directory, sync_files
 
 POLL_INTERVAL_S = 0.01
+LOCK_RETRY_S = 0.1  # interval between attempts to lock a data directory that an offline command is using
 TAKEOVER_RETRY_S = 0.03  # TakeOver is repeated, because a heartbeat that arrives right after it cancels the election
 HANDOVER_S = 1.0  # timeout of a leadership transfer, during which new proposals wait
 FOLLOWER_TURN_S = 1.0  # interval between a follower's full turns, which only check whether a checkpoint is due
@@ -132,7 +134,7 @@ class RaftNode:
         Raise `StorageCorrupt`, `ConfigError`, `DiskFull` or `DiskFailed`.
         """
         self.loop = asyncio.get_running_loop()
-        self._lock = self._lock_directory()
+        self._lock = await self._lock_directory()
         journal: Journal | None = None
         try:
             self._load_identity()
@@ -274,21 +276,40 @@ class RaftNode:
         why = f"the leader overwrites a log that may hold changes that it lacks; before you remove the copy, {RECOVER}"
         _log.warning("log_superseded", node=self.name, folder=str(kept), why=why)
 
-    def _lock_directory(self) -> int:
-        """Lock the directory, since two processes writing the same journal would corrupt it."""
+    async def _lock_directory(self) -> int:
+        """Lock the directory, since two processes writing the same journal would corrupt it.
+
+        Wait for offline commands such as `dfs admin recover`, whose duration depends on the size of the state.
+        """
+        while True:
+            try:
+                make_directory(self._directory)
+                fd = os.open(self._directory / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
+            except OSError as error:
+                raise disk_error(error, self._directory, "opening the data directory") from error
+            with contextlib.ExitStack() as stack:
+                stack.callback(os.close, fd)
+                if self._try_lock(fd):
+                    stack.pop_all()
+                    return fd
+                _log.warning("data_dir_busy", folder=str(self._directory), why="waiting for a command that is using it")
+                while not self._try_lock(fd):  # noqa: ASYNC110 - a blocking flock could not be cancelled
+                    await asyncio.sleep(LOCK_RETRY_S)
+            # Open the lock file again, because a restore may have replaced the directory.
+
+    def _try_lock(self, fd: int) -> bool:
+        """Take the exclusive lock. Return False if a shared lock is held; raise `ConfigError` if a master has it."""
         try:
-            make_directory(self._directory)
-            fd = os.open(self._directory / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
-        except OSError as error:
-            raise disk_error(error, self._directory, "opening the data directory") from error
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return True
+            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            fcntl.flock(fd, fcntl.LOCK_UN)
         except OSError:
-            os.close(fd)
             raise errors.ConfigError(
                 f"{self._directory} is in use by another process; is master {self.name} running?"
             ) from None
-        return fd
+        return False
 
     def _release(self, journal: Journal | None) -> None:
         if journal is not None:

@@ -20,7 +20,7 @@ from dfs.raft.entry import Entry
 from dfs.raft.membership import write_marker
 from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, read_pieces, write_checkpoint
 from dfs.raft.storage.journal import Journal, disk_error
-from dfs.raft.storage.offline import LogEnd, read_data_dir, require_stopped
+from dfs.raft.storage.offline import LogEnd, keep_stopped, read_data_dir, require_stopped
 from dfs.raft.storage.origin import Origin, digest_of, save_origin
 from dfs.system.files import sync_directory
 
@@ -83,15 +83,19 @@ def needs_restore(state: MasterState, data_dir: Path, name: str, *, replaces: bo
 
 
 def replace_state(state: MasterState, data_dir: Path, name: str, source: str = "") -> Path | None:
-    """Install the state in a data directory that `needs_restore`; return where its former state is kept, if any."""
+    """Install the state in a data directory that `needs_restore`; return where its former state is kept, if any.
+
+    Raise `ConfigError` if its master has started in the meantime.
+    """
     kept = None
-    try:
-        if (data_dir / RAFT_DIRECTORY).exists():
-            names = (data_dir / f"{RAFT_DIRECTORY}.replaced.{number}" for number in count(1))
-            kept = (data_dir / RAFT_DIRECTORY).rename(next(path for path in names if not path.exists()))
-    except OSError as error:
-        raise disk_error(error, data_dir, "setting the former state aside") from error
-    install(state, data_dir, name, source)
+    with keep_stopped(data_dir):
+        try:
+            if (data_dir / RAFT_DIRECTORY).exists():
+                names = (data_dir / f"{RAFT_DIRECTORY}.replaced.{number}" for number in count(1))
+                kept = (data_dir / RAFT_DIRECTORY).rename(next(path for path in names if not path.exists()))
+        except OSError as error:
+            raise disk_error(error, data_dir, "setting the former state aside") from error
+        install(state, data_dir, name, source)
     return kept
 
 

@@ -66,9 +66,16 @@ def read_origin(data_dir: Path) -> Origin | None:
 
 def require_stopped(data_dir: Path) -> None:
     """Raise `ConfigError` if a master is using a data directory."""
+    with keep_stopped(data_dir):
+        pass
+
+
+@contextlib.contextmanager
+def keep_stopped(data_dir: Path) -> Iterator[None]:
+    """Make a master that starts on a data directory wait; raise `ConfigError` if one is already using it."""
     try:
         with _locked(data_dir / "raft"):
-            pass
+            yield
     except OSError as error:
         if isinstance(error, DfsError):
             raise
@@ -94,7 +101,7 @@ def read_configuration(directory: Path) -> Configuration:
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    """Prevent the master from starting while its directory is read. A copied directory may lack the lock file."""
+    """Hold the shared lock, for which a starting master waits. A copied directory may lack the lock file."""
     if not (directory / "lock").exists():
         yield
         return
