@@ -107,10 +107,19 @@ class DfsTarget:
         """Do nothing: the client library does not cache file data."""
 
     def drain(self) -> None:
-        """Wait until deleted chunks have been removed from the disks."""
-        wait_until(
-            lambda: self.client.cluster_status().space.garbage_count == 0, DRAIN_WAIT_S, "all garbage is collected"
-        )
+        """Wait until deleted chunks have been removed from the disks.
+
+        The newest metadata backup may pin a small amount of garbage for a whole `backup_interval`. A new backup
+        releases it.
+        """
+
+        def is_collected() -> bool:
+            status = self.client.cluster_status()
+            if status.backup.pinned_size:
+                self.client.admin.take_backup()
+            return status.space.garbage_count == 0
+
+        wait_until(is_collected, DRAIN_WAIT_S, "all garbage is collected")
 
 
 class DirectoryTarget:

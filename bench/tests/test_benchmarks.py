@@ -20,8 +20,8 @@ from bench.harness.aims import AIMS, MOUNTED
 from bench.harness.clients import ONCE, Limit, Step, run_clients
 from bench.harness.figures import Report
 from bench.harness.network import is_permitted, network_namespaces
-from bench.harness.rounds import TINY
-from bench.harness.targets import Endpoint, clients_of
+from bench.harness.rounds import SETTINGS, TINY
+from bench.harness.targets import DfsTarget, Endpoint, clients_of
 from bench.report import page, s3_section
 from bench.scale import erasure
 from bench.workloads.everyday import JOBS, runnable_jobs
@@ -178,6 +178,22 @@ def test_remote_client_does_not_use_short_circuit_reads(tmp_path: Path) -> None:
         remote, beside = clients_of(cluster.access, network)
         assert held_by(remote) == []
         assert held_by(beside) != [], "control: a local client does hold replica files"
+
+
+@pytest.mark.timeout(300)
+def test_drain_collects_garbage_that_a_metadata_backup_pins(tmp_path: Path) -> None:
+    with (
+        ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, settings={**SETTINGS, "replication": "1"}) as cluster,
+        cluster.client() as client,
+    ):
+        target, data = DfsTarget(client), os.urandom(8192)
+        client.put_many({f"/{os.urandom(100).hex()}": b"" for _ in range(500)})
+        target.put("/pinned", data)
+        assert cluster.replicas("c1")
+        assert client.admin.take_backup().newest.size > 2 * len(data), "the leader would take an early backup"
+        target.remove("/pinned")
+        target.drain()
+        assert client.cluster_status().space.garbage_count == 0
 
 
 @pytest.mark.timeout(300)
