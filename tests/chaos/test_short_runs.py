@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
@@ -86,6 +88,25 @@ def test_filler_removal_survives_power_loss(tmp_path: Path) -> None:
         disks.cut_power(disk)
         disks.restore_power(disk)
         assert not filler.exists()
+
+
+@pytest.mark.skipif(not small_disks.is_permitted(), reason="small disks need root, loop devices and ext4")
+def test_power_is_restored_while_another_mount_namespace_holds_the_disk(tmp_path: Path) -> None:
+    disk, command = tmp_path / "disk", ["unshare", "--mount", "sh", "-c", "echo ready; read line"]
+    with (
+        small_disks.SmallDisks([disk]) as disks,
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder,
+    ):
+        assert holder.stdout.readline() == b"ready\n"
+        for content in (b"first", b"second"):
+            with (disk / "file").open("wb", buffering=0) as file:
+                file.write(content)
+                os.fsync(file.fileno())
+                sync_directory(disk)
+                file.write(b", not synced")
+                disks.cut_power(disk)
+            disks.restore_power(disk)
+            assert (disk / "file").read_bytes() == content
 
 
 @pytest.mark.guarantee("Metadata is linearizable")

@@ -92,12 +92,24 @@ class SmallDisks:
                     raise
                 time.sleep(0.05)
         self._mounted.discard(directory)
+        self._replace_image(directory)
         self._mount(directory)
+
+    def _replace_image(self, directory: Path) -> None:
+        """Replace a disk's image with a copy, so that the next mount gets a new loop device and superblock.
+
+        A private mount namespace that any process has created since the last mount keeps the disk mounted. Mounting
+        the same image file would then reuse the shut-down superblock, on which all I/O fails.
+        """
+        image = self._images[directory]
+        copy = image.with_suffix(".copy")
+        run_subprocess(("cp", "--sparse=always", str(image), str(copy)))
+        copy.replace(image)
 
     def _share(self, parent: Path) -> None:
         """Make `parent` a shared mount, so that unmounts below it propagate to processes under `ip netns exec`.
 
-        If another mount namespace kept a disk mounted, remounting it would reuse the shut-down superblock.
+        Their mount namespaces would otherwise keep each replaced image and its loop device in use.
         """
         parent.mkdir(parents=True, exist_ok=True)
         run_subprocess(("mount", "--bind", str(parent), str(parent)))
