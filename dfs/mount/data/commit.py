@@ -53,6 +53,7 @@ from dfs.mount.legacy.packs import Member, Pack
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.committer import Committed
 from dfs.mount.remote.fencing import Scope, changing
+from dfs.mount.remote.late_truncation import UNTRACEABLE
 from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
 from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes
@@ -70,7 +71,7 @@ class State(enum.Enum):
     NORMAL = enum.auto()  # no commit has failed since the last success; the file may be clean, dirty or committing
     FAILED = enum.auto()  # the last commit has failed; the next close or fsync retries, and reports the error
     LATE = enum.auto()  # the file was closed with uncommitted changes and not written since; they may be superseded
-    STALE = enum.auto()  # its base is lost or rejected. This is final: the changes go to the trash, and all calls fail
+    STALE = enum.auto()  # its base cannot be built on. This is final: the changes go to the trash, and all calls fail
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +258,9 @@ class Commit:
             try:
                 return self._run(access)
             except DfsError as error:
-                if isinstance(error, GONE) or self.is_rejected:
+                if error.template is UNTRACEABLE:
+                    self._set_aside()
+                elif isinstance(error, GONE) or self.is_rejected:
                     with suppress(DfsError):  # the next attempt checks again
                         self.check_lost()
                     self.require_usable()

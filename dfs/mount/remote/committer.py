@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -17,11 +18,9 @@ from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
-from dfs.feature_level import LEVEL_COMPACTION
 from dfs.log import get_logger
 from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.commit_plan import (
-    SMALL_GAP_SIZE_MAX,
     Rules,
     Write,
     plan_safe_writes,
@@ -32,9 +31,10 @@ from dfs.mount.changes.commit_plan import (
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.changes.shared_chunks import Copy, sources_of, store_parts
-from dfs.mount.changes.truncation import Erase, Extent, Layout, layout_of, resolve
+from dfs.mount.changes.truncation import Layout, Replace
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.legacy.path_adapter import PathAdapter
+from dfs.mount.remote.late_truncation import TOO_BUSY, UNTRACEABLE, FileCalls, LateTruncation
 from dfs.mount.remote.lost_versions import is_lost, is_number_lost, lost_error
 from dfs.mount.status import GONE, version_of, with_mtime
 from dfs.mount.write_back.router import Router
@@ -208,7 +208,7 @@ class Committer:
         rules = rules_for(ranges, may_keep=self._adapter.has_inodes)
         saved = _Target(paths.saved_path(path, label, base.inode, base.version), chunk_size, rules=rules)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
-        with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
+        with self._unrecorded():
             self._replace(saved, replace(base, version=0), parts, new, tries=1)
             with contextlib.suppress(errors.DfsError):  # then the file stays visible
                 self._core.change(lambda call: m.Delete(call, saved.path), m.DeleteReply)
@@ -221,61 +221,38 @@ class Committer:
 
         Return the new status, and whether `changes` and `new` were committed in the same step.
         """
+        calls = FileCalls(
+            refresh=partial(self._refreshed, target.path, emptied.status),
+            fill=partial(self._fill, target.path),
+            store=lambda parts, rules: self._store(target._replace(rules=rules), parts, emptied.status),
+        )
+        late = LateTruncation(self._core, target.path, emptied, calls, may_keep=target.rules.may_keep)
         for _ in range(CONFLICTS_MAX):
             try:
-                now = self._traced_layout(target.path, emptied)
-                plan = resolve(emptied, now)
-                if isinstance(plan, Erase):
-                    return self._erase(target, now.status, plan), False
-                parts = _first_call(changes, target.rules)
-                is_complete = sum(part.length for part in parts) == changes.size
-                if not is_complete:  # the appended data must move now; the ranges can follow in several calls
-                    parts, new = [Part(0, changes.size, is_zero=True)], NewAttributes()
-                appended = self._read_parts(target, now.status, plan.appended, changes.size)
-                return self._replace(target, now.status, itertools.chain(parts, appended), new, 1).status, is_complete
-            except errors.Conflict:
-                self._refreshed(target.path, emptied.status)
-        raise errors.Conflict(f"{emptied.status.path!r} changes too often to be truncated")
+                now, plan = late.plan()
+                if isinstance(plan, Replace):
+                    return self._replace_keeping(target, now, changes, new, plan.appended)
+                with self._unrecorded():
+                    if plan.size < now.size:
+                        self._truncate(target, now, plan.size, tries=1)
+                    late.erase()
+                return calls.refresh(), False
+            except errors.Conflict as error:
+                if error.template in (UNTRACEABLE, TOO_BUSY):
+                    raise
+                calls.refresh()
+        raise errors.Conflict(TOO_BUSY(path=emptied.status.path))
 
-    def _traced_layout(self, path: str, old: Layout) -> Layout:
-        """Return all extents of a file, without an open tail. Those that were copied from the chunks of `old` are
-        reported as ranges of these chunks."""
-        now = layout_of(*self._core.download.extents(path, with_tail=False))
-        origins = tuple({extent.handle for extent in old.extents if extent.handle})
-        if not self._adapter.has_inodes and not self._core.has_feature_level(LEVEL_COMPACTION):
-            return now
-        return Layout(now.status, tuple(self._traced(now.extents, origins)))
-
-    def _traced(self, extents: tuple[Extent, ...], origins: tuple[bytes, ...]) -> Iterator[Extent]:
-        for start in range(0, len(extents), m.TRACED_EXTENTS_MAX):
-            asked = extents[start : start + m.TRACED_EXTENTS_MAX]
-            try:
-                for handle, offset, length in self._core.ask(m.TraceExtents(asked, origins), m.TracedExtents).extents:
-                    yield Extent(b"" if handle == ZEROS else handle, offset, length)
-            except errors.LimitExceeded:
-                if len(asked) == 1:
-                    handle, offset, length = asked[0]
-                    if not (half := length // 2):
-                        raise
-                    asked = Extent(handle, offset, half), Extent(handle, offset + half, length - half)
-                yield from self._traced(asked[: len(asked) // 2], origins)
-                yield from self._traced(asked[len(asked) // 2 :], origins)
-
-    def _erase(self, target: _Target, status: FileStatus, plan: Erase) -> FileStatus:
-        """Apply `plan` to the version of `status`; raise `Conflict` if the file has another one."""
-        with contextlib.nullcontext() if self._journal is None else self._journal.unrecorded():
-            sparse = _Target(target.path, target.chunk_size, rules=Rules(0, target.rules.may_keep))
-            dense = sparse._replace(rules=Rules(SMALL_GAP_SIZE_MAX, target.rules.may_keep))
-            done = Committed(status, is_alone=False)
-            for write in plan_writes((Part(*hole, is_zero=True) for hole in plan.holes), dense.rules):
-                if write.filled and (filled := self._fill(target.path, done.status, write)) is not None:
-                    with contextlib.suppress(errors.DfsError):  # holes fragment the file, but need no space
-                        done = self._write(dense, done, *filled, tries=1)
-                        continue
-                for holes in plan_writes((part for part in write.parts if part.is_zero), sparse.rules):
-                    done = self._write(sparse, done, holes.parts, tries=1)
-            status = done.status
-            return self._truncate(target, status, plan.size, tries=1) if plan.size < status.size else status
+    def _replace_keeping(
+        self, target: _Target, now: FileStatus, changes: DirtyRanges, new: NewAttributes, appended: Range
+    ) -> tuple[FileStatus, bool]:
+        """Replace the version of `now` with `changes`, followed by its range `appended`. Return as `_truncate_late`."""
+        parts = _first_call(changes, target.rules)
+        is_complete = sum(part.length for part in parts) == changes.size
+        if not is_complete:  # the appended data must move now; the ranges can follow in several calls
+            parts, new = [Part(0, changes.size, is_zero=True)], NewAttributes()
+        moved = self._read_parts(target, now, appended, changes.size)
+        return self._replace(target, now, itertools.chain(parts, moved), new, 1).status, is_complete
 
     def _read_parts(self, target: _Target, status: FileStatus, source: Range, offset: int) -> Iterator[Part]:
         """Yield a range of the version of `status`, one chunk at a time, as parts that start at `offset`."""
@@ -324,6 +301,9 @@ class Committer:
                 done = Committed(status, done.is_alone and sent.version == done.status.version)
                 replayed.append((sent.offset, sum(extent.length for extent in sent.extents)))
         return done, replayed
+
+    def _unrecorded(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext() if self._journal is None else self._journal.unrecorded()
 
     def _pending(self) -> list[m.Message]:
         return [] if self._journal is None else self._journal.pending
@@ -418,13 +398,12 @@ class Committer:
 
     def free_range(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
         """Turn a range of a file into a hole."""
-        return self._commit(path, base, lambda now: self._punch_hole(path, now, offset, length)).status
 
-    def _punch_hole(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
-        hole = (NewExtent(HOLE_NUMBER, 0, length),)
-        return self._core.change(
-            lambda call: m.WriteRange(call, path, offset, (), hole, base.version), m.StatReply
-        ).status
+        def commit(now: FileStatus) -> FileStatus:
+            message = m.WriteRange(NO_CALL, path, offset, (), (NewExtent(HOLE_NUMBER, 0, length),), now.version)
+            return self._core.change(lambda call: replace(message, call=call), m.StatReply).status
+
+        return self._commit(path, base, commit).status
 
     def _commit(
         self, path: str, base: FileStatus, commit: Callable[[FileStatus], FileStatus], tries: int = CONFLICTS_MAX

@@ -23,6 +23,10 @@ class TraceExtents(Message, frozen=True, array_like=True):
 
 @message(0x07D1)
 class TracedExtents(Message, frozen=True, array_like=True):
-    """The same bytes as the requested extents, in order. Each copied part is replaced by its range in an origin."""
+    """The same bytes as the requested extents, in order. Each copied part is replaced by its range in an origin.
+
+    `complete_ms` is set if another part may be a copy that the master has forgotten. Such a copy is at least that old.
+    """
 
     extents: tuple[ChunkSpan, ...]
+    complete_ms: int | None = None

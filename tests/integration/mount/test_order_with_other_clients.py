@@ -17,9 +17,8 @@ from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.mount.remote.fencing import current_change
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
-from dfs.testing.cluster import wait_until
 from tests.support.mount.daemon import Killed, begin, copy
-from tests.support.mount.machine import Machine
+from tests.support.mount.machine import Machine, node_on, refuse
 from tests.support.mount.requests import setattr_
 
 _names = (f"file-{number}" for number in count())
@@ -45,11 +44,6 @@ def written(machine, start):
     return f"/{name}", node, handle
 
 
-def node_on(machine, path):
-    wait_until(lambda: machine.look(path[1:]), 30, "the mount sees the file")
-    return machine.look(path[1:])
-
-
 def change_here(machine, node, field, value):
     machine.ask(setattr_(FLAGS[field], **{field: value}), node)
 
@@ -59,10 +53,6 @@ def change_remotely(client, path, field, value):
         client.chmod(path, value)
     else:
         client.chown(path, **{"uid": -1, "gid": -1, field: value})
-
-
-def refuse(*_arguments, **_options):
-    raise errors.QuotaExceeded("the quota is full")
 
 
 def access_of(status):
@@ -409,46 +399,3 @@ def test_another_mounts_extension_is_not_taken_for_an_append(here, there, other,
     there.ask(setattr_(k.SET_SIZE, size=size), node_on(there, path))
     here.close(handle)
     assert other.read_file(path)[1] == b"data".ljust(size, b"\0")
-
-
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "40"))))
-def test_a_delayed_truncation_leaves_what_an_immediate_one_would(here, there, other, tmp_path, monkeypatch, seed):
-    """A write at the old end of the file is left out: it counts as an append."""
-    if seed % 3 == 0:
-        monkeypatch.setattr("dfs.master.files.recent_relocations.STEPS_MAX", 20)
-    rng, path = Random(seed), f"/{next(_names)}"
-    size = rng.choice([2, 100, 3000, 200_000])
-    other.put(b"o" * size, path)
-    handle = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC)
-    far = there.open(node := node_on(there, path))
-    with (tmp_path / "local").open("wb", buffering=0) as local:
-        for _ in range(rng.randint(1, 3)):
-            reach = rng.choice([range(size), range(size + 1, size + 500), range(2 * size + 50)])
-            if rng.random() < 0.2 and (cut := rng.choice(reach)) != size:
-                there.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=far, size=cut), node)
-                local.truncate(cut)
-            for offset in sorted(set(rng.choices(reach, k=rng.choice([1, 3, 10, 100]))) - {size}):
-                there.write(far, data := rng.choice([b"o", b"x", b"xyz"]), offset)
-                os.pwrite(local.fileno(), data, offset)
-            there.ask(k.Fsync(far))
-        if seed % 2:
-            here.write(handle, b"data")
-            local.write(b"data")
-    there.close(far)
-    here.close(handle)
-    assert other.read_file(path)[1] == (tmp_path / "local").read_bytes()
-
-
-@pytest.mark.parametrize("is_full", [False, True])
-def test_a_delayed_truncation_fragments_dense_writes_only_without_space(here, there, other, monkeypatch, is_full):
-    other.put(b"o" * 4000, path := f"/{next(_names)}")
-    handle, far = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), there.open(node_on(there, path))
-    for offset in range(3, 4000, 4):
-        there.write(far, b"x", offset)
-    there.close(far)
-    if is_full:
-        monkeypatch.setattr(type(here.client.core.upload), "store_pack", refuse)
-    here.close(handle)
-    status, data = other.read_file(path)
-    assert data == b"\0\0\0x" * 1000
-    assert (status.extent_count > 10) == is_full

@@ -9,6 +9,7 @@ from dfs import errors
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.state import HandoverState
+from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.client import TappedMountClient
 
@@ -94,3 +95,12 @@ class Machine:
     def end(self) -> None:
         self.filesystem.close()
         self.client.close()
+
+
+def node_on(machine, path):
+    wait_until(lambda: machine.look(path[1:]), 30, "the mount sees the file")
+    return machine.look(path[1:])
+
+
+def refuse(*_arguments, **_options):
+    raise errors.QuotaExceeded("the quota is full")

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from dfs.client.write.upload import NO_CALL
 from dfs.errors import LimitExceeded
-from dfs.ids import ChunkHandle
+from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.master.files import recent_relocations
 from dfs.master.files.recent_relocations import RecentRelocations
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk
+from dfs.testing.clock import FakeClock
 
 
 def copy(target: bytes, *sources: m.ChunkSpan) -> RelocateExtents:
@@ -20,8 +23,13 @@ def copy(target: bytes, *sources: m.ChunkSpan) -> RelocateExtents:
 
 
 @pytest.fixture
-def recent() -> RecentRelocations:
-    found = RecentRelocations()
+def clock():
+    return FakeClock()
+
+
+@pytest.fixture
+def recent(clock) -> RecentRelocations:
+    found = RecentRelocations(SimpleNamespace(clock_ms=1000), clock)
     found.record(copy(b"first", (b"old", 100, 10), (b"other", 0, 10), (b"old", 0, 10)))
     found.record(copy(b"second", (b"new", 0, 5), (b"first", 5, 20)))
     return found
@@ -62,3 +70,26 @@ def test_a_gap_is_traced_through_many_writes_and_a_compaction(recent):
 def test_invalid_sources_count_as_new_data(recent, source):
     recent.record(write(b"own", source))
     assert recent.trace(m.TraceExtents(((b"own", 0, 10),), (b"old",))).extents == ((b"own", 0, 10),)
+
+
+def complete_ms(recent, handle):
+    return recent.trace(m.TraceExtents(((handle, 0, 10),), (b"old",))).complete_ms
+
+
+def test_only_a_chunk_from_before_the_checkpoint_may_be_a_forgotten_copy(recent, clock):
+    clock.advance(60)
+    recent.record(None)
+    recent.record(write(copied := new_chunk_handle(2000), (before := new_chunk_handle(1000), 0, 10)))
+    clock.advance(2)
+    handles = before, copied, new_chunk_handle(1001), b"old", b""
+    assert [complete_ms(recent, handle) for handle in handles] == [2000, 2000, None, None, None]
+
+
+def test_a_forgotten_copy_counts_from_its_last_command(recent, clock, monkeypatch):
+    monkeypatch.setattr(recent_relocations, "RANGES_MAX", 1)
+    recent.record(None)
+    first, second = new_chunk_handle(2000), new_chunk_handle(3000)
+    for handle in (first, first, second):
+        recent.record(copy(handle, (b"old", 0, 10)))
+        clock.advance(1)
+    assert [complete_ms(recent, handle) for handle in (first, second, new_chunk_handle(2001))] == [2000, None, None]
