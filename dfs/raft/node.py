@@ -33,12 +33,12 @@ from dfs.raft.storage.checkpoint import CheckpointDirectory
 from dfs.raft.storage.identity import FILE as IDENTITY_FILE
 from dfs.raft.storage.identity import Identity
 from dfs.raft.storage.journal import Journal, disk_error
-from dfs.raft.storage.offline import read_configuration
+from dfs.raft.storage.offline import DRAFT, read_configuration
 from dfs.raft.storage.records import RECOVER, handle_of, is_copy
 from dfs.raft.storage.superseded import keep_superseded
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import JoinQuery, PreVote, TakeOver
-from dfs.system.files import make_directory, sync_files
+from dfs.system.files import make_directory, opened_fd, sync_files
 
 POLL_INTERVAL_S = 0.01
 LOCK_RETRY_S = 0.1  # interval between attempts to lock a data directory that an offline command is using
@@ -281,21 +281,35 @@ class RaftNode:
 
         Wait for offline commands such as `dfs admin recover`, whose duration depends on the size of the state.
         """
-        while True:
-            try:
-                make_directory(self._directory)
-                fd = os.open(self._directory / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
-            except OSError as error:
-                raise disk_error(error, self._directory, "opening the data directory") from error
-            with contextlib.ExitStack() as stack:
-                stack.callback(os.close, fd)
-                if self._try_lock(fd):
-                    stack.pop_all()
-                    return fd
+        try:
+            if (fd := self._try_lock_directory()) is None:
                 _log.warning("data_dir_busy", folder=str(self._directory), why="waiting for a command that is using it")
-                while not self._try_lock(fd):  # noqa: ASYNC110 - a blocking flock could not be cancelled
-                    await asyncio.sleep(LOCK_RETRY_S)
-            # Open the lock file again, because a restore may have replaced the directory.
+            while fd is None:  # a blocking flock could not be cancelled
+                await asyncio.sleep(LOCK_RETRY_S)
+                fd = self._try_lock_directory()
+        except OSError as error:
+            if isinstance(error, DfsError):
+                raise
+            raise disk_error(error, self._directory, "opening the data directory") from error
+        return fd
+
+    def _try_lock_directory(self) -> int | None:
+        """Return the locked descriptor of raft/lock, or None if an offline command is using the data directory."""
+        data_dir = self._directory.parent
+        make_directory(data_dir)
+        with opened_fd(data_dir, os.O_RDONLY) as parent:
+            try:
+                fcntl.flock(parent, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return None
+            if (data_dir / DRAFT).exists() and not self._directory.exists():
+                raise errors.ConfigError(
+                    f"data directory {data_dir} of master {self.name} holds an unfinished restore or import; repeat "
+                    f"that command, or remove {data_dir / DRAFT} to start this master without a state"
+                )
+            make_directory(self._directory)
+            with opened_fd(self._directory / "lock", os.O_CREAT | os.O_RDWR) as fd:
+                return os.dup(fd) if self._try_lock(fd) else None
 
     def _try_lock(self, fd: int) -> bool:
         """Take the exclusive lock. Return False if a shared lock is held; raise `ConfigError` if a master has it."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -14,14 +15,14 @@ from dfs.errors import ConfigError, Conflict, DfsError, LocalError
 from dfs.formatting import count_text
 from dfs.local import backup_restore
 from dfs.local.backup_restore import Search
-from dfs.master.admin.data_directory import needs_restore, replace_state
+from dfs.master.admin.data_directory import create_data_dir, needs_restore, replace_state
 from dfs.master.backup.offline_exports import request_pin
 from dfs.master.deletion.newer_copies import request_keep
 from dfs.master.raft_state import MasterState
 from dfs.master.state.queries.lineage import summarize
 from dfs.net.messages import BackupFile, NewerBackup, NewerCopy, StateSummary
 from dfs.net.security.auth import ClusterKey
-from dfs.raft.storage.offline import require_stopped
+from dfs.raft.storage.offline import keep_stopped
 from dfs.recovery.copies import MetadataCopy
 from dfs.recovery.inventory import Inventory
 from dfs.recovery.search import read_export_file, scratch_directory, take_inventory
@@ -67,32 +68,34 @@ class Installation:
 
     def restore(self, backups: Search, backup: BackupFile, key: ClusterKey) -> tuple[MasterState, list[MetadataCopy]]:
         """Install a backup. Return its state, and the newer copies, which are kept."""
-        self._check_stopped(ConfigError)
-        state = backup_restore.load(backups, backup, key, scratch_directory(self.config))
-        return state, self._install(state, f"backup {backup.id}", key, backups, backup)
+        with ExitStack() as locks:
+            self._keep_stopped(locks, ConfigError)
+            state = backup_restore.load(backups, backup, key, scratch_directory(self.config))
+            return state, self._install(locks, state, f"backup {backup.id}", key, backups, backup)
 
     def import_export(self, file: Path) -> MasterState:
         """Install an export, have the next leader pin its chunks, and return its state."""
-        self._check_stopped(Conflict)
-        state = read_export_file(file)
-        state.begin_new_incarnation()
-        try:
-            key = ClusterKey.load(self.config.secret_file, self.config.name)
-        except ConfigError as error:  # an import has never needed the secret
-            self.operator.say(f"warning: cannot look for newer copies of the metadata: {error.message}")
-            key = None
-        backups = Search((), {}) if key is None else backup_restore.search(self.config, key)
-        self._install(state, f"export {file.name}", key, backups, None)
-        for master in self.masters:
-            request_pin(state, master.data_dir, state.clock_ms)
+        with ExitStack() as locks:
+            self._keep_stopped(locks, Conflict)
+            state = read_export_file(file)
+            state.begin_new_incarnation()
+            try:
+                key = ClusterKey.load(self.config.secret_file, self.config.name)
+            except ConfigError as error:  # an import has never needed the secret
+                self.operator.say(f"warning: cannot look for newer copies of the metadata: {error.message}")
+                key = None
+            backups = Search((), {}) if key is None else backup_restore.search(self.config, key)
+            self._install(locks, state, f"export {file.name}", key, backups, None)
+            for master in self.masters:
+                request_pin(state, master.data_dir, state.clock_ms)
         return state
 
-    def _check_stopped(self, running_error: type[DfsError]) -> None:
-        """Check that the masters are stopped. The two commands have different exit codes for one that is running."""
+    def _keep_stopped(self, locks: ExitStack, running_error: type[DfsError]) -> None:
+        """Lock the existing data directories. The two commands have different exit codes for a running master."""
         for master in self.masters:
             self.config.check_folders(master.data_dir)
             try:
-                require_stopped(master.data_dir)
+                locks.enter_context(keep_stopped(master.data_dir))
             except ConfigError:
                 raise running_error(
                     f"the data directory {master.data_dir} is not empty, and master {master.name} is running; stop its"
@@ -103,7 +106,13 @@ class Installation:
                 self.operator.say(f"warning: {where}; it gets this state only if you run the command there")
 
     def _install(
-        self, state: MasterState, source: str, key: ClusterKey | None, backups: Search, restored: BackupFile | None
+        self,
+        locks: ExitStack,
+        state: MasterState,
+        source: str,
+        key: ClusterKey | None,
+        backups: Search,
+        restored: BackupFile | None,
     ) -> list[MetadataCopy]:
         """Write `state` for each master after all checks have passed; return the newer copies, which are kept."""
         summary, found = summarize(state.parts), Inventory((), (), {})
@@ -116,6 +125,9 @@ class Installation:
             self.operator.say(f"warning: the state of master {unread.master.name} may be newer: {unread.problem}")
         newer = found.newer_than(summary)
         self._confirm(newer, summary, source)
+        for master in missing:  # only now, because a refused command must not create a data directory
+            create_data_dir(master.data_dir)
+            locks.enter_context(keep_stopped(master.data_dir))
         moved = {master.name: replace_state(state, master.data_dir, master.name, source) for master in missing}
         for name, path in moved.items():
             if path is not None and self.replaces:

@@ -20,7 +20,7 @@ from dfs.raft.entry import Entry
 from dfs.raft.membership import write_marker
 from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, read_pieces, write_checkpoint
 from dfs.raft.storage.journal import Journal, disk_error
-from dfs.raft.storage.offline import LogEnd, keep_stopped, read_data_dir, require_stopped
+from dfs.raft.storage.offline import DRAFT, LogEnd, keep_stopped, read_data_dir, require_stopped
 from dfs.raft.storage.origin import Origin, digest_of, save_origin
 from dfs.system.files import sync_directory
 
@@ -29,7 +29,6 @@ FIRST_INDEX = 1000  # not 1, so that the log of an empty master, which starts th
 PREVIOUS: Entry = (NOTHING, FIRST_INDEX, 1)
 LAST: Entry = (NOTHING, FIRST_INDEX + 1, 1)  # the imported state replaces the log up to this entry
 RAFT_DIRECTORY = "raft"
-DRAFT = "raft.import"
 
 
 def is_set_aside(name: str) -> bool:
@@ -82,51 +81,63 @@ def needs_restore(state: MasterState, data_dir: Path, name: str, *, replaces: bo
     return True
 
 
+def create_data_dir(data_dir: Path) -> None:
+    """Create a data directory if it is missing, so that `keep_stopped` can lock it."""
+    try:
+        if not data_dir.exists():
+            _make_directory(data_dir)
+    except OSError as error:
+        raise disk_error(error, data_dir, "creating the data directory") from error
+
+
 def replace_state(state: MasterState, data_dir: Path, name: str, source: str = "") -> Path | None:
     """Install the state in a data directory that `needs_restore`; return where its former state is kept, if any.
 
+    `source`, such as "backup ID" or "export NAME", is recorded in the origin of the state (dfs.raft.storage.origin).
     Raise `ConfigError` if its master has started in the meantime.
     """
-    kept = None
+    draft, directory, kept = data_dir / DRAFT, data_dir / RAFT_DIRECTORY, None
+    create_data_dir(data_dir)
     with keep_stopped(data_dir):
         try:
-            if (data_dir / RAFT_DIRECTORY).exists():
-                names = (data_dir / f"{RAFT_DIRECTORY}.replaced.{number}" for number in count(1))
-                kept = (data_dir / RAFT_DIRECTORY).rename(next(path for path in names if not path.exists()))
+            _write_draft(state, draft, name, source)
+            with keep_stopped(data_dir):  # a master of an earlier release may have created raft/lock in the meantime
+                if directory.exists():
+                    names = (data_dir / f"{RAFT_DIRECTORY}.replaced.{number}" for number in count(1))
+                    kept = directory.rename(next(path for path in names if not path.exists()))
+                draft.rename(directory)
+            sync_directory(data_dir)
         except OSError as error:
-            raise disk_error(error, data_dir, "setting the former state aside") from error
-        install(state, data_dir, name, source)
+            if isinstance(error, DfsError):
+                raise
+            raise disk_error(error, data_dir, "writing the imported state") from error
+        finally:
+            if os.path.lexists(directory):  # otherwise the draft must remain, to keep the master from starting empty
+                shutil.rmtree(draft, ignore_errors=True)
     return kept
 
 
 def install(state: MasterState, data_dir: Path, name: str, source: str = "") -> int:
-    """Write the state as a master's checkpoint, journal and membership marker; return the checkpoint size in bytes.
-
-    `source`, such as "backup ID" or "export NAME", is recorded in the origin of the state (dfs.raft.storage.origin).
-    """
+    """Install the state in an empty data directory; return the checkpoint size in bytes."""
     check_empty(data_dir, name)
-    draft = data_dir / DRAFT
-    try:
-        shutil.rmtree(draft, ignore_errors=True)
-        _make_directory(draft)
-        checkpoints = CheckpointDirectory(draft / "checkpoints", fsync=True)
-        file = checkpoints.root / "imported.tmp"
-        write_checkpoint(file, CheckpointHead(PREVIOUS, LAST), state.dump(), fsync=True)
-        size = file.stat().st_size
-        source = source.encode(errors="replace").decode()  # a file name need not be valid UTF-8
-        save_origin(draft, Origin(digest_of(read_pieces(file)), state.clock_ms, source, LAST[1]), fsync=True)
-        checkpoints.publish(file, LAST[1])
-        _write_journal(draft / "log", name)
-        write_marker(draft, name, fsync=True)
-        _inherit_owner(data_dir, [*draft.rglob("*"), draft])
-        sync_directory(draft)
-        draft.rename(data_dir / RAFT_DIRECTORY)
-        sync_directory(data_dir)
-    except OSError as error:
-        if isinstance(error, DfsError):
-            raise
-        raise disk_error(error, data_dir, "writing the imported state") from error
-    return size
+    replace_state(state, data_dir, name, source)
+    return sum(path.stat().st_size for path in (data_dir / RAFT_DIRECTORY / "checkpoints").iterdir())
+
+
+def _write_draft(state: MasterState, draft: Path, name: str, source: str) -> None:
+    """Write the state as a master's checkpoint, journal and membership marker."""
+    shutil.rmtree(draft, ignore_errors=True)
+    _make_directory(draft)
+    checkpoints = CheckpointDirectory(draft / "checkpoints", fsync=True)
+    file = checkpoints.root / "imported.tmp"
+    write_checkpoint(file, CheckpointHead(PREVIOUS, LAST), state.dump(), fsync=True)
+    source = source.encode(errors="replace").decode()  # a file name need not be valid UTF-8
+    save_origin(draft, Origin(digest_of(read_pieces(file)), state.clock_ms, source, LAST[1]), fsync=True)
+    checkpoints.publish(file, LAST[1])
+    _write_journal(draft / "log", name)
+    write_marker(draft, name, fsync=True)
+    _inherit_owner(draft.parent, [*draft.rglob("*"), draft])
+    sync_directory(draft)
 
 
 def _make_directory(path: Path) -> None:

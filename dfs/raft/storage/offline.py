@@ -22,6 +22,9 @@ from dfs.raft.storage.checkpoint import open_checkpoint, read_pieces, verify_che
 from dfs.raft.storage.journal import disk_error
 from dfs.raft.storage.origin import Origin, load_origin
 from dfs.raft.storage.records import SEGMENT_GLOB, Replay, parse_head
+from dfs.system.files import opened_fd
+
+DRAFT = "raft.import"  # a restore or an import builds its state here, and then renames it to `raft`
 
 
 @dataclass(frozen=True, order=True, slots=True)
@@ -72,14 +75,20 @@ def require_stopped(data_dir: Path) -> None:
 
 @contextlib.contextmanager
 def keep_stopped(data_dir: Path) -> Iterator[None]:
-    """Make a master that starts on a data directory wait; raise `ConfigError` if one is already using it."""
-    try:
-        with _locked(data_dir / "raft"):
-            yield
-    except OSError as error:
-        if isinstance(error, DfsError):
-            raise
-        raise disk_error(error, data_dir, "reading the state") from error
+    """Make a master that starts on an existing data directory wait; raise `ConfigError` if one is already using it.
+
+    The data directory itself is locked too, because `raft` and its lock file may be missing or be replaced.
+    """
+    with contextlib.ExitStack() as stack:
+        try:
+            if data_dir.is_dir():  # a master holds this lock only while it tries to lock raft/lock
+                fcntl.flock(stack.enter_context(opened_fd(data_dir, os.O_RDONLY)), fcntl.LOCK_SH)
+            stack.enter_context(_locked(data_dir / "raft"))
+        except OSError as error:
+            if isinstance(error, DfsError):
+                raise
+            raise disk_error(error, data_dir, "reading the state") from error
+        yield
 
 
 def _raft_directory(path: Path) -> Path:
