@@ -11,6 +11,8 @@ from dfs.config import MasterConfig
 from dfs.net.messages import NewerCopy, StateSummary
 from dfs.recovery.copies import CopyKind, MetadataCopy, best_first, contains, is_abandoned, is_empty
 
+MAY_BE_LOADING = "it does not respond; it may still be loading its state"
+
 
 class Presence(StrEnum):
     RUNNING = "running"

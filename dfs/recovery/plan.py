@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from dfs.formatting import shell_quote
 from dfs.recovery.commands import CommandWriter, MachineCommand
-from dfs.recovery.copies import CopyKind, MetadataCopy, contains, is_same_incarnation
+from dfs.recovery.copies import CopyKind, MetadataCopy, best_first, contains, is_same_incarnation
 from dfs.recovery.inventory import Inventory, MasterCondition, Presence
 
 REPLACE = " --replace"
@@ -53,6 +53,13 @@ def plan_recovery(found: Inventory, wanted: MetadataCopy, write: CommandWriter, 
         title = "If `dfs ls /` shows your files, the cluster needs no restore. If not, stop each running master that"
         first.append(RecoveryStep(f"{title} was not read, and run this command on its machine.", write.stop(unread)))
     return RecoveryPlan("restore", restore_steps(wanted, write), first)
+
+
+def served_copy(found: Inventory, wanted: MetadataCopy) -> MetadataCopy:
+    """Return the master's copy that the cluster serves, or will serve, if `wanted` needs no restore."""
+    if found.leader is not None:
+        return found.leader.copy or wanted
+    return best_first([it.copy for it in _working_group(found, wanted) if it.copy])[0]
 
 
 def _working_group(found: Inventory, wanted: MetadataCopy) -> list[MasterCondition]:

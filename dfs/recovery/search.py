@@ -28,7 +28,7 @@ from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import is_own_address
 from dfs.raft.checksums import load_exclusion
 from dfs.recovery.copies import CopyKind, MetadataCopy
-from dfs.recovery.inventory import Inventory, MasterCondition, Presence
+from dfs.recovery.inventory import MAY_BE_LOADING, Inventory, MasterCondition, Presence
 
 STATUS_TIMEOUT_S: Final = 5.0
 SUMMARY_TIMEOUT_S: Final = 1800.0  # a master without a leader loads its whole state
@@ -162,7 +162,7 @@ def _read_stopped(master: MasterConfig) -> MasterCondition:
         if (master.data_dir / RAFT_DIRECTORY).exists():
             copy = _read_path(master.data_dir, master)
     except ConfigError:
-        presence, problem = Presence.RUNNING, "it does not respond; it may still be loading its state"
+        presence, problem = Presence.RUNNING, MAY_BE_LOADING
     except DfsError as error:
         problem = error.message
     except OSError as error:

@@ -184,7 +184,7 @@ def _advice_lines(
 
 def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, write: CommandWriter) -> Iterator[str]:
     from dfs.recovery.copies import contains
-    from dfs.recovery.plan import restore_steps
+    from dfs.recovery.plan import restore_steps, served_copy
 
     if plan.action != "restore":
         verb = "serves" if found.leader is not None else "will serve"
@@ -193,8 +193,8 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
             verdict += " unless chunks are missing"
         if found.leader is not None and found.leader.is_unconfirmed:
             verdict = "the chunk servers may know of a newer one, so start them all, and run this command again"
-        name = wanted.name if found.leader is None else f"its leader, {found.leader.master.name}"
-        served = (found.leader and found.leader.copy) or wanted
+        served = served_copy(found, wanted)
+        name = served.name if found.leader is None else f"its leader, {found.leader.master.name}"
         yield f"The cluster {verb} the state of {name} ({served.state_text}); {verdict}."
         yield from _step_lines(plan.steps, write)
         if wanted.master is None and not contains(wanted.summary, served.summary):  # chosen with --use
@@ -202,6 +202,8 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
             yield f"To give up its later changes and return to {wanted.description}, {wanted.state_text}:"
             yield from _step_lines(restore_steps(wanted, write), write)
         return
+    waiting = list(_waiting_lines(found))
+    yield from waiting
     if empty := [it.master.name for it in found.masters if not (it.has_state or it.problem)]:
         yield f"No state was found for {', '.join(empty)}. If a disk is only unmounted, stop its master,"
         yield "mount the disk, and run this command again."
@@ -211,12 +213,23 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
         yield step.title
         yield from command_lines(step.commands, write)
         yield ""
+    lead = "Otherwise, to" if waiting or empty or plan.first else "To"
+    yield f"{lead} recover {wanted.description}, {wanted.state_text}:"
+    yield from _step_lines(plan.steps, write)
+
+
+def _waiting_lines(found: Inventory) -> Iterator[str]:
+    """Advise waiting if the masters may only be electing a leader or loading their state."""
+    from dfs.recovery.inventory import MAY_BE_LOADING
+
     able = [it for it in found.masters if it.role not in ("", "joining") and it.has_state and not it.is_excluded]
     if found.leader is None and len(able) > len(found.masters) // 2:
-        yield "Most masters run and have a state, but there is no leader. Check the network first, with `dfs doctor`."
+        yield "The masters may still be starting or electing a leader. Wait, and run this command again."
+        yield "Check the network with `dfs doctor` if there is still no leader."
         yield ""
-    yield f"{'Otherwise, to' if plan.first or empty else 'To'} recover {wanted.description}, {wanted.state_text}:"
-    yield from _step_lines(plan.steps, write)
+    elif any(it.problem == MAY_BE_LOADING for it in found.masters):
+        yield "A master may still be loading its state. Wait, and run this command again."
+        yield ""
 
 
 def _step_lines(steps: Sequence[RecoveryStep], write: CommandWriter) -> Iterator[str]:

@@ -12,7 +12,7 @@ from dfs.net.messages import BackupFile, NewerCopy, StateSummary
 from dfs.recovery.commands import CommandWriter, Supervisor
 from dfs.recovery.copies import CopyKind, MetadataCopy, newest_copies
 from dfs.recovery.installation import newer_lines
-from dfs.recovery.inventory import Inventory, MasterCondition, Presence
+from dfs.recovery.inventory import MAY_BE_LOADING, Inventory, MasterCondition, Presence
 from dfs.recovery.plan import plan_recovery
 
 MASTERS = [
@@ -145,6 +145,28 @@ def test_the_network_is_blamed_only_if_the_masters_accept_each_other():
     assert "Check the network" in advice(*[("candidate", NEW)] * 3)
     assert "Check the network" not in advice(*[("joining", NEW)] * 3)  # all directories are copies
     assert "Check the network" not in advice(("stopped", None), *[("candidate", NEW, {"is_excluded": True})] * 2)
+
+
+LOADING = "", None, {"problem": MAY_BE_LOADING}
+
+
+@pytest.mark.parametrize(
+    "masters", [[("candidate", NEW)] * 3, [LOADING] * 3, [LOADING, ("candidate", NEW), ("stopped", None)]]
+)
+def test_the_first_advice_for_masters_that_are_starting_is_to_wait(masters):
+    text = advice(*masters, others=[backup(OLD)])
+    assert "Wait, and run this command again" in text.strip().splitlines()[0]
+    assert "Otherwise, to recover" in text
+
+
+def test_waiting_is_not_advised_if_no_master_is_starting():
+    assert "Wait" not in advice(*[("", None, {"problem": "wrong secret"})] * 3, others=[backup(OLD)])
+    assert "Wait" not in advice(("stopped", None), ("joining", None), ("candidate", NEW))
+
+
+def test_stopped_masters_are_said_to_serve_their_own_state_instead_of_an_equal_backup():
+    text = advice(("stopped", OLD), ("stopped", NEW), LOADING, others=[backup(replace(NEW, clock_ms=260))])
+    assert "will serve the state of m2 (" in text
 
 
 def test_choosing_an_older_backup_of_a_working_cluster_prints_its_steps():
