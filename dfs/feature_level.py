@@ -69,3 +69,4 @@ LEVEL_PULL_NOTES: Final = 5  # a pull records the source's position and what it 
 LEVEL_ANY_SNAPSHOT: Final = 5  # neither long paths nor large sparse files in a directory prevent its snapshot
 LEVEL_YIELDING_TRASH: Final = 5  # on a full cluster, the trash of an access key expires to make room for its writes
 LEVEL_TRACED_GAPS: Final = 5  # a mount's write names the source of the unchanged bytes that it stores again
+LEVEL_IF_EXTENTS: Final = 5  # a change of a file can depend on one range instead of the version

@@ -71,7 +71,8 @@ address = 127.0.0.1:1
 raft_address = 127.0.0.1:11
 data_dir = data/m1
 """ + "".join(f"\n[chunk:c{number}]\naddress = 127.0.0.1:2{number}\ndata_dirs = data/c{number}\n" for number in "123")
-TABLES: Final = ("working_set", "rejection", "snapshot_notes", "removed_snapshots", "mirror_repair")  # in an export
+# The record types in an export
+TABLES: Final = ("working_set", "rejection", "snapshot_notes", "removed_snapshots", "mirror_repair", "copied_chunk")
 KEY_FILE, SETTINGS_FILE, UNSENT = "data/app.key", "data/settings.json", "data/unsent"
 WRITTEN = b"written through a mount"
 DATA: Final = Random(5).randbytes(1031) * 500
@@ -278,6 +279,13 @@ def _leave_mount(client: DfsClient, cluster_ini: Path) -> None:
     for offset in range(0, len(WRITTEN), 2):
         mount.write(handle, WRITTEN[offset : offset + 1], offset)
     mount.ask(k.Flush(handle))
+    for offset in (2, 5):  # another client overwrites, or appends, during a truncation
+        client.put(b"older", f"/mounted/emptied-{offset}")
+        node = int.from_bytes(mount.ask(k.Lookup(f"emptied-{offset}"))[:8], "little")
+        handle = int.from_bytes(mount.ask(k.Open(os.O_WRONLY | os.O_TRUNC), node)[:8], "little")
+        mount.write(handle, b"n", 0)
+        client.write_at(f"/mounted/emptied-{offset}", offset, b"x")
+        mount.ask(k.Flush(handle))
     log = int.from_bytes(mount.ask(k.Lookup("log"))[:8], "little")
     appender = int.from_bytes(mount.ask(k.Open(os.O_WRONLY | os.O_APPEND), log)[:8], "little")
     write_with_attributes("unsent")
@@ -317,7 +325,9 @@ def check_journal_has_level5_commands(cluster_ini: Path) -> None:
     for kind, fields in {
         m.AcquireDirectory: ("has_working_set",),
         m.WriteBack: ("sessions", "more_extents"),
-        m.WriteRange: ("copied_from",),
+        m.WriteRange: ("copied_from", "if_extents"),
+        m.Truncate: ("if_extents",),
+        m.CommitFile: ("if_extents", "kept_offset"),
         m.BeginPull: ("position",),
         m.ApplyPull: ("goes_on", "donors"),
         m.FinishPull: ("missing", "is_repair"),
@@ -384,6 +394,7 @@ def _check_unsent_changes(dfs: Commands, client: DfsClient) -> None:
     finally:
         shutil.rmtree(directory, ignore_errors=True)  # this stops the sender
     assert client.read_file("/mounted/log")[1] == b"old appended"
+    assert [client.read_file(f"/mounted/emptied-{offset}")[1] for offset in (2, 5)] == [b"n\0x", b"nx"]
     for name in ("committed", "unsent"):
         status, data = client.read_file(f"/mounted/{name}")
         assert (data, stat.S_IMODE(status.mode), status.gid) == (WRITTEN, 0o600, 12), name

@@ -96,7 +96,8 @@ def replace_range(
     """Replace the bytes [`start`, `stop`) of a file by `pieces`, whose chunks must be in the chunk map. Never fails.
 
     This sets the file's extents, size and hole size, and updates the chunk references. The caller is responsible for
-    the version, the times, the directory totals and the hard links.
+    the version, the times, the directory totals and the hard links. Unless the range ends the file, `pieces` must have
+    its length.
 
     `is_same_content` means that the file keeps its version. The list then gets a new layout version, because extent
     indexes change. A small file that has one extent before and after keeps its compact form instead: a client cannot

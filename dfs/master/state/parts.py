@@ -41,6 +41,7 @@ from dfs.master.state.cluster.schedules import SCHEDULES, ScheduleTable
 from dfs.master.state.cluster.server_registry import SERVER_MODES, SERVERS, ServerRegistry
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 from dfs.master.state.content.chunkmap import CHUNKS, FREE_STEP_MAX, GARBAGE, INLINE_CHUNKS, PAGES, ChunkMap
+from dfs.master.state.content.copied_chunks import COPIED_CHUNKS, CopiedChunks
 from dfs.master.state.content.extents import EXTENTS_MAX
 from dfs.master.state.content.group_rows import GROUPS
 from dfs.master.state.legacy.holds import HOLDS, HoldTable
@@ -126,6 +127,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("snapshots", SNAPSHOT_NOTES),
     owned_by("removed_snapshots", REMOVED_SNAPSHOTS),
     owned_by("snapshots", MIRROR_REPAIRS),
+    owned_by("copied_chunks", COPIED_CHUNKS),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
@@ -158,6 +160,7 @@ class StateParts:
         self.balance_mode = BALANCE_AUTOMATIC
         self.balance_threshold_ppm = 0
         self.chunks = chunks = ChunkMap()
+        self.copied_chunks = CopiedChunks()
         self.released = ReleaseQueue()
         # The callbacks must not capture `self`: without a cycle, reference counting frees a replaced state immediately.
         self.sharing = Sharing(lambda file: chunks.reference_file(file.extents, file.replication), self.released.append)

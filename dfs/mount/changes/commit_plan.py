@@ -18,6 +18,7 @@ from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
 from dfs.net.messages import COMMIT_CHUNKS_MAX
 from dfs.net.parts import KEPT_EXTENTS_MAX
 
+CONFLICTS_MAX: Final = 50  # retries of one call; each conflict means that another client has made progress
 GAP_SIZE_MAX: Final = 64 * 1024  # the largest gap that is filled
 SMALL_GAP_SIZE_MAX: Final = 4096  # the same, in a commit that would otherwise store too many filled bytes
 FILLED_SIZE_MAX: Final = 16 * 1024 * 1024  # too many is more than this, and more than the program has written

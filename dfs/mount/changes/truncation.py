@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dfs.mount.changes.dirty_ranges import Range
+from dfs.mount.changes.shared_chunks import Copy
 from dfs.net.parts import FileStatus, LocatedExtent
 
 _NOT_LOCATED: Final = b"?"  # the handle of no chunk
@@ -38,8 +39,14 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
 
 def layout_of(status: FileStatus, extents: Iterable[LocatedExtent], asked_ms: int = 0) -> Layout:
     """Return the layout of a version from its located extents."""
-    found = (Extent(one.handle if any(one.handle) else b"", one.chunk_offset, one.length) for one in extents)
-    return Layout(status, tuple(found), asked_ms)
+    return Layout(status, as_extents(extents), asked_ms)
+
+
+def as_extents(located: Iterable[LocatedExtent | Copy]) -> tuple[Extent, ...]:
+    return tuple(
+        Extent(one.handle, one.chunk_offset, one.length) if any(one.handle) else Extent(b"", 0, one.length)
+        for one in located
+    )
 
 
 def partial_layout(status: FileStatus, start: int, extents: tuple[Extent, ...]) -> Layout:

@@ -259,7 +259,7 @@ class Commit:
                 return self._run(access)
             except DfsError as error:
                 if error.template is UNTRACEABLE:
-                    self._set_aside()
+                    self._set_aside(AccessDenied, NotFound)
                 elif isinstance(error, GONE) or self.is_rejected:
                     with suppress(DfsError):  # the next attempt checks again
                         self.check_lost()

@@ -109,7 +109,10 @@ def _resent(sent: m.Message, wanted: m.Message) -> m.Message:
     """Return an unanswered call of a commit with the attributes that its retry wants.
 
     A chmod that has returned an error must not take effect with the retry, which may follow other clients' changes.
+    For the same reason, the call no longer accepts a later version.
     """
+    if isinstance(sent, m.CommitFile | m.Truncate | m.WriteRange):
+        sent = msgspec.structs.replace(sent, if_extents=None)
     if isinstance(wanted, m.CommitFile | m.SetAttributes):
         return msgspec.structs.replace(sent, attributes=wanted.attributes)
     return sent

@@ -7,20 +7,21 @@ import itertools
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from dfs import errors, paths
 from dfs.client.core import Core
 from dfs.client.parallel import Cancellation
-from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
+from dfs.feature_level import LEVEL_IF_EXTENTS
 from dfs.log import get_logger
 from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.commit_plan import (
+    CONFLICTS_MAX,
     Rules,
     Write,
     plan_safe_writes,
@@ -34,7 +35,8 @@ from dfs.mount.changes.shared_chunks import Copy, sources_of, store_parts
 from dfs.mount.changes.truncation import Layout, Replace
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.legacy.path_adapter import PathAdapter
-from dfs.mount.remote.late_truncation import TOO_BUSY, UNTRACEABLE, FileCalls, LateTruncation
+from dfs.mount.remote.gaps import fill_gaps
+from dfs.mount.remote.late_truncation import TOO_BUSY, UNTRACEABLE, IfExtents, LateTruncation
 from dfs.mount.remote.lost_versions import is_lost, is_number_lost, lost_error
 from dfs.mount.status import GONE, version_of, with_mtime
 from dfs.mount.write_back.router import Router
@@ -47,9 +49,6 @@ from dfs.net.parts import (
     NewChunk,
     NewExtent,
 )
-
-CONFLICTS_MAX: Final = 50  # retries of one commit; each conflict means that another client has made progress
-COPIES_MAX: Final = 16_384  # extents from which one call may fill its gaps
 
 log = get_logger(__name__)
 
@@ -69,6 +68,7 @@ class _Target(NamedTuple):
     mtime_ns: int = 0
     rules: Rules = Rules(0, may_keep=False)
     is_small: bool = False  # the commit replaces the whole content, which may be sent inline
+    if_extents: IfExtents = None  # of the first attempt of a call
 
     def mtime_after(self, base: FileStatus) -> int:
         """Return the mtime for a change of `base`. It must not hide a later write by another client."""
@@ -79,18 +79,6 @@ def _first_call(changes: DirtyRanges, rules: Rules) -> list[Part]:
     """Return the parts at the start of a completely rewritten file that fit in one call."""
     parts = list(changes.parts(0, changes.size))
     return parts if len(parts) <= 1 else next(plan_writes(parts, rules)).parts
-
-
-def _copies(file: DfsFile, ranges: Iterable[Range]) -> Iterator[Copy]:
-    """Yield where ranges of a file are stored."""
-    for start, length in ranges:
-        offset, end = start, min(start + length, sealed_size_of(file))
-        while offset < end:
-            located = extent_at(file, offset)
-            extent, inner = located.extent, offset - located.offset
-            size = min(end - offset, extent.length - inner)
-            yield Copy(offset, extent.handle, extent.chunk_offset + inner, size)
-            offset += size
 
 
 class Committer:
@@ -221,26 +209,30 @@ class Committer:
 
         Return the new status, and whether `changes` and `new` were committed in the same step.
         """
-        calls = FileCalls(
-            refresh=partial(self._refreshed, target.path, emptied.status),
-            fill=partial(self._fill, target.path),
+        refresh = partial(self._refreshed, target.path, emptied.status)
+        late = LateTruncation(
+            self._core,
+            target.path,
+            emptied,
+            refresh=refresh,
             store=lambda parts, rules: self._store(target._replace(rules=rules), parts, emptied.status),
+            may_keep=target.rules.may_keep,
         )
-        late = LateTruncation(self._core, target.path, emptied, calls, may_keep=target.rules.may_keep)
         for _ in range(CONFLICTS_MAX):
             try:
-                now, plan = late.plan()
+                now, plan, if_extents = late.plan()
+                planned = target._replace(if_extents=if_extents)
                 if isinstance(plan, Replace):
-                    return self._replace_keeping(target, now, changes, new, plan.appended)
+                    return self._replace_keeping(planned, now, changes, new, plan.appended)
                 with self._unrecorded():
                     if plan.size < now.size:
-                        self._truncate(target, now, plan.size, tries=1)
+                        self._truncate(planned, now, plan.size, tries=1)
                     late.erase()
-                return calls.refresh(), False
+                return refresh(), False
             except errors.Conflict as error:
                 if error.template in (UNTRACEABLE, TOO_BUSY):
                     raise
-                calls.refresh()
+                refresh()
         raise errors.Conflict(TOO_BUSY(path=emptied.status.path))
 
     def _replace_keeping(
@@ -251,8 +243,11 @@ class Committer:
         is_complete = sum(part.length for part in parts) == changes.size
         if not is_complete:  # the appended data must move now; the ranges can follow in several calls
             parts, new = [Part(0, changes.size, is_zero=True)], NewAttributes()
-        moved = self._read_parts(target, now, appended, changes.size)
-        return self._replace(target, now, itertools.chain(parts, moved), new, 1).status, is_complete
+        start, length = appended
+        if length and self._core.has_feature_level(LEVEL_IF_EXTENTS):
+            return self._replace(target, now, parts, new, 1, kept_offset=start).status, is_complete
+        whole = itertools.chain(parts, self._read_parts(target, now, appended, changes.size))
+        return self._replace(target._replace(if_extents=None), now, whole, new, 1).status, is_complete
 
     def _read_parts(self, target: _Target, status: FileStatus, source: Range, offset: int) -> Iterator[Part]:
         """Yield a range of the version of `status`, one chunk at a time, as parts that start at `offset`."""
@@ -264,16 +259,23 @@ class Committer:
             yield Part(offset + done, len(data), memoryview(data))
 
     def _replace(
-        self, target: _Target, base: FileStatus, parts: Iterable[Part], new: NewAttributes, tries: int
+        self,
+        target: _Target,
+        base: FileStatus,
+        parts: Iterable[Part],
+        new: NewAttributes,
+        tries: int,
+        kept_offset: int = 0,
     ) -> Committed:
-        """Replace the content of a file with contiguous parts, atomically."""
+        """Replace the content of a file with contiguous parts, atomically. See `CommitFile.kept_offset`."""
         chunks, extents = self._store(target, parts, base)
         message = m.CommitFile(NO_CALL, target.path, chunks, extents, base.replication, overwrite=True, attributes=new)
 
-        def commit(base: FileStatus) -> FileStatus:
-            return self._core.upload.commit(replace(message, version=base.version), chunks, m.StatReply).status
+        def commit(base: FileStatus, if_extents: IfExtents) -> FileStatus:
+            sent = replace(message, version=base.version, if_extents=if_extents, kept_offset=kept_offset)
+            return self._core.upload.commit(sent, chunks, m.StatReply).status
 
-        return self._commit(target.path, base, commit, tries)
+        return self._commit(target, base, commit, tries)
 
     def _write_ranges(
         self, target: _Target, done: Committed, changes: DirtyRanges, committed: list[Range]
@@ -330,26 +332,13 @@ class Committer:
         return self._extend(target, done, write.parts[-1].end) if write.parts[-1].is_zero else done
 
     def _fill(self, path: str, status: FileStatus, write: Write) -> tuple[list[Part], list[Copy]] | None:
-        """Return the parts of a call, with its gaps filled from the version of `status`, and the sources of the gaps.
-
-        Return None if they are unreadable or too fragmented, which must not prevent the commit.
-        """
+        """Call `fill_gaps` with the version of `status`."""
         if not write.filled:
             return write.parts, []
         file = self._core.download.open(path, range(write.filled[0][0], sum(write.filled[-1])), retain=False)
         if file.version != status.version:
             raise errors.Conflict(f"{status.path!r} was changed by another client")
-        try:
-            if len(copies := list(_copies(file, write.filled))) > COPIES_MAX:
-                return None
-            found = file.read_ranges(write.filled)
-        except errors.DfsError:
-            return None
-        gaps = {
-            offset: Part(offset, length, memoryview(data.ljust(length, b"\0")))  # another client may have truncated
-            for (offset, length), data in zip(write.filled, found, strict=True)
-        }
-        return [gaps.get(part.offset, part) for part in write.parts], copies
+        return fill_gaps(file, write)
 
     def _extend(self, target: _Target, done: Committed, size: int) -> Committed:
         """Extend a file to at least `size` bytes."""
@@ -360,6 +349,8 @@ class Committer:
                 return Committed(self._truncate(target, done.status, size, tries=1), is_alone=False)
             except errors.Conflict:
                 done = Committed(self._refreshed(target.path, done.status), is_alone=False)
+                if target.rules.may_keep and done.status.size < size:  # keeping the last byte is valid for any version
+                    return self._write(target, done, [Part(size - 1, 1)])
         raise errors.Conflict(f"{done.status.path!r} changes too often to be extended")
 
     def _write(
@@ -375,22 +366,24 @@ class Committer:
         content = target.path, offset, chunks, extents
         sources = sources_of(offset, extents, len(chunks), copies) if copies else ()
 
-        def commit(base: FileStatus) -> FileStatus:
+        def commit(base: FileStatus, if_extents: IfExtents) -> FileStatus:
             message = m.WriteRange(
-                NO_CALL, *content, base.version, mtime_ns=target.mtime_after(base), copied_from=sources
+                NO_CALL, *content, base.version, False, target.mtime_after(base), sources, if_extents
             )
             return self._core.upload.commit(message, message.chunks, m.StatReply).status
 
-        status, is_alone = self._commit(target.path, done.status, commit, tries)
+        status, is_alone = self._commit(target, done.status, commit, tries)
         merged = self._core.merged(target.path, status)
         return Committed(merged, is_alone and done.is_alone and merged is status)
 
     def _truncate(self, target: _Target, base: FileStatus, size: int, tries: int = CONFLICTS_MAX) -> FileStatus:
-        def commit(base: FileStatus) -> FileStatus:
+        def commit(base: FileStatus, if_extents: IfExtents) -> FileStatus:
             message = m.Truncate(NO_CALL, target.path, size, base.version, target.mtime_after(base))
-            return self._core.change(lambda call: replace(message, call=call), m.StatReply).status
+            return self._core.change(
+                lambda call: replace(message, call=call, if_extents=if_extents), m.StatReply
+            ).status
 
-        return self._commit(target.path, base, commit, tries).status
+        return self._commit(target, base, commit, tries).status
 
     def truncate_version(self, path: str, base: FileStatus, size: int) -> None:
         """Truncate a file that still has the version of `base`; raise `Conflict` otherwise."""
@@ -399,21 +392,31 @@ class Committer:
     def free_range(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
         """Turn a range of a file into a hole."""
 
-        def commit(now: FileStatus) -> FileStatus:
+        def commit(now: FileStatus, if_extents: IfExtents) -> FileStatus:
             message = m.WriteRange(NO_CALL, path, offset, (), (NewExtent(HOLE_NUMBER, 0, length),), now.version)
-            return self._core.change(lambda call: replace(message, call=call), m.StatReply).status
+            return self._core.change(
+                lambda call: replace(message, call=call, if_extents=if_extents), m.StatReply
+            ).status
 
-        return self._commit(path, base, commit).status
+        return self._commit(_Target(path), base, commit).status
 
     def _commit(
-        self, path: str, base: FileStatus, commit: Callable[[FileStatus], FileStatus], tries: int = CONFLICTS_MAX
+        self,
+        target: _Target,
+        base: FileStatus,
+        commit: Callable[[FileStatus, IfExtents], FileStatus],
+        tries: int = CONFLICTS_MAX,
     ) -> Committed:
-        """Call `commit` with the file's current version, and retry if another client changes the file first."""
+        """Call `commit` with the file's current version, and retry if another client changes the file first.
+
+        A retry also accepts any later version, so that a faster client cannot make all of them fail.
+        """
         for attempt in range(tries):
+            if_extents = () if attempt and self._adapter.has_inodes else target.if_extents
             try:
-                return Committed(commit(base), is_alone=not attempt)
+                return Committed(commit(base, if_extents), is_alone=not attempt and if_extents is None)
             except errors.Conflict:  # possible with the current version too: a replayed call gets its recorded reply
-                base = self._refreshed(path, base)
+                base = self._refreshed(target.path, base)
         raise errors.Conflict(f"{base.path!r} changes too often to be written")
 
     def _refreshed(self, path: str, old: FileStatus) -> FileStatus:

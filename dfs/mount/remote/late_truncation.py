@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -17,7 +17,7 @@ from dfs.client.core import Core
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import SYSTEM_CLOCK
 from dfs.feature_level import LEVEL_COMPACTION
-from dfs.mount.changes.commit_plan import SMALL_GAP_SIZE_MAX, Rules, Write, plan_writes
+from dfs.mount.changes.commit_plan import CONFLICTS_MAX, SMALL_GAP_SIZE_MAX, Rules, Write, plan_writes
 from dfs.mount.changes.dirty_ranges import Part, Range
 from dfs.mount.changes.shared_chunks import Copy, sources_of
 from dfs.mount.changes.truncation import (
@@ -25,19 +25,20 @@ from dfs.mount.changes.truncation import (
     Extent,
     Layout,
     Replace,
+    as_extents,
     extents_in,
     layout_of,
     old_ranges,
     partial_layout,
     resolve,
 )
+from dfs.mount.remote.gaps import fill_gaps, locations
 from dfs.mount.remote.lost_versions import is_distant
 from dfs.net import messages as m
-from dfs.net.messages.relocations import ZEROS
+from dfs.net.messages.relocations import IF_EXTENTS_MAX, ZEROS
 from dfs.net.parts import FileStatus, NewChunk, NewExtent
 
-TRIES_MAX: Final = 10  # of one step, while the file changes only outside its range
-SPLITS_MAX: Final = 100  # consecutive ranges that could not be erased
+SPLITS_MAX: Final = 500  # of ranges, in one commit; a later commit continues with the bytes that are left
 
 TOO_BUSY: Final = errors.Template("{path!r} changes too often to be truncated")
 UNTRACEABLE: Final = errors.Template(
@@ -45,26 +46,36 @@ UNTRACEABLE: Final = errors.Template(
     "since; open the file again"
 )
 
-T = TypeVar("T")
-
-
-class FileCalls(NamedTuple):
-    """The methods of `Committer` for one file. `refresh` raises `Conflict` if the file is gone, or its version lost."""
-
-    refresh: Callable[[], FileStatus]
-    fill: Callable[[FileStatus, Write], tuple[list[Part], list[Copy]] | None]
-    store: Callable[[list[Part], Rules], tuple[tuple[NewChunk, ...], tuple[NewExtent, ...]]]
+IfExtents = tuple[m.ChunkSpan, ...] | None
 
 
 def _span(write: Write) -> range:
     return range(write.parts[0].offset, write.parts[-1].end)
 
 
-class LateTruncation:
-    """The truncation of the version `emptied`. Not thread-safe."""
+def _if_extents(layout: Layout, span: range) -> IfExtents:
+    """Return the precondition that a range is as in `layout`."""
+    found = tuple((handle or ZEROS, offset, length) for handle, offset, length in extents_in(layout, span))
+    return found if 0 < len(found) <= IF_EXTENTS_MAX else None
 
-    def __init__(self, core: Core, path: str, emptied: Layout, calls: FileCalls, *, may_keep: bool) -> None:
-        self._core, self._path, self._emptied, self._calls = core, path, emptied, calls
+
+class LateTruncation:
+    """The truncation of the version `emptied`. Not thread-safe.
+
+    `refresh` raises `Conflict` if the file is gone, or that version is lost. `store` stores contiguous parts.
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        path: str,
+        emptied: Layout,
+        *,
+        refresh: Callable[[], object],
+        store: Callable[[list[Part], Rules], tuple[tuple[NewChunk, ...], tuple[NewExtent, ...]]],
+        may_keep: bool,
+    ) -> None:
+        self._core, self._path, self._emptied, self._refresh, self._store = core, path, emptied, refresh, store
         self._dense, self._sparse = Rules(SMALL_GAP_SIZE_MAX, may_keep), Rules(0, may_keep)
         self._origins = frozenset(extent.handle for extent in emptied.extents if extent.handle)
         self._may_trace = may_keep or core.has_feature_level(LEVEL_COMPACTION)
@@ -73,21 +84,20 @@ class LateTruncation:
         self._examined = 0
         self._is_doubtful = False  # the last trace may have taken a copy for new data
 
-    def plan(self) -> tuple[FileStatus, Replace | Erase]:
-        """Return the current status, and how to truncate that version.
+    def plan(self) -> tuple[FileStatus, Replace | Erase, IfExtents]:
+        """Return the current status, how to truncate that version, and the precondition of the first call.
 
         After an `Erase`, another call examines only the end of the file that was to be cut off.
         """
-        span = range(self._examined, self._emptied.status.size + 1)
-        now = self._traced(self._locate(span), span)
-        plan = resolve(self._emptied, now)
+        seen = self._locate(span := range(self._examined, self._emptied.status.size + 1))
+        plan = resolve(self._emptied, self._traced(seen, span))
         if isinstance(plan, Erase):
             self._require_certain()
             self._holes += plan.holes
-            self._examined = max(self._examined, plan.size)
+            self._examined, span = max(self._examined, plan.size), range(plan.size, span.stop)
         elif self._is_doubtful and self._may_be_gap(plan.appended):
             self._require_certain()
-        return now.status, plan
+        return seen.status, plan, _if_extents(seen, span)
 
     def erase(self) -> None:
         """Write zeros over the old bytes that are left in the holes of all plans."""
@@ -97,12 +107,9 @@ class LateTruncation:
             left = old_ranges(self._emptied, self._traced(seen, span))
             self._require_certain()
             for write in self._writes(left):
-                try:
-                    self._write_zeros(seen, write)
-                    splits = 0
-                except errors.Conflict:
+                if not self._write_zeros(seen, write):
                     if (splits := splits + 1) > SPLITS_MAX:
-                        raise errors.Conflict(TOO_BUSY(path=seen.status.path)) from None
+                        raise errors.Conflict(TOO_BUSY(path=seen.status.path))
                     middle = len(failed := _span(write)) // 2
                     spans += [half for half in (failed[:middle], failed[middle:]) if half]
 
@@ -113,7 +120,7 @@ class LateTruncation:
         found = layout_of(*self._core.download.extents(self._path, span, with_tail=False))
         last, now = self._last, found.status
         if now.inode != last.inode or now.version < last.version or is_distant(last, now):
-            self._calls.refresh()
+            self._refresh()
         self._last = now
         return partial_layout(now, span.start, found.extents)
 
@@ -157,38 +164,32 @@ class LateTruncation:
     def _writes(self, holes: list[Range]) -> Iterator[Write]:
         return plan_writes((Part(*hole, is_zero=True) for hole in holes), self._dense)
 
-    def _write_zeros(self, seen: Layout, write: Write) -> None:
-        """Raise `Conflict` if the range of `write` is no longer as in `seen`. Part of it may be erased then."""
-        try:
-            if write.filled and (filled := self._fill(seen, write)) is not None:
-                self._commit(seen, write._replace(parts=filled[0]), self._dense, filled[1])
-                return
-        except errors.Conflict:
-            raise
-        except errors.DfsError:
-            pass  # holes fragment the file, but need no space
-        for holes in plan_writes((part for part in write.parts if part.is_zero), self._sparse):
-            self._commit(seen, holes, self._sparse)
+    def _write_zeros(self, seen: Layout, write: Write) -> bool:
+        """Return False if the range of `write` is no longer as in `seen`. Part of it may be erased then."""
+        if write.filled:
+            with suppress(errors.DfsError):  # holes fragment the file, but need no space
+                file = self._core.download.open(self._path, span := _span(write))
+                if as_extents(locations(file, [(span.start, len(span))])) != extents_in(seen, span):
+                    return False
+                if (filled := fill_gaps(file, write)) is not None:
+                    parts, copies = filled
+                    return self._commit(seen, Write(parts, []), self._dense, copies)
+        zeros = (part for part in write.parts if part.is_zero)
+        return all(self._commit(seen, holes, self._sparse) for holes in plan_writes(zeros, self._sparse))
 
-    def _fill(self, seen: Layout, write: Write) -> tuple[list[Part], list[Copy]] | None:
-        return self._while_unchanged(seen, write, lambda now: self._calls.fill(now, write))
-
-    def _commit(self, seen: Layout, write: Write, rules: Rules, copies: Sequence[Copy] = ()) -> None:
-        offset, (chunks, extents) = write.parts[0].offset, self._calls.store(write.parts, rules)
-        sources = sources_of(offset, extents, len(chunks), copies)
-        message = m.WriteRange(NO_CALL, self._path, offset, chunks, extents, copied_from=sources)
-        self._while_unchanged(
-            seen,
-            write,
-            lambda now: self._core.upload.commit(replace(message, version=now.version), chunks, m.StatReply),
+    def _commit(self, seen: Layout, write: Write, rules: Rules, copies: Sequence[Copy] = ()) -> bool:
+        """Return as `_write_zeros`. Before feature level 5, a change outside the range causes a retry."""
+        span, (chunks, extents) = _span(write), self._store(write.parts, rules)
+        sources, if_extents = sources_of(span.start, extents, len(chunks), copies), _if_extents(seen, span)
+        message = m.WriteRange(
+            NO_CALL, self._path, span.start, chunks, extents, copied_from=sources, if_extents=if_extents
         )
-
-    def _while_unchanged(self, seen: Layout, write: Write, step: Callable[[FileStatus], T]) -> T:
-        """Run a step that needs the current version. Retry it as long as the range of `write` is as in `seen`."""
-        expected = extents_in(seen, span := _span(write))
-        for _ in range(TRIES_MAX):
-            if extents_in(now := self._locate(span), span) != expected:
-                break
+        status = seen.status
+        for _ in range(CONFLICTS_MAX):
             with suppress(errors.Conflict):
-                return step(now.status)
-        raise errors.Conflict(f"{seen.status.path!r} changed while it was being truncated")
+                self._core.upload.commit(replace(message, version=status.version), chunks, m.StatReply)
+                return True
+            if if_extents is None or _if_extents(now := self._locate(span), span) != if_extents:
+                return False
+            status = now.status
+        raise errors.Conflict(TOO_BUSY(path=status.path))

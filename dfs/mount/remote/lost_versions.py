@@ -43,6 +43,6 @@ def is_number_lost(core: Core, number: int) -> bool:
 
 def lost_error(path: str) -> Conflict:
     return Conflict(
-        f"the open version of {path!r} was lost when the metadata was restored or a deferred change was rejected; "
-        "open the file again"
+        f"the open version of {path!r} was lost when the metadata was restored, a deferred change was rejected or a "
+        "truncation failed; open the file again"
     )

@@ -392,6 +392,8 @@ class CommitFile(Mutation, frozen=True, array_like=True):
     attributes: p.NewAttributes | None = None  # a replaced file keeps the attributes that are not given
     version: int = 0  # if not 0, replace the file only if it exists with this version (else `Conflict`)
     root_depth: int | None = None  # confines the request to an object tree (dfs.net.messages.objects)
+    if_extents: tuple[ChunkSpan, ...] | None = None  # as in `WriteRange`, at offset 0
+    kept_offset: int = 0  # if not 0, the file's bytes from here on follow the new ones; requires `version` and level 5
 
 
 @message(0x0207)
@@ -654,6 +656,7 @@ class Truncate(Mutation, frozen=True, array_like=True):
     size: int
     version: int = 0  # if not 0, fail with `Conflict` unless the file has this version
     mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
+    if_extents: tuple[ChunkSpan, ...] | None = None  # as in `WriteRange`; unless empty, all extents after `size`
 
 
 @message(0x020F)
@@ -685,6 +688,8 @@ class WriteRange(Mutation, frozen=True, array_like=True):
     mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
     # For `TraceExtents`: where the bytes of each chunk come from. New bytes have an empty handle.
     copied_from: tuple[tuple[ChunkSpan, ...], ...] = ()  # dropped before feature level 5
+    # Also accept a later version than `version` if it has these extents at `offset`, or any later one if this is empty.
+    if_extents: tuple[ChunkSpan, ...] | None = None  # dropped before feature level 5
 
 
 # --- snapshots

@@ -6,6 +6,7 @@ from dfs.ids import ID_SIZE
 from dfs.net.messages.base import Message, message
 
 TRACED_EXTENTS_MAX = 1000  # extents, and origins, in one TraceExtents
+IF_EXTENTS_MAX = 4096  # in the field `if_extents` of one request
 ZEROS = bytes(ID_SIZE)  # the source of zeros that were stored instead of a hole; always an origin
 ChunkSpan = tuple[bytes, int, int]  # a chunk's handle, an offset in the chunk, and a length
 

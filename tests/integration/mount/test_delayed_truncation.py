@@ -1,6 +1,8 @@
 """`O_TRUNC` is committed later, but removes exactly the bytes that the file had at the time of the call."""
 
 import os
+import threading
+from contextlib import contextmanager
 from itertools import count
 from random import Random
 
@@ -8,9 +10,12 @@ import pytest
 
 from dfs import errors
 from dfs.client.rpc.masters import Masters
+from dfs.master.files.recent_relocations import RecentRelocations
+from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
+from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.net import messages as m
-from dfs.testing.clock import FakeClock
+from tests.support.mount.daemon import begin
 from tests.support.mount.machine import node_on, refuse
 from tests.support.mount.requests import setattr_
 
@@ -70,38 +75,126 @@ def emptied_under_dense_writes(here, there, other, size, end):
     return path, handle, far
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "6"))))
-def test_a_truncation_finishes_while_another_mount_keeps_writing(here, there, other, monkeypatch, seed):
-    """The other mount commits during each request that takes long, and during some of the others."""
+COMMITS = m.CommitFile | m.Truncate | m.WriteRange
 
-    def interfere(masters, message, *arguments, **options):
-        if masters is here.client.core.masters and isinstance(message, m.TraceExtents | m.WriteRange | m.Locate):
-            is_long = isinstance(message, m.TraceExtents) and sum(extent[2] for extent in message.extents) > 500
-            if is_long or rng.random() < 0.2:
-                start = rng.randrange(4, [8, 3900][seed % 2])
-                for offset in range(start, start + rng.choice([1, 30]), 5):
-                    there.write(far, b"y", offset)
-                    expected[offset] = ord("y")
-                there.ask(k.Fsync(far))
+
+@pytest.fixture(autouse=True)  # before the mounts, which keep a reference to the patched method
+def before_requests(monkeypatch):
+    """Return a context manager that calls a function with each request of this thread, before it is sent."""
+
+    @contextmanager
+    def calling(function):
+        outer, local.function = getattr(local, "function", None), function
+        try:
+            yield
+        finally:
+            local.function = outer
+
+    def send(masters, message, *arguments, **options):
+        if function := getattr(local, "function", None):
+            with calling(None):
+                function(message)
         return call(masters, message, *arguments, **options)
 
-    rng, call, expected = Random(seed), Masters.call_reporting_resends, bytearray(b"data" + b"\0\0\0x" * 999)
+    local, call = threading.local(), Masters.call_reporting_resends
+    monkeypatch.setattr(Masters, "call_reporting_resends", send)
+    return calling
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "6"))))
+def test_a_truncation_finishes_although_another_mount_writes_before_each_request(
+    here, there, other, before_requests, seed
+):
+    def interfere(message):
+        kinds.add(type(message))
+        start = rng.randrange(4, [8, 3900][seed % 2])
+        for offset in range(start, start + (30 if rng.random() < 0.1 else 1), 5):
+            there.write(far, b"y", offset)
+            expected[offset] = ord("y")
+        there.ask(k.Fsync(far))
+
+    rng, kinds, expected = Random(seed), set(), bytearray(b"data" + b"\0\0\0x" * 999)
     path, handle, far = emptied_under_dense_writes(here, there, other, [4000, 4100, 9000][seed % 3], 4000)
     here.write(handle, b"data")
-    with monkeypatch.context() as patch:
-        patch.setattr(Masters, "call_reporting_resends", interfere)
+    with before_requests(interfere):
         here.close(handle)
     there.close(far)
     assert other.read_file(path)[1] == expected
+    assert m.WriteRange in kinds
+
+
+@pytest.mark.parametrize("data", [b"", b"new", b"longer than before"])
+def test_a_truncation_finishes_although_another_client_appends_before_each_request(here, other, before_requests, data):
+    def append(_):
+        appended.append(b"%d," % len(appended))
+        other.append(appended[-1], path)
+
+    appended = []
+    other.put(b"older", path := f"/{next(_names)}")
+    handle = here.open(node := node_on(here, path), os.O_RDWR | os.O_TRUNC)
+    here.write(handle, data)
+    with before_requests(append):
+        here.ask(setattr_(k.SET_UID, uid=11), node)
+        here.close(handle)
+    status, found = other.read_file(path)
+    assert (status.uid, found) == (11, data + b"".join(appended))
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (lambda handle: k.Write(handle, 2, memoryview(b"w"), 0, 0), b"x1w34"),
+        (lambda handle: k.Allocate(handle, 2, 2, PUNCH_HOLE | KEEP_SIZE), b"x1\0\x004"),
+        (lambda handle: setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=7), b"x1234\0\0"),
+        (lambda handle: setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=2), b"x1"),
+        (lambda handle: setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=0), b""),
+    ],
+    ids=["write", "punch", "extend", "shorten", "empty"],
+)
+def test_other_changes_finish_although_another_client_always_commits_first(
+    here, other, before_requests, monkeypatch, change, expected
+):
+    monkeypatch.setattr(here.client, "layout", lambda _: None)  # as for a file with many extents
+    other.put(b"01234", path := f"/{next(_names)}")
+    handle = here.open(node := node_on(here, path))
+    with before_requests(lambda message: isinstance(message, COMMITS) and other.write_at(path, 0, b"x")):
+        here.ask(change(handle), node)
+        here.close(handle)
+    assert other.read_file(path)[1] == expected
+
+
+def test_an_unanswered_write_is_not_resent_over_the_next_lock_holders(cluster, other, before_requests, monkeypatch):
+    def interfere(message):
+        if isinstance(message, m.WriteRange):
+            if sent:
+                raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+            sent.append(other.write_at(f"/{name}", 4, b"x"))
+
+    server, sent = begin(cluster), []
+    _, handle = server.create(name := next(_names))
+    server.write(handle, b"01234")
+    server.ask(k.Flush(handle))
+    server.write(handle, b"old", 0)
+    commit = server.filesystem._files.by_handle(handle).content._commit
+    monkeypatch.setattr(commit, "history", commit.history._replace(is_guarded=True))
+    with before_requests(interfere):
+        server.ask(k.Release(handle))
+    other.write_at(f"/{name}", 0, b"next")
+    server.ask(k.GetXattr(STORED, 128))
+    server.end()
+    assert other.read_file(f"/{name}")[1] == b"nextx"
 
 
 @pytest.fixture
 def forget(cluster):
-    """Make the masters load a checkpoint, which says nothing about copies."""
+    """Make the masters start from a checkpoint, which lacks the sources of copies."""
 
     async def load():
         for master in cluster.masters:
             master.state.load(list(master.state.dump()))
+            for observer in master.state.on_change.__self__._applied:
+                if isinstance(observer.__self__, RecentRelocations):
+                    observer.__self__.__init__(master.state)
 
     return lambda: cluster.run(load())
 
@@ -132,12 +225,14 @@ def test_a_forgotten_copy_fails_the_truncation_and_loses_no_data(here, there, ot
     ("change", "expected"),
     [
         (lambda *_: None, b"new"),
-        (lambda client, path: client.append(b" more", path), b"new more"),
+        (lambda client, path: client.append(b"\0more", path), b"new\0more"),
+        (lambda client, path: client.write_at(path, 3, b"x"), b"newx"),
+        (lambda client, path: client.put(b"other", path, overwrite=True), b"newer"),
         (lambda client, path: client.truncate(path, 4), b"new\0"),
     ],
-    ids=["nothing", "append", "truncate"],
+    ids=["nothing", "append", "write", "replace", "truncate"],
 )
-def test_forgotten_copies_do_not_matter_unless_old_bytes_were_replaced(here, other, forget, change, expected):
+def test_a_checkpoint_does_not_matter_unless_bytes_of_the_file_were_copied(here, other, forget, change, expected):
     other.put(b"older", path := f"/{next(_names)}")
     here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"new")
     change(other, path)
@@ -147,15 +242,16 @@ def test_forgotten_copies_do_not_matter_unless_old_bytes_were_replaced(here, oth
 
 
 def test_copies_that_were_forgotten_before_the_truncation_do_not_matter(here, there, other, forget, monkeypatch):
-    """The other mount shares a chunk that is older than the checkpoint."""
+    """The other mount shares a chunk that has a filled gap."""
     other.put(b"older", path := f"/{next(_names)}")
-    other.put(b"shared", source := f"/{next(_names)}")
+    other.put(b"sha", source := f"/{next(_names)}")
+    there.write(far := there.open(node_on(there, source)), b"ed", 4)
+    there.close(far)
     forget()
-    for module in ("client", "late_truncation"):  # however slow the machine, the truncation is the more recent event
-        monkeypatch.setattr(f"dfs.mount.remote.{module}.SYSTEM_CLOCK", FakeClock())
+    monkeypatch.setattr("dfs.master.files.recent_relocations.CLOCK_SKEW_MS", -3_600_000)  # as if an hour had passed
     here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"NEW")
     far, reader = there.open(node := node_on(there, path), os.O_RDWR | os.O_TRUNC), there.open(node_on(there, source))
     there.ask(k.CopyRange(reader, 0, node, far, 0, 100, 0))
     there.close(far)
     here.close(handle)
-    assert other.read_file(path)[1] == b"NEWred"
+    assert other.read_file(path)[1] == b"NEW\0ed"

@@ -27,6 +27,7 @@ from dfs.feature_level import (
     LEVEL_FIRST,
     LEVEL_HOLES,
     LEVEL_ID_SKIPS,
+    LEVEL_IF_EXTENTS,
     LEVEL_KEPT_RANGES,
     LEVEL_OBJECT_LINKS,
     LEVEL_OBJECTS,
@@ -40,6 +41,7 @@ from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.content.extent_tree import PAGE_MAX, Piece
 from dfs.master.state.content.extents import Packable
 from dfs.master.state.content.inline import MEMORY_MAX
+from dfs.master.state.handlers.preconditions import require_version
 from dfs.master.state.handlers.tree_commands import (
     check_subtree,
     existing,
@@ -97,7 +99,11 @@ class Content(NamedTuple):
 
 @mutation(
     m.CommitFile,
-    since=Since(LEVEL_FIRST, refuses={"version": LEVEL_ATTRIBUTES, "root_depth": LEVEL_OBJECTS}),
+    since=Since(
+        LEVEL_FIRST,
+        refuses={"version": LEVEL_ATTRIBUTES, "root_depth": LEVEL_OBJECTS, "kept_offset": LEVEL_IF_EXTENTS},
+        drops={"if_extents": LEVEL_IF_EXTENTS},
+    ),
     paths={"path": follow(on_deleted=True)},
     rights=Rights(lambda it: [need_to_put(it.path, it.overwrite or it.version > 0, effects.commits_without_loss)]),
     seals=True,
@@ -108,6 +114,8 @@ class Content(NamedTuple):
 )
 def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     """Create or replace a file. Replaced content is released immediately; only `Delete` uses the trash."""
+    if command.kept_offset or command.if_extents is not None:
+        return _commit_in_place(parts, command)
     replication = command.replication or parts.replication
     check_replication(replication)
     mtime_us = modification_us(parts, command.mtime_ms, command.attributes)
@@ -126,6 +134,18 @@ def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     add_chunks(parts, command.chunks, content, replication)
     file_extents.page_if_long(parts, file)
     return put_file(parts, resolved, file, is_object=command.root_depth is not None)
+
+
+def _commit_in_place(parts: StateParts, command: m.CommitFile) -> m.StatReply:
+    """Replace the content of an existing file, up to `kept_offset` if that is set. The file keeps its replication."""
+    if command.version <= 0 or command.root_depth is not None:
+        raise InvalidArgument("`if_extents` and `kept_offset` require a version, and do not apply to objects")
+    resolved, file = _existing_file(parts, command.path)
+    require_version(parts, command, file)
+    if not 0 <= command.kept_offset <= file.size:
+        raise InvalidArgument(f"offset {command.kept_offset} is outside the {file.size} bytes of {shown(command.path)}")
+    write_stored(parts, command, check_content(parts, command.chunks, command.extents).extents)
+    return stat_reply(resolved)
 
 
 def put_file(parts: StateParts, resolved: ResolvedPath, file: File, *, is_object: bool) -> m.StatReply:
@@ -361,17 +381,20 @@ def _write(
 
 
 def write_stored(parts: StateParts, command: m.CommitFile | m.AppendExtents, extents: Sequence[Packable]) -> m.Done:
-    """Replace or extend the content of an existing file with extents whose chunks are already in the chunk map."""
+    """Replace or extend the content of an existing file with validated extents of new or existing chunks."""
     resolved, file = _existing_file(parts, command.path)
     if (parts.namespace.reserved_id or parts.namespace.next_id) <= file.version:
         raise InvalidArgument(f"the new version of {shown(command.path)} must be above {file.version}")
-    start = file.size if isinstance(command, m.AppendExtents) else 0
+    start, stop = (0, command.kept_offset or file.size) if isinstance(command, m.CommitFile) else (file.size, file.size)
     content = copy(file)
     content.attributes, content.ctime_us = changed(file.attributes, command.attributes), parts.now_us
     content.mtime_us, content.mtime_rest_ns = modification_us(parts, 0, command.attributes), rest_ns(command.attributes)
-    require_extents(parts, resolved, (packing.count(file.extents) if start else 0) + len(extents))
-    _require_room_for(parts, resolved, (start + sum(length for _, _, length in extents)) * file.replication)
-    file_extents.replace_range(parts, content, start, file.size, extents)
+    kept_size = file.size - (stop - start)
+    require_extents(parts, resolved, (packing.count(file.extents) if kept_size else 0) + len(extents))
+    _require_room_for(parts, resolved, (kept_size + sum(length for _, _, length in extents)) * file.replication)
+    add_unreferenced(parts, command.chunks)
+    moved = file_extents.pieces_of(parts.chunks, file, stop) if stop < file.size else ()
+    file_extents.replace_range(parts, content, start, file.size, [*extents, *moved])
     parts.namespace.set_content(resolved, content)
     return m.Done()
 
@@ -617,7 +640,7 @@ def add_unreferenced(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
 
 @mutation(
     m.Truncate,
-    since=Since(LEVEL_FIRST, refuses={"version": LEVEL_ATTRIBUTES}),
+    since=Since(LEVEL_FIRST, refuses={"version": LEVEL_ATTRIBUTES}, drops={"if_extents": LEVEL_IF_EXTENTS}),
     paths={"path": follow(on_deleted=True)},
     rights=write_or_append(effects.extends),
     seals=True,
@@ -629,7 +652,7 @@ def add_unreferenced(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
 def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
     """Shorten a file, or extend it with a hole. Truncated content is released immediately."""
     resolved, file = _existing_file(parts, command.path)
-    _require_version(command, file)
+    require_version(parts, command, file)
     _check_time(command)
     if command.size > file.size and parts.level >= LEVEL_HOLES:
         return _extend_with_hole(parts, command, resolved, file)
@@ -642,13 +665,6 @@ def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
     return stat_reply(resolved)
 
 
-def _require_version(command: m.Truncate | m.WriteRange, file: File) -> None:
-    if command.version and not file_extents.has_version(file, command.version):
-        raise Conflict(
-            error_texts.VERSION_DIFFERS(path=shown(command.path), expected=command.version, version=file.version)
-        )
-
-
 def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: ResolvedPath, file: File) -> m.StatReply:
     file_extents.require_room(parts, command.path, file, packing.count(file.extents) + 1)
     gap = command.size - file.size
@@ -659,7 +675,7 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
 
 @mutation(
     m.WriteRange,
-    since=Since(LEVEL_FIRST, drops={"copied_from": LEVEL_TRACED_GAPS}),
+    since=Since(LEVEL_FIRST, drops={"copied_from": LEVEL_TRACED_GAPS, "if_extents": LEVEL_IF_EXTENTS}),
     paths={"path": follow(on_deleted=True)},
     rights=write_or_append(effects.writes_past_end),
     seals=True,
@@ -671,7 +687,7 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
 def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
     """Overwrite a byte range with new extents. O(log extents + new extents) for a paged list."""
     resolved, file = _existing_file(parts, command.path)
-    _require_version(command, file)
+    require_version(parts, command, file)
     _check_time(command)
     gap = max(0, command.offset - file.size) if parts.level >= LEVEL_HOLES else 0
     if not 0 <= command.offset <= file.size + gap:
@@ -691,6 +707,9 @@ def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
     parts.require_room(0, (size - file.size) * file.replication, resolved)
     add_unreferenced(parts, command.chunks)
     _write(parts, resolved, span, new, command.mtime_ns, keeps_times=command.is_same_content)
+    for chunk, sources in zip(command.chunks, command.copied_from, strict=False):
+        if any(handle for handle, _, _ in sources):
+            parts.copied_chunks.record(chunk.handle, parts.clock_ms)
     return stat_reply(resolved)
 
 

@@ -115,6 +115,8 @@ class Requests:
             "after": lambda: rng.choice(["", "a"]),
             "hidden": lambda: "d",
             "inode": lambda: 0,
+            "if_extents": lambda: rng.choice([None, None, None, ()]),
+            "kept_offset": lambda: rng.choice([0, 0, 0, 1]),
             "whiteout": lambda: (0, 0),
             **dict.fromkeys(("target_version", "trash_id", "mtime_ns", "seen", "copied_from"), lambda: ...),
         }
@@ -144,7 +146,7 @@ def test_no_sequence_of_requests_destroys_replaces_or_hides_anything() -> None:
         {kind for kind in MUTATIONS if OPERATIONS[kind].rights} - LOCKS - WRITE_BACK, key=lambda kind: kind.__name__
     )
     accepted: Counter[type[m.Message]] = Counter()
-    for seed in range(6):
+    for seed in range(10):
         with World() as world:
             user = world.key("k", rights=READ_LIST_APPEND)
             paths, foreign = populate(world, user)

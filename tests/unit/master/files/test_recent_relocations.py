@@ -11,10 +11,10 @@ from dfs.errors import LimitExceeded
 from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.master.files import recent_relocations
 from dfs.master.files.recent_relocations import RecentRelocations
+from dfs.master.state.content.copied_chunks import CopiedChunks
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk
-from dfs.testing.clock import FakeClock
 
 
 def copy(target: bytes, *sources: m.ChunkSpan) -> RelocateExtents:
@@ -23,13 +23,13 @@ def copy(target: bytes, *sources: m.ChunkSpan) -> RelocateExtents:
 
 
 @pytest.fixture
-def clock():
-    return FakeClock()
+def copied():
+    return CopiedChunks()
 
 
 @pytest.fixture
-def recent(clock) -> RecentRelocations:
-    found = RecentRelocations(SimpleNamespace(clock_ms=1000), clock)
+def recent(copied) -> RecentRelocations:
+    found = RecentRelocations(SimpleNamespace(clock_ms=15_000, parts=SimpleNamespace(copied_chunks=copied)))
     found.record(copy(b"first", (b"old", 100, 10), (b"other", 0, 10), (b"old", 0, 10)))
     found.record(copy(b"second", (b"new", 0, 5), (b"first", 5, 20)))
     return found
@@ -72,24 +72,20 @@ def test_invalid_sources_count_as_new_data(recent, source):
     assert recent.trace(m.TraceExtents(((b"own", 0, 10),), (b"old",))).extents == ((b"own", 0, 10),)
 
 
-def complete_ms(recent, handle):
-    return recent.trace(m.TraceExtents(((handle, 0, 10),), (b"old",))).complete_ms
+def complete_ms(recent, *handles):
+    return [recent.trace(m.TraceExtents(((handle, 0, 10),), (b"old",))).complete_ms for handle in handles]
 
 
-def test_only_a_chunk_from_before_the_checkpoint_may_be_a_forgotten_copy(recent, clock):
-    clock.advance(60)
-    recent.record(None)
-    recent.record(write(copied := new_chunk_handle(2000), (before := new_chunk_handle(1000), 0, 10)))
-    clock.advance(2)
-    handles = before, copied, new_chunk_handle(1001), b"old", b""
-    assert [complete_ms(recent, handle) for handle in handles] == [2000, 2000, None, None, None]
+def test_the_reply_has_the_age_of_a_copy_whose_sources_are_unknown(recent, copied):
+    for handle, time_ms in [(b"other", 1000), (b"second", 2000), (b"unknown", 2000), (b"unknown", 3000)]:
+        copied.record(handle, time_ms)
+    recent.record(write(b"indirect", (b"first", 10, 10)))
+    assert complete_ms(recent, b"unknown", b"indirect", b"second", b"new") == [2000, 4000, None, None]
 
 
-def test_a_forgotten_copy_counts_from_its_last_command(recent, clock, monkeypatch):
-    monkeypatch.setattr(recent_relocations, "RANGES_MAX", 1)
-    recent.record(None)
-    first, second = new_chunk_handle(2000), new_chunk_handle(3000)
-    for handle in (first, first, second):
-        recent.record(copy(handle, (b"old", 0, 10)))
-        clock.advance(1)
-    assert [complete_ms(recent, handle) for handle in (first, second, new_chunk_handle(2001))] == [2000, None, None]
+def test_a_chunk_that_is_older_than_the_full_table_may_be_a_copy(recent, copied, monkeypatch):
+    monkeypatch.setattr("dfs.master.state.content.copied_chunks.COPIED_CHUNKS_MAX", 2)
+    handles = [new_chunk_handle(time_ms) for time_ms in (900, 1900, 2900, 2001)]
+    for handle, time_ms in zip(handles, (1000, 2000, 3000), strict=False):
+        copied.record(handle, time_ms)
+    assert complete_ms(recent, *handles, b"") == [3000, 3000, 2000, None, None]
