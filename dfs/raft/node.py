@@ -298,14 +298,13 @@ class RaftNode:
         data_dir = self._directory.parent
         make_directory(data_dir)
         with opened_fd(data_dir, os.O_RDONLY) as parent:
-            try:
-                fcntl.flock(parent, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return None
+            with contextlib.suppress(errors.ConfigError):  # an exclusive lock, as by flock(1), is not that of a restore
+                if not self._try_lock(parent):
+                    return None
             if (data_dir / DRAFT).exists() and not self._directory.exists():
                 raise errors.ConfigError(
-                    f"data directory {data_dir} of master {self.name} holds an unfinished restore or import; repeat "
-                    f"that command, or remove {data_dir / DRAFT} to start this master without a state"
+                    f"data directory {data_dir} of master {self.name} holds an unfinished restore or import; if the "
+                    f"other masters have a leader, remove {data_dir / DRAFT}, and otherwise repeat that command"
                 )
             make_directory(self._directory)
             with opened_fd(self._directory / "lock", os.O_CREAT | os.O_RDWR) as fd:

@@ -81,8 +81,9 @@ def keep_stopped(data_dir: Path) -> Iterator[None]:
     """
     with contextlib.ExitStack() as stack:
         try:
-            if data_dir.is_dir():  # a master holds this lock only while it tries to lock raft/lock
-                fcntl.flock(stack.enter_context(opened_fd(data_dir, os.O_RDONLY)), fcntl.LOCK_SH)
+            if data_dir.is_dir():
+                with contextlib.suppress(BlockingIOError):  # flock(1), or a master that is about to lock raft/lock
+                    fcntl.flock(stack.enter_context(opened_fd(data_dir, os.O_RDONLY)), fcntl.LOCK_SH | fcntl.LOCK_NB)
             stack.enter_context(_locked(data_dir / "raft"))
         except OSError as error:
             if isinstance(error, DfsError):

@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import fcntl
+import os
 import shutil
 import signal
 from pathlib import Path
@@ -16,6 +17,7 @@ from dfs.master.admin.data_directory import replace_state
 from dfs.master.raft_state import MasterState
 from dfs.raft.storage.offline import keep_stopped, require_stopped
 from dfs.recovery import installation
+from dfs.system.files import opened_fd
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 
 pytestmark = pytest.mark.timeout(300)
@@ -118,6 +120,14 @@ def test_a_master_waits_until_an_import_ends(cluster, data_dir, import_export, m
     run_before(monkeypatch, module, step, lambda: start_waiting(cluster))
     import_export()
     assert_serves_the_file(cluster)
+
+
+def test_an_operators_flock_on_the_directory_blocks_neither_import_nor_master(cluster, data_dir, import_export):
+    with opened_fd(data_dir, os.O_RDONLY) as fd:
+        fcntl.flock(fd, fcntl.LOCK_EX)
+        import_export()
+        cluster.start("m1")
+        assert_serves_the_file(cluster)
 
 
 def test_a_master_keeps_its_state_if_the_new_one_cannot_be_written(cluster, data_dir, import_export, monkeypatch):
