@@ -7,7 +7,7 @@ import itertools
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -49,6 +49,8 @@ from dfs.net.parts import (
     NewChunk,
     NewExtent,
 )
+
+T = TypeVar("T", bound=m.Message)
 
 log = get_logger(__name__)
 
@@ -209,6 +211,13 @@ class Committer:
 
         Return the new status, and whether `changes` and `new` were committed in the same step.
         """
+        parts = _first_call(changes, target.rules)
+        is_complete = sum(part.length for part in parts) == changes.size
+        if not is_complete:  # the appended data must move now; the ranges can follow in several calls
+            parts, new = [Part(0, changes.size, is_zero=True)], NewAttributes()
+        for sent in self._unreplayed(m.CommitFile):
+            with contextlib.suppress(errors.Conflict, errors.LimitExceeded):
+                return self._resend(replace(sent, attributes=new), target.path), is_complete
         refresh = partial(self._refreshed, target.path, emptied.status)
         late = LateTruncation(
             self._core,
@@ -223,7 +232,7 @@ class Committer:
                 now, plan, if_extents = late.plan()
                 planned = target._replace(if_extents=if_extents)
                 if isinstance(plan, Replace):
-                    return self._replace_keeping(planned, now, changes, new, plan.appended)
+                    return self._replace_keeping(planned, now, parts, new, plan.appended), is_complete
                 with self._unrecorded():
                     if plan.size < now.size:
                         self._truncate(planned, now, plan.size, tries=1)
@@ -236,18 +245,14 @@ class Committer:
         raise errors.Conflict(TOO_BUSY(path=emptied.status.path))
 
     def _replace_keeping(
-        self, target: _Target, now: FileStatus, changes: DirtyRanges, new: NewAttributes, appended: Range
-    ) -> tuple[FileStatus, bool]:
-        """Replace the version of `now` with `changes`, followed by its range `appended`. Return as `_truncate_late`."""
-        parts = _first_call(changes, target.rules)
-        is_complete = sum(part.length for part in parts) == changes.size
-        if not is_complete:  # the appended data must move now; the ranges can follow in several calls
-            parts, new = [Part(0, changes.size, is_zero=True)], NewAttributes()
+        self, target: _Target, now: FileStatus, parts: list[Part], new: NewAttributes, appended: Range
+    ) -> FileStatus:
+        """Replace the version of `now` with `parts`, followed by its range `appended`."""
         start, length = appended
         if length and self._core.has_feature_level(LEVEL_IF_EXTENTS):
-            return self._replace(target, now, parts, new, 1, kept_offset=start).status, is_complete
-        whole = itertools.chain(parts, self._read_parts(target, now, appended, changes.size))
-        return self._replace(target._replace(if_extents=None), now, whole, new, 1).status, is_complete
+            return self._replace(target, now, parts, new, 1, kept_offset=start).status
+        moved = self._read_parts(target, now, appended, sum(part.length for part in parts))
+        return self._replace(target._replace(if_extents=None), now, itertools.chain(parts, moved), new, 1).status
 
     def _read_parts(self, target: _Target, status: FileStatus, source: Range, offset: int) -> Iterator[Part]:
         """Yield a range of the version of `status`, one chunk at a time, as parts that start at `offset`."""
@@ -292,9 +297,7 @@ class Committer:
         possibly by another release, divided the commit into calls.
         """
         replayed: list[Range] = []
-        for sent in self._pending():
-            if not isinstance(sent, m.WriteRange) or not any(sent is call for call in self._pending()):
-                continue  # the journal takes several records at once if the earlier ones failed at other paths
+        for sent in self._unreplayed(m.WriteRange):
             try:
                 status = self._resend(sent, target.path)
             except (errors.Conflict, errors.LimitExceeded):  # a later call may have written the range instead
@@ -310,8 +313,14 @@ class Committer:
     def _pending(self) -> list[m.Message]:
         return [] if self._journal is None else self._journal.pending
 
-    def _resend(self, sent: m.WriteRange, path: str) -> FileStatus:
-        return self._core.change(lambda call: replace(sent, call=call, path=path), m.StatReply).status
+    def _unreplayed(self, kind: type[T]) -> Iterator[T]:
+        """Yield the recorded calls of one type. A replay takes several if the earlier ones failed at other paths."""
+        for sent in self._pending():
+            if isinstance(sent, kind) and any(sent is call for call in self._pending()):
+                yield sent
+
+    def _resend(self, sent: m.CommitFile | m.WriteRange, path: str) -> FileStatus:
+        return self._core.change(lambda call: replace(sent, call=call, path=path, if_extents=None), m.StatReply).status
 
     def _write_planned(self, target: _Target, done: Committed, write: Write) -> Committed:
         """Write with one call, unless its filled gaps or its zeros would overwrite the data of another client."""

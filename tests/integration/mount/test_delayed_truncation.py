@@ -255,3 +255,32 @@ def test_copies_that_were_forgotten_before_the_truncation_do_not_matter(here, th
     there.close(far)
     here.close(handle)
     assert other.read_file(path)[1] == b"NEW\0ed"
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_truncation_whose_reply_is_lost_takes_effect_once(cluster, other, monkeypatch, is_applied, is_restarted):
+    def lose(masters, message, *arguments, **options):
+        if getattr(message, "kept_offset", 0) and not lost:
+            lost.append(is_applied and call(masters, message, *arguments, **options))
+            raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+        return call(masters, message, *arguments, **options)
+
+    call, lost = Masters.call_reporting_resends, []
+    monkeypatch.setattr(Masters, "call_reporting_resends", lose)
+    server = begin(cluster)
+    node, handle = server.create(name := next(_names))
+    server.write(handle, b"older")
+    server.ask(k.Flush(handle))
+    server.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=0), node)
+    server.write(handle, b"new", 0)
+    other.append(b" one", path := f"/{name}")
+    with pytest.raises(errors.DeadlineExceeded):
+        server.ask(k.Fsync(handle))
+    other.append(b" two", path)
+    if is_applied:
+        other.write_at(path, 0, b"NEW")
+    server = server.successor() if is_restarted else server
+    server.ask(k.Flush(handle))
+    server.end()
+    assert other.read_file(path)[1] == (b"NEW one two" if is_applied else b"new one two")

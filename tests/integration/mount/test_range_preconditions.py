@@ -52,7 +52,9 @@ def test_a_version_that_a_restore_has_lost_has_no_successor(cluster, other, monk
             send(other, REQUESTS[name][0], path=path, version=version, if_extents=())
 
 
-@pytest.mark.parametrize("fields", [{"kept_offset": -1}, {"kept_offset": 11}, {"version": 0}, {"root_depth": 0}])
+@pytest.mark.parametrize(
+    "fields", [{"kept_offset": -1}, {"kept_offset": 11}, {"version": 0}, {"root_depth": 0}, {"mtime_ms": 1}]
+)
 def test_an_invalid_commit_changes_nothing(other, fields):
     status = other.put(b"0123456789", path := next(_paths))
     with pytest.raises(errors.InvalidArgument):

@@ -138,8 +138,8 @@ def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
 
 def _commit_in_place(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     """Replace the content of an existing file, up to `kept_offset` if that is set. The file keeps its replication."""
-    if command.version <= 0 or command.root_depth is not None:
-        raise InvalidArgument("`if_extents` and `kept_offset` require a version, and do not apply to objects")
+    if command.version <= 0 or command.root_depth is not None or command.mtime_ms:
+        raise InvalidArgument("if_extents and kept_offset require a version, and exclude root_depth and mtime_ms")
     resolved, file = _existing_file(parts, command.path)
     require_version(parts, command, file)
     if not 0 <= command.kept_offset <= file.size:

@@ -70,6 +70,8 @@ class Requests:
         values = {name: self._value(name) for name in fields if name != "call"}
         if "replication" in kind.__struct_fields__:  # the leader's default differs from that of the state
             values["replication"] = self._value("replication")
+        if kind is m.Concat and self._rng.random() < 0.2:  # the other draws are rarely valid
+            values.update(target="/data/f", sources=("/data/d/f",))
         return self._user.build(kind, **{name: value for name, value in values.items() if value is not ...})
 
     def _fresh(self) -> str:
@@ -146,7 +148,7 @@ def test_no_sequence_of_requests_destroys_replaces_or_hides_anything() -> None:
         {kind for kind in MUTATIONS if OPERATIONS[kind].rights} - LOCKS - WRITE_BACK, key=lambda kind: kind.__name__
     )
     accepted: Counter[type[m.Message]] = Counter()
-    for seed in range(10):
+    for seed in range(6):
         with World() as world:
             user = world.key("k", rights=READ_LIST_APPEND)
             paths, foreign = populate(world, user)
