@@ -62,6 +62,13 @@ class Committed(NamedTuple):
     is_alone: bool
 
 
+class _SupersededError(Exception):
+    """The changes must yield to the later version `now`."""
+
+    def __init__(self, now: FileStatus) -> None:
+        self.now = now
+
+
 class _Target(NamedTuple):
     """The file that a commit changes. `mtime_ns` is the time of the last write; 0 means the time of the commit."""
 
@@ -71,6 +78,7 @@ class _Target(NamedTuple):
     rules: Rules = Rules(0, may_keep=False)
     is_small: bool = False  # the commit replaces the whole content, which may be sent inline
     if_extents: IfExtents = None  # of the first attempt of a call
+    yields: bool = False  # see `Facts.yields`; not set while a replayed conflict could hide a success of this commit
 
     def mtime_after(self, base: FileStatus) -> int:
         """Return the mtime for a change of `base`. It must not hide a later write by another client."""
@@ -111,7 +119,7 @@ class Committer:
         try:
             pending = self._pending()  # if any, the previous daemon has checked
             if not pending and tried_size > changes.min_size:
-                now = self._refreshed(path, base)
+                now = self._refreshed(target, base)
                 base = now if now.size <= tried_size else base
             is_cut = changes.kept < base.size
             is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in pending)
@@ -131,25 +139,24 @@ class Committer:
             except errors.Conflict:
                 if is_forced:
                     raise
-                outcome, now = self._judge(path, base, yields=yields)  # another client wrote first
-                if outcome is Outcome.SUPERSEDED:
-                    return self._supersede(target, wanted, now)
-                done = Committed(now, is_alone=False)
-                if emptied is not None and not changes.kept:
-                    status, is_complete = self._truncate_late(target, emptied, changes, whole)
+                target = target._replace(yields=yields)  # another client wrote first
+                if emptied is None or changes.kept:
+                    done = Committed(self._refreshed(target, base), is_alone=False)
+                else:
+                    status, is_complete = self._truncate_late(target, base, emptied, changes, new)
                     done = Committed(status, is_alone=False)
                     if is_complete:
                         return done
             done, replayed = self._replay_writes(target, done)
             if yields:
-                outcome, now = self._judge(path, done.status, yields=True)
-                if outcome is Outcome.SUPERSEDED:
-                    return self._supersede(target, wanted, now)
+                self._refreshed(target := target._replace(yields=True), done.status)
             done = self._write_ranges(target, done, changes, committed + replayed)
             if new != NewAttributes():
                 status = self._set_attributes(path, new, follow_symlinks=False, inode=base.inode)
                 done = Committed(status, done.is_alone and status.version == done.status.version)
             return done
+        except _SupersededError as later:
+            return self._supersede(target, wanted, later.now)
         except errors.NotFound:
             raise errors.Conflict(f"{base.path!r} no longer exists, so its changes cannot be committed") from None
 
@@ -205,7 +212,7 @@ class Committer:
         return saved.path
 
     def _truncate_late(
-        self, target: _Target, emptied: Layout, changes: DirtyRanges, new: NewAttributes
+        self, target: _Target, base: FileStatus, emptied: Layout, changes: DirtyRanges, new: NewAttributes
     ) -> tuple[FileStatus, bool]:
         """Remove the bytes of `emptied` from a file that another client has changed since.
 
@@ -218,7 +225,8 @@ class Committer:
         for sent in self._unreplayed(m.CommitFile):
             with contextlib.suppress(errors.Conflict, errors.LimitExceeded):
                 return self._resend(replace(sent, attributes=new), target.path), is_complete
-        refresh = partial(self._refreshed, target.path, emptied.status)
+        self._refreshed(target, base)
+        refresh = partial(self._refreshed, target._replace(yields=False), emptied.status)
         late = LateTruncation(
             self._core,
             target.path,
@@ -230,6 +238,8 @@ class Committer:
         for _ in range(CONFLICTS_MAX):
             try:
                 now, plan, if_extents = late.plan()
+                if target.yields:
+                    self._refreshed(target, base)
                 planned = target._replace(if_extents=if_extents)
                 if isinstance(plan, Replace):
                     return self._replace_keeping(planned, now, parts, new, plan.appended), is_complete
@@ -335,7 +345,7 @@ class Committer:
                         copies.append(Copy(zeros.offset, ZEROS, 0, zeros.length))
                     return self._write(target, done, parts, sorted(copies), tries=1)
             except errors.Conflict:
-                done = Committed(self._refreshed(target.path, done.status), is_alone=False)
+                done = Committed(self._refreshed(target, done.status), is_alone=False)
         for safe in plan_safe_writes(write.parts, target.rules):
             done = self._write(target, done, safe.parts)
         return self._extend(target, done, write.parts[-1].end) if write.parts[-1].is_zero else done
@@ -357,7 +367,7 @@ class Committer:
             try:
                 return Committed(self._truncate(target, done.status, size, tries=1), is_alone=False)
             except errors.Conflict:
-                done = Committed(self._refreshed(target.path, done.status), is_alone=False)
+                done = Committed(self._refreshed(target, done.status), is_alone=False)
                 if target.rules.may_keep and done.status.size < size:  # keeping the last byte is valid for any version
                     return self._write(target, done, [Part(size - 1, 1)])
         raise errors.Conflict(f"{done.status.path!r} changes too often to be extended")
@@ -421,16 +431,19 @@ class Committer:
         A retry also accepts any later version, so that a faster client cannot make all of them fail.
         """
         for attempt in range(tries):
-            if_extents = () if attempt and self._adapter.has_inodes else target.if_extents
+            if_extents = () if attempt and self._adapter.has_inodes and not target.yields else target.if_extents
             try:
                 return Committed(commit(base, if_extents), is_alone=not attempt and if_extents is None)
             except errors.Conflict:  # possible with the current version too: a replayed call gets its recorded reply
-                base = self._refreshed(target.path, base)
+                base = self._refreshed(target, base)
         raise errors.Conflict(f"{base.path!r} changes too often to be written")
 
-    def _refreshed(self, path: str, old: FileStatus) -> FileStatus:
+    def _refreshed(self, target: _Target, old: FileStatus) -> FileStatus:
         """Return the current status of a file; raise `Conflict` if it no longer exists, or `old` is lost."""
-        return self._judge(path, old, yields=False)[1]
+        outcome, now = self._judge(target.path, old, yields=target.yields)
+        if outcome is Outcome.SUPERSEDED:
+            raise _SupersededError(now)
+        return now
 
     def _judge(self, path: str, base: FileStatus, *, yields: bool) -> tuple[Outcome, FileStatus]:
         """Return the outcome of changes of `base`, and the current status. Raise `Conflict` if the file is unusable."""

@@ -22,6 +22,11 @@ from tests.support.mount.requests import setattr_
 _names = (f"file-{number}" for number in count())
 
 
+@pytest.fixture(autouse=True)
+def no_background_commits(monkeypatch):
+    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
+
+
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "40"))))
 def test_a_delayed_truncation_leaves_what_an_immediate_one_would(here, there, other, tmp_path, monkeypatch, seed):
     """A write at the old end of the file is left out: it counts as an append."""
@@ -163,7 +168,7 @@ def test_other_changes_finish_although_another_client_always_commits_first(
     assert other.read_file(path)[1] == expected
 
 
-def test_an_unanswered_write_is_not_resent_over_the_next_lock_holders(cluster, other, before_requests, monkeypatch):
+def test_an_unanswered_write_is_not_resent_over_the_next_lock_holders(cluster, other, before_requests):
     def interfere(message):
         if isinstance(message, m.WriteRange):
             if sent:
@@ -175,10 +180,8 @@ def test_an_unanswered_write_is_not_resent_over_the_next_lock_holders(cluster, o
     server.write(handle, b"01234")
     server.ask(k.Flush(handle))
     server.write(handle, b"old", 0)
-    commit = server.filesystem._files.by_handle(handle).content._commit
-    monkeypatch.setattr(commit, "history", commit.history._replace(is_guarded=True))
     with before_requests(interfere):
-        server.ask(k.Release(handle))
+        close_under_lock(server, handle)
     other.write_at(f"/{name}", 0, b"next")
     server.ask(k.GetXattr(STORED, 128))
     server.end()
@@ -284,3 +287,63 @@ def test_a_truncation_whose_reply_is_lost_takes_effect_once(cluster, other, monk
     server.ask(k.Flush(handle))
     server.end()
     assert other.read_file(path)[1] == (b"NEW one two" if is_applied else b"new one two")
+
+
+def close_under_lock(server, handle):
+    """Close a file as a lock holder does. If the commit fails, its retry must yield to the next holder."""
+    commit = server.filesystem._files.by_handle(handle).content._commit
+    commit.history = commit.history._replace(is_guarded=True)
+    server.ask(k.Release(handle))
+
+
+@pytest.mark.parametrize("offsets", [[0], [0, 2, 4, 6, 8], [0, 20]], ids=["plain", "dense", "extending"])
+@pytest.mark.parametrize("flags", [0, os.O_TRUNC])
+def test_a_retry_yields_to_a_lock_holder_that_writes_during_it(here, other, before_requests, offsets, flags):
+    def write_once(message):
+        if isinstance(message, COMMITS) and not written:
+            written.append(other.write_at(path, 0, b"next"))
+
+    other.put(b"0123456789", path := f"/{next(_names)}")
+    handle, written = here.open(node_on(here, path), os.O_RDWR | flags), []
+    content = here.filesystem._files.by_handle(handle).content
+    for offset in offsets:
+        here.write(handle, b"x", offset)
+    with before_requests(refuse):
+        close_under_lock(here, handle)
+    with before_requests(write_once):
+        content.commit()
+    assert other.read_file(path)[1] == b"next456789"
+    assert any(entry.path.startswith(f"{path}.superseded-") for entry in other.list_trash())
+
+
+def test_a_retry_does_not_yield_to_its_own_first_call(cluster, other, monkeypatch):
+    def lose(masters, message, *arguments, **options):
+        reply = call(masters, message, *arguments, **options)
+        if getattr(message, "kept_offset", 0) and is_cut_off:
+            raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+        return reply
+
+    call, is_cut_off = Masters.call_reporting_resends, True
+    monkeypatch.setattr(Masters, "call_reporting_resends", lose)
+    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 1)  # so that the commit takes several calls
+    server = begin(cluster)
+    node, handle = server.create(name := next(_names))
+    server.write(handle, b"older")
+    server.ask(k.Flush(handle))
+    server.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=0), node)
+    for number in range(4):
+        server.write(handle, b"x", number * 100_000)
+    other.append(b"more", f"/{name}")
+    close_under_lock(server, handle)
+    is_cut_off = False
+    server.ask(k.GetXattr(STORED, 128))
+    server.end()
+    assert other.read_file(f"/{name}")[1] == bytes(99_999).join([b"x"] * 4) + b"more"
+
+
+def test_the_mtime_of_a_truncation_does_not_hide_a_later_append(here, other):
+    other.put(b"older", path := f"/{next(_names)}")
+    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"new")
+    appended = other.append(b" more", path)
+    here.close(handle)
+    assert other.stat(path).mtime_ns >= appended.mtime_ns
