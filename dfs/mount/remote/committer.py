@@ -112,53 +112,58 @@ class Committer:
         Concurrent changes by other clients survive outside the written ranges. A complete replacement of the content is
         atomic, unless it has more holes than one call can take. Raise `Conflict` if the file no longer exists.
         """
+        rules = rules_for(wanted.ranges, may_keep=self._adapter.has_inodes)  # which implies `LEVEL_KEPT_RANGES`
+        target = _Target(path, chunk_size, wanted.mtime_ns, rules)
+        try:
+            try:
+                return self._apply(target, wanted)
+            except _SupersededError as later:
+                return self._supersede(target, wanted, later.now)
+        except errors.NotFound:
+            text = f"{wanted.base.path!r} no longer exists, so its changes cannot be committed"
+            raise errors.Conflict(text) from None
+
+    def _apply(self, target: _Target, wanted: Changes) -> Committed:
         base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _), yields = wanted
         yields &= changes.written > 0
-        rules = rules_for(changes, may_keep=self._adapter.has_inodes)  # which implies `LEVEL_KEPT_RANGES`
-        target = _Target(path, chunk_size, mtime_ns, rules)
+        pending = self._pending()  # if any, the previous daemon has checked
+        if not pending and tried_size > changes.min_size:
+            now = self._refreshed(target, base)
+            base = now if now.size <= tried_size else base
+        is_cut = changes.kept < base.size
+        is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in pending)
+        done, committed = Committed(base, is_alone=True), list[Range]()
+        whole = with_mtime(new, mtime_ns) if new.mtime_us is None else new
+        is_forced = is_cut and emptied is None and not is_cut_refused
+        tries = CONFLICTS_MAX if is_forced else 1
         try:
-            pending = self._pending()  # if any, the previous daemon has checked
-            if not pending and tried_size > changes.min_size:
-                now = self._refreshed(target, base)
-                base = now if now.size <= tried_size else base
-            is_cut = changes.kept < base.size
-            is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in pending)
-            done, committed = Committed(base, is_alone=True), list[Range]()
-            whole = with_mtime(new, mtime_ns) if new.mtime_us is None else new
-            is_forced = is_cut and emptied is None and not is_cut_refused
-            tries = CONFLICTS_MAX if is_forced else 1
-            try:
-                if not changes.kept:
-                    is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and self._adapter.has_inodes
-                    done = self._rewrite(target._replace(is_small=is_small), base, changes, whole, tries)
-                    if done.status.size >= changes.size:
-                        return done
-                    committed.append((0, done.status.size))
-                elif is_cut:
-                    done = Committed(self._truncate(target, base, changes.kept, tries), is_alone=False)
-            except errors.Conflict:
-                if is_forced:
-                    raise
-                target = target._replace(yields=yields)  # another client wrote first
-                if emptied is None or changes.kept:
-                    done = Committed(self._refreshed(target, base), is_alone=False)
-                else:
-                    status, is_complete = self._truncate_late(target, base, emptied, changes, new)
-                    done = Committed(status, is_alone=False)
-                    if is_complete:
-                        return done
-            done, replayed = self._replay_writes(target, done)
-            if yields:
-                self._refreshed(target := target._replace(yields=True), done.status)
-            done = self._write_ranges(target, done, changes, committed + replayed)
-            if new != NewAttributes():
-                status = self._set_attributes(path, new, follow_symlinks=False, inode=base.inode)
-                done = Committed(status, done.is_alone and status.version == done.status.version)
-            return done
-        except _SupersededError as later:
-            return self._supersede(target, wanted, later.now)
-        except errors.NotFound:
-            raise errors.Conflict(f"{base.path!r} no longer exists, so its changes cannot be committed") from None
+            if not changes.kept:
+                is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and self._adapter.has_inodes
+                done = self._rewrite(target._replace(is_small=is_small), base, changes, whole, tries)
+                if done.status.size >= changes.size:
+                    return done
+                committed.append((0, done.status.size))
+            elif is_cut:
+                done = Committed(self._truncate(target, base, changes.kept, tries), is_alone=False)
+        except errors.Conflict:
+            if is_forced:
+                raise
+            target = target._replace(yields=yields)  # another client wrote first
+            if emptied is None or changes.kept:
+                done = Committed(self._refreshed(target, base), is_alone=False)
+            else:
+                status, is_complete = self._truncate_late(target, base, emptied, changes, new)
+                done = Committed(status, is_alone=False)
+                if is_complete:
+                    return done
+        done, replayed = self._replay_writes(target, done)
+        if yields:
+            self._refreshed(target := target._replace(yields=True), done.status)
+        done = self._write_ranges(target, done, changes, committed + replayed)
+        if new != NewAttributes():
+            status = self._set_attributes(target.path, new, follow_symlinks=False, inode=base.inode)
+            done = Committed(status, done.is_alone and status.version == done.status.version)
+        return done
 
     def check_room(self, path: str, base: FileStatus, size: int, appended_size: int, *, yields: bool) -> None:
         """Raise `QuotaExceeded` if a file cannot grow to `size` and then take an append. The commit checks again."""
@@ -247,7 +252,7 @@ class Committer:
                     if plan.size < now.size:
                         self._truncate(planned, now, plan.size, tries=1)
                     late.erase()
-                return refresh(), False
+                return (refresh() if now.size else now), False  # a later version of an empty file is another client's
             except errors.Conflict as error:
                 if error.template in (UNTRACEABLE, TOO_BUSY):
                     raise
@@ -259,6 +264,8 @@ class Committer:
     ) -> FileStatus:
         """Replace the version of `now` with `parts`, followed by its range `appended`."""
         start, length = appended
+        if not length and new.mtime_us is None:  # otherwise the time of the write would hide the appends
+            new = with_mtime(new, target.mtime_ns)
         if length and self._core.has_feature_level(LEVEL_IF_EXTENTS):
             return self._replace(target, now, parts, new, 1, kept_offset=start).status
         moved = self._read_parts(target, now, appended, sum(part.length for part in parts))

@@ -347,3 +347,15 @@ def test_the_mtime_of_a_truncation_does_not_hide_a_later_append(here, other):
     appended = other.append(b" more", path)
     here.close(handle)
     assert other.stat(path).mtime_ns >= appended.mtime_ns
+
+
+def test_a_retry_yields_to_a_lock_holder_that_empties_the_file_first(here, other, before_requests, monkeypatch):
+    other.put(b"older", path := f"/{next(_names)}")
+    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"old")
+    content = here.filesystem._files.by_handle(handle).content
+    with before_requests(refuse):
+        close_under_lock(here, handle)
+    other.truncate(path, 0)
+    monkeypatch.setattr("dfs.mount.remote.committer.LateTruncation.erase", lambda _: other.append(b"next", path))
+    content.commit()
+    assert other.read_file(path)[1] == b"next"
