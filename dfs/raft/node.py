@@ -297,7 +297,7 @@ class RaftNode:
         """Return the locked descriptor of raft/lock, or None if an offline command is using the data directory."""
         data_dir = self._directory.parent
         make_directory(data_dir)
-        with opened_fd(data_dir, os.O_RDONLY) as parent:
+        with opened_fd(data_dir, os.O_RDONLY | os.O_DIRECTORY) as parent:
             with contextlib.suppress(errors.ConfigError):  # an exclusive lock, as by flock(1), is not that of a restore
                 if not self._try_lock(parent):
                     return None

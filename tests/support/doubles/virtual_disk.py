@@ -381,6 +381,10 @@ class VirtualOs:
         return cls._next_descriptor
 
     @classmethod
+    def dup(cls, descriptor: int) -> int:
+        return cls.register(*cls._descriptors[descriptor])
+
+    @classmethod
     def close(cls, descriptor: int) -> None:
         cls._descriptors.pop(descriptor, None)
 
