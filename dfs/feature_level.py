@@ -68,5 +68,5 @@ LEVEL_ENABLED_KEYS: Final = 5  # a disabled key can be enabled with its old secr
 LEVEL_PULL_NOTES: Final = 5  # a pull records the source's position and what it lacks, and keeps what the source lost
 LEVEL_ANY_SNAPSHOT: Final = 5  # neither long paths nor large sparse files in a directory prevent its snapshot
 LEVEL_YIELDING_TRASH: Final = 5  # on a full cluster, the trash of an access key expires to make room for its writes
-LEVEL_TRACED_GAPS: Final = 5  # a mount's write names the source of the unchanged bytes that it stores again
-LEVEL_IF_EXTENTS: Final = 5  # a change of a file can depend on one range instead of the version
+LEVEL_EDITS: Final = 5  # the masters record recent changes of files, and merge a delayed truncation with them
+LEVEL_LATER_VERSIONS: Final = 5  # a change of a file can accept any later version than the one it names

@@ -278,7 +278,7 @@ class Master:
             DelegationPolicy(state, leadership, self.recalls, self.locator).component(),
             self.delegates.component(),
             self.lock_queues.component(),
-            RecentRelocations(state).component(),
+            RecentRelocations().component(),
             reports.component(),
             self.compactor.component(),
             self.erasure.component(),

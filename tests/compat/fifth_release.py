@@ -72,7 +72,15 @@ raft_address = 127.0.0.1:11
 data_dir = data/m1
 """ + "".join(f"\n[chunk:c{number}]\naddress = 127.0.0.1:2{number}\ndata_dirs = data/c{number}\n" for number in "123")
 # The record types in an export
-TABLES: Final = ("working_set", "rejection", "snapshot_notes", "removed_snapshots", "mirror_repair", "copied_chunk")
+TABLES: Final = (
+    "working_set",
+    "rejection",
+    "snapshot_notes",
+    "removed_snapshots",
+    "mirror_repair",
+    "edit_bounds",
+    "edit",
+)
 KEY_FILE, SETTINGS_FILE, UNSENT = "data/app.key", "data/settings.json", "data/unsent"
 WRITTEN = b"written through a mount"
 DATA: Final = Random(5).randbytes(1031) * 500
@@ -325,9 +333,8 @@ def check_journal_has_level5_commands(cluster_ini: Path) -> None:
     for kind, fields in {
         m.AcquireDirectory: ("has_working_set",),
         m.WriteBack: ("sessions", "more_extents"),
-        m.WriteRange: ("copied_from", "if_extents"),
-        m.Truncate: ("if_extents",),
-        m.CommitFile: ("if_extents", "kept_offset"),
+        m.WriteRange: ("filled",),
+        m.CommitFile: ("emptied_version",),
         m.BeginPull: ("position",),
         m.ApplyPull: ("goes_on", "donors"),
         m.FinishPull: ("missing", "is_repair"),

@@ -119,13 +119,11 @@ class Download:
             file.close()
         return version.status
 
-    def extents(
-        self, path: str, wanted: range = WHOLE_FILE, *, with_tail: bool = True
-    ) -> tuple[FileStatus, list[LocatedExtent]]:
-        """Return a file's status and its extents, cut to `wanted`. `with_tail`: the size includes an open tail."""
-        version = self._version(path).open(wanted, with_tail=with_tail)
-        found, size = [], min(version.sealed_size, wanted.stop)
-        for page, start in version.pages(wanted.start, size):
+    def extents(self, path: str, *, with_tail: bool = True) -> tuple[FileStatus, list[LocatedExtent]]:
+        """Return a file's status and all extents of that version. `with_tail`: the size includes an open tail."""
+        version = self._version(path).open(with_tail=with_tail)
+        found, size = [], version.sealed_size
+        for page, start in version.pages(0, size):
             for located in located_in(page):  # after compaction, an extent may reach into the previous page
                 extent, length = located.extent, min(located.end, size) - max(located.offset, start)
                 if 0 < length < extent.length:

@@ -18,6 +18,7 @@ from dfs.errors import (
 )
 from dfs.feature_level import (
     LEVEL_ATTRIBUTES,
+    LEVEL_EDITS,
     LEVEL_FIRST,
     LEVEL_INHERITANCE,
     LEVEL_INODES,
@@ -41,7 +42,7 @@ from dfs.master.state.cluster.schedules import SCHEDULES, ScheduleTable
 from dfs.master.state.cluster.server_registry import SERVER_MODES, SERVERS, ServerRegistry
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 from dfs.master.state.content.chunkmap import CHUNKS, FREE_STEP_MAX, GARBAGE, INLINE_CHUNKS, PAGES, ChunkMap
-from dfs.master.state.content.copied_chunks import COPIED_CHUNKS, CopiedChunks
+from dfs.master.state.content.edits import EDIT_BOUNDS, EDITS, Edits
 from dfs.master.state.content.extents import EXTENTS_MAX
 from dfs.master.state.content.group_rows import GROUPS
 from dfs.master.state.legacy.holds import HOLDS, HoldTable
@@ -127,7 +128,8 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("snapshots", SNAPSHOT_NOTES),
     owned_by("removed_snapshots", REMOVED_SNAPSHOTS),
     owned_by("snapshots", MIRROR_REPAIRS),
-    owned_by("copied_chunks", COPIED_CHUNKS),
+    owned_by("edits", EDIT_BOUNDS),
+    owned_by("edits", EDITS),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
@@ -160,7 +162,7 @@ class StateParts:
         self.balance_mode = BALANCE_AUTOMATIC
         self.balance_threshold_ppm = 0
         self.chunks = chunks = ChunkMap()
-        self.copied_chunks = CopiedChunks()
+        self.edits = Edits()
         self.released = ReleaseQueue()
         # The callbacks must not capture `self`: without a cycle, reference counting frees a replaced state immediately.
         self.sharing = Sharing(lambda file: chunks.reference_file(file.extents, file.replication), self.released.append)
@@ -273,6 +275,8 @@ class StateParts:
         """Enable the behaviour of a feature level. A lower level than the current one is ignored."""
         self.level = self.sessions.level = self.locks.level = max(self.level, level)
         self.namespace.has_inheritance = self.level >= LEVEL_INHERITANCE
+        if self.level >= LEVEL_EDITS and not self.edits.first_version:
+            self.edits.first_version = self.namespace.next_id
         if self.level >= LEVEL_INODES and self.namespace.index is None:
             self.sharing.share_nodes()
             self.namespace.index = InodeIndex()

@@ -16,12 +16,16 @@ class History(NamedTuple):
     file since, that excess must be removed again. `emptied` is the version that the changes truncated to size 0; data
     stored since then is kept. `is_cut_refused` means that the program got an error for the truncation, which therefore
     applies only if the file is unchanged. `is_guarded` means that a failed attempt depended on a lock.
+
+    `empty_version` is the version that the program has emptied if there is nothing left to remove. The changes still
+    precede what was appended since.
     """
 
     tried_size: int = 0
     emptied: Layout | None = None
     is_cut_refused: bool = False
     is_guarded: bool = False
+    empty_version: int = 0
 
 
 NO_HISTORY: Final = History()

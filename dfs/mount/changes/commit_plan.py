@@ -23,7 +23,7 @@ GAP_SIZE_MAX: Final = 64 * 1024  # the largest gap that is filled
 SMALL_GAP_SIZE_MAX: Final = 4096  # the same, in a commit that would otherwise store too many filled bytes
 FILLED_SIZE_MAX: Final = 16 * 1024 * 1024  # too many is more than this, and more than the program has written
 READ_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes that one call may read to fill its gaps
-GAP_COST_MIN: Final = 512  # the least that a gap counts towards that, which limits the sources that a call lists
+GAP_COST_MIN: Final = 512  # the least that a gap counts towards that, which limits the gaps that a call lists
 DENSE_COUNT_MIN: Final = 5  # the gaps between this many nearby ranges are filled even if they could be kept
 HOLES_MAX: Final = COMMIT_CHUNKS_MAX // 4  # in one call, which leaves enough extents for the data between them
 
@@ -71,6 +71,19 @@ def plan_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
 def plan_safe_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
     """Divide the data among ordered parts into calls that are valid for any version of the file."""
     return _joined((Write([part], []) for part in parts if part.data is not None), rules)
+
+
+def plan_delayed_truncation(changes: DirtyRanges) -> tuple[list[Part], bool]:
+    """Return the parts of the call that merges an emptied file, and whether they are all of its `changes`.
+
+    If they are too many, the call only makes room for them in front of the appends of other clients.
+    """
+    parts = list(changes.parts(0, changes.size))
+    if parts and parts[-1].is_base:  # another client's data, which the base has followed
+        parts.pop()
+    if sum(part.data is None for part in parts) > HOLES_MAX:
+        return [Part(0, parts[-1].end, is_zero=True)], False
+    return [part._replace(is_zero=part.data is None) for part in parts], True
 
 
 def changed_spans(changes: DirtyRanges) -> Iterator[range]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
+from copy import copy
 from typing import Final, NamedTuple
 
 from dfs.checksum import Buffer
@@ -124,6 +125,12 @@ class DirtyRanges:
         self.base_size = base_size
 
     # --- looking ------------------------------------------------------------------------------------------
+
+    def without_base(self) -> DirtyRanges:
+        """Return a read-only view in which the bytes that were not written are zeros."""
+        view = copy(self)
+        view.base_size = view.kept = 0
+        return view
 
     def copy_into(self, view: memoryview, offset: int, wanted: Iterable[Range]) -> list[Range]:
         """Copy the written bytes of the `wanted` ranges into `view`, a zeroed buffer that starts at file offset

@@ -2,26 +2,15 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
+from typing import Final
 
 from dfs.mount.changes.commit_plan import Rules
 from dfs.mount.changes.dirty_ranges import Part
-from dfs.net.messages import ChunkSpan
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, NewChunk, NewExtent
 from dfs.small_data import PACK_SIZE
 
 COPIED_SIZE_MAX: Final = 1024 * 1024  # a longer part gets chunks of its own, and is sent without being copied
-
-
-class Copy(NamedTuple):
-    """Bytes at `offset` of a file that fill a gap, and the chunk that they were read from."""
-
-    offset: int
-    handle: bytes
-    chunk_offset: int
-    length: int
 
 
 def store_parts(
@@ -38,29 +27,6 @@ def store_parts(
             content.add_short(memoryview(bytes(part.length)) if part.data is None else part.data)
     content.flush()
     return tuple(content.chunks[number] for number in range(content.count)), tuple(content.extents)
-
-
-def sources_of(
-    offset: int, extents: Iterable[NewExtent], chunk_count: int, copies: Iterable[Copy]
-) -> tuple[tuple[ChunkSpan, ...], ...]:
-    """Return `WriteRange.copied_from` for a result of `store_parts` at `offset`. `copies` are in file order."""
-    sources: list[list[ChunkSpan]] = [[] for _ in range(chunk_count)]
-    left = deque(copies)
-    for extent in extents:
-        end = offset + extent.length
-        while extent.chunk >= 0 and offset < end:
-            if left and left[0].offset <= offset:
-                start, handle, chunk_offset, length = left[0]
-                stop = min(end, start + length)
-                sources[extent.chunk].append((handle, chunk_offset + offset - start, stop - offset))
-                if stop == start + length:
-                    left.popleft()
-            else:
-                stop = min(end, left[0].offset) if left else end
-                sources[extent.chunk].append((b"", 0, stop - offset))
-            offset = stop
-        offset = end
-    return tuple(map(tuple, sources))
 
 
 class _Content:

@@ -1,24 +1,19 @@
-"""Conflict resolution for a delayed truncation to size 0. Pure.
+"""Conflict resolution for a delayed truncation to size 0, before the masters do it at feature level 5. Pure.
 
-`> file` is committed together with the data that follows it, so that other clients do not see an empty file. The
-truncation is nevertheless ordered at the time of the call: it removes the bytes that the file had then, and none that
-another client has stored since. Chunks are immutable, so comparing two extent lists tells the two apart. Bytes that
-were only copied meanwhile, by compaction or to fill a gap between writes, must first be traced back to their old chunks
-(`TraceExtents`).
+The truncation must remove the bytes that the file had at the time of the call, and none that another client has stored
+since. Chunks are immutable, so comparing two extent lists tells the two apart. Extents that compaction has moved
+meanwhile must first be traced back to their old chunks (`TraceExtents`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from dfs.mount.changes.dirty_ranges import Range
-from dfs.mount.changes.shared_chunks import Copy
 from dfs.net.parts import FileStatus, LocatedExtent
-
-_NOT_LOCATED: Final = b"?"  # the handle of no chunk
 
 
 class Extent(NamedTuple):
@@ -30,42 +25,16 @@ class Extent(NamedTuple):
 
 
 class Layout(msgspec.Struct, frozen=True, array_like=True):
-    """One version of a file and its extents, in file order."""
+    """One version of a file and all of its extents, in file order."""
 
     status: FileStatus
     extents: tuple[Extent, ...]
-    asked_ms: int = 0  # of a version that is emptied: the wall time before it was requested
 
 
-def layout_of(status: FileStatus, extents: Iterable[LocatedExtent], asked_ms: int = 0) -> Layout:
+def layout_of(status: FileStatus, extents: Iterable[LocatedExtent]) -> Layout:
     """Return the layout of a version from its located extents."""
-    return Layout(status, as_extents(extents), asked_ms)
-
-
-def as_extents(located: Iterable[LocatedExtent | Copy]) -> tuple[Extent, ...]:
-    return tuple(
-        Extent(one.handle, one.chunk_offset, one.length) if any(one.handle) else Extent(b"", 0, one.length)
-        for one in located
-    )
-
-
-def partial_layout(status: FileStatus, start: int, extents: tuple[Extent, ...]) -> Layout:
-    """Return a layout that has only the `extents` at `start`. All other bytes count as new data."""
-    return Layout(status, (Extent(_NOT_LOCATED, 0, start), *extents) if start else extents)
-
-
-def extents_in(layout: Layout, span: range) -> tuple[Extent, ...]:
-    """Return the extents of a range of the file, cut to that range."""
-    found = []
-    for start, end, (handle, chunk_offset, _) in _placed(layout):
-        if (first := max(start, span.start)) < (stop := min(end, span.stop)):
-            found.append(Extent(handle, chunk_offset + first - start if handle else 0, stop - first))
-    return tuple(found)
-
-
-def old_ranges(old: Layout, now: Layout) -> list[Range]:
-    """Return the ranges in which `now` still has the data of `old`."""
-    return _merged([span for span, is_hole in _common(old, now) if not is_hole])
+    found = (Extent(one.handle if any(one.handle) else b"", one.chunk_offset, one.length) for one in extents)
+    return Layout(status, tuple(found))
 
 
 class Replace(NamedTuple):
@@ -75,7 +44,7 @@ class Replace(NamedTuple):
 
 
 class Erase(NamedTuple):
-    """Truncate to `size`, punch `holes`, then write the new data over what remains."""
+    """Punch `holes`, truncate to `size`, then write the new data over what remains."""
 
     holes: list[Range]
     size: int
@@ -93,7 +62,7 @@ def resolve(old: Layout, now: Layout) -> Replace | Erase:
             return Erase([], size)
         if not any(start <= old_size < end and not extent.handle for start, end, extent in _placed(now)):
             return Replace((old_size, size - old_size))
-    holes = old_ranges(old, now)
+    holes = _merged([span for span, is_hole in common if not is_hole])
     if holes and size == old_size:
         start, length = _merged([span for span, _ in common])[-1]
         if start + length == size and holes[-1][0] >= start:  # nothing was written after `start`

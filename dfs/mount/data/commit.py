@@ -53,7 +53,6 @@ from dfs.mount.legacy.packs import Member, Pack
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.committer import Committed
 from dfs.mount.remote.fencing import Scope, changing
-from dfs.mount.remote.late_truncation import UNTRACEABLE
 from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
 from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes
@@ -127,20 +126,24 @@ class Commit:
 
     def record(self) -> FileState:
         """Return the file's record for the handover state."""
-        layers, (tried_size, emptied, is_cut_refused, is_guarded) = self._layers, self.history
+        layers, (tried_size, emptied, is_cut_refused, is_guarded, empty_version) = self._layers, self.history
         mtime_us, rest_ns = divmod(layers.mtime_ns, 1000)
         retry = layers.appended.record, tried_size, emptied, is_cut_refused
         pack = None if self._member is None else (self._member.pack.key, self._member.position)
         guards = self.state is State.LATE, is_guarded, self.scope.sessions.ids
         rest = self._tail_serial, self._uncertain, self.clears_set_ids
-        return FileState(layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, *rest)
+        return FileState(
+            layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, *rest, empty_version
+        )
 
     def resume(self, record: FileState, packs: dict[int, Pack]) -> None:
         """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""
         if record.pack is not None:
             key, index = record.pack
             self._member = packs.setdefault(key, Pack(self._client.committer.replay, self._calls, key)).join(index)
-        self.history = History(record.tried_size, record.emptied, record.is_cut_refused, record.is_guarded)
+        self.history = History(
+            record.tried_size, record.emptied, record.is_cut_refused, record.is_guarded, record.empty_version
+        )
         self._enter(State.LATE if record.is_late else State.NORMAL)
         self._tail_serial, self._uncertain = record.tail_serial, record.uncertain
         self.clears_set_ids = record.clears_set_ids
@@ -186,12 +189,23 @@ class Commit:
 
     def record_emptied(self, layout: Layout) -> None:
         """Record the version that is about to be truncated to size 0. The caller holds the layers' lock."""
-        tried_size, _, _, is_guarded = self.history
-        self.history = (
-            History(tried_size, layout, False, is_guarded) if layout.status.size else History(is_guarded=is_guarded)
-        )
+        if layout.status.size:
+            self.history = History(self.history.tried_size, layout, is_guarded=self.history.is_guarded)
+        else:
+            self.history = History(is_guarded=self.history.is_guarded)
         if self.state is State.LATE:
             self._enter(State.FAILED)
+
+    def record_empty(self) -> None:
+        """Record that a program has emptied the file, if the base is empty. The caller holds the layers' lock."""
+        if not self._layers.base.size and self._layers.frozen is None:
+            self.history = self.history._replace(empty_version=self._layers.base.version)
+            self._journal.refresh_state()
+
+    def record_base(self) -> None:
+        """Let later writes replace the data that a new base shows. The caller holds the layers' lock."""
+        if self.history.empty_version and self._layers.base.size and not self._layers.has_ranges:
+            self.history = self.history._replace(empty_version=0)
 
     @property
     def is_in_flight(self) -> bool:
@@ -258,7 +272,7 @@ class Commit:
             try:
                 return self._run(access)
             except DfsError as error:
-                if error.template is UNTRACEABLE:
+                if "too_late" in error.details:
                     self._set_aside(AccessDenied, NotFound)
                 elif isinstance(error, GONE) or self.is_rejected:
                     with suppress(DfsError):  # the next attempt checks again
@@ -518,6 +532,7 @@ class Commit:
         self._node.committed_version = version_of(status)  # before any thread can see the file as clean
         self._reader.file = file
         self._layers.set_base(status)
+        self.record_base()
 
     def _finish_pack(self, member: Member) -> None:
         """Take the result of an inherited pack. The ranges stay frozen unless it has committed them."""

@@ -8,8 +8,8 @@ invariants:
    is waiting. It is read only while `dfs.mount.cache.freshness` allows that. Writes do not depend on it.
 2. Dirty ranges and appended data do not wait at the same time: a write of one kind first commits the other.
 3. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
-   removes stored bytes is committed immediately, unless it empties the file and the removed extents are known
-   (dfs.mount.changes.truncation).
+   removes stored bytes is committed immediately, unless it empties the file and the removed version is known
+   (dfs.master.state.content.delayed_truncation).
 4. Each change is in the handover state before its request is answered.
 5. The base never passes from a version that a restore has lost to one of the restored state. The content becomes
    *stale* instead: its handles fail, and later opens get a new `Content`.
@@ -275,6 +275,8 @@ class Content:
         if self._layers.is_dirty:
             self.node.kernel_version = NO_VERSION  # the kernel has the size of the old base with the changes
         self._layers.set_base(status)
+        if self._commit is not None:
+            self._commit.record_base()
         self._reader.file = None
         self._refresh_record()
 
@@ -452,6 +454,14 @@ class Content:
             layers.truncate(size)
         if is_due:
             self.commit_truncation()
+        if not size:
+            self.record_empty()
+
+    def record_empty(self) -> None:
+        """Order the next writes of an empty file before the appends of other clients, as after a delayed truncation."""
+        commit = self._prepare_changes()
+        with self._lock:
+            commit.record_empty()
 
     def _start_from(self, layout: Layout, commit: Commit) -> bool:
         """Discard dirty data and continue from the version that is about to be emptied. Return False if a commit may be

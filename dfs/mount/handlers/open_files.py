@@ -258,7 +258,7 @@ class OpenFiles:
 
     def _open_created(self, header: k.Header, node: Node, flags: int, status: FileStatus) -> bytes:
         node.created_s, node.cached_version = time.monotonic(), version_of(status)
-        return self._new_handle(header, node, flags & ~os.O_TRUNC, created=status, is_checked=False)
+        return self._new_handle(header, node, flags, created=status, is_checked=False)
 
     def _open(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         node = self._nodes[header.node]
@@ -282,6 +282,8 @@ class OpenFiles:
         if node.is_in_snapshot and not is_read_only:
             raise os_error(errno.EROFS)  # otherwise only close would fail
         known, layout, asked_s = created, None, time.monotonic()
+        if is_created_empty := created is not None and flags & os.O_TRUNC:
+            flags &= ~os.O_TRUNC
         if is_checked and is_read_only and not flags & os.O_TRUNC and (known := self._unchanged(header, node)):
             is_checked = False
         if flags & os.O_TRUNC and not is_read_only:  # with O_RDONLY no data follows, so the truncation is not delayed
@@ -311,6 +313,8 @@ class OpenFiles:
                 node.kernel_size.emptied()
                 if is_read_only:  # closing this handle commits nothing
                     content.commit_truncation()
+            elif is_created_empty:
+                content.record_empty()
         except BaseException:
             self.release(content)
             raise

@@ -112,7 +112,7 @@ def _resent(sent: m.Message, wanted: m.Message) -> m.Message:
     For the same reason, the call no longer accepts a later version.
     """
     if isinstance(sent, m.CommitFile | m.Truncate | m.WriteRange):
-        sent = msgspec.structs.replace(sent, if_extents=None)
+        sent = msgspec.structs.replace(sent, accepts_later=False)
     if isinstance(wanted, m.CommitFile | m.SetAttributes):
         return msgspec.structs.replace(sent, attributes=wanted.attributes)
     return sent

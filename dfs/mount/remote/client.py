@@ -23,7 +23,7 @@ from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.servers import room
 from dfs.client.write.upload import NO_CALL
-from dfs.clock import SYSTEM_CLOCK, Deadline
+from dfs.clock import Deadline
 from dfs.feature_level import LEVEL_WHITEOUTS
 from dfs.mount.cache.versions import DirectoryVersions
 from dfs.mount.changes.commit_plan import changed_spans
@@ -211,8 +211,8 @@ class MountClient:
     def layout(self, path: str) -> Layout | None:
         """Return the extents of a file, or None if it has an open tail or more extents than fit in one reply."""
         locate = m.Locate(path, takes_inline=True, knows_holes=True, offset=0, count=m.LOCATE_EXTENTS_MAX)
-        asked_ms, reply = SYSTEM_CLOCK.wall_ms(), self.core.ask(locate, m.LocateReply)
-        return None if reply.has_more or reply.tail else layout_of(reply.status, reply.extents, asked_ms)
+        reply = self.core.ask(locate, m.LocateReply)
+        return None if reply.has_more or reply.tail else layout_of(reply.status, reply.extents)
 
     def open_range(self, path: str, wanted: range, *, retain: bool = False) -> DfsFile:
         """Open the current version of a file, and locate the byte range `wanted`.

@@ -6,7 +6,6 @@ import contextlib
 import itertools
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -17,13 +16,14 @@ from dfs.client.parallel import Cancellation
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
-from dfs.feature_level import LEVEL_IF_EXTENTS
+from dfs.feature_level import LEVEL_EDITS
 from dfs.log import get_logger
 from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.commit_plan import (
     CONFLICTS_MAX,
     Rules,
     Write,
+    plan_delayed_truncation,
     plan_safe_writes,
     plan_writes,
     rules_for,
@@ -31,17 +31,15 @@ from dfs.mount.changes.commit_plan import (
 )
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
-from dfs.mount.changes.shared_chunks import Copy, sources_of, store_parts
-from dfs.mount.changes.truncation import Layout, Replace
+from dfs.mount.changes.shared_chunks import store_parts
+from dfs.mount.changes.truncation import Erase, Layout, resolve
 from dfs.mount.handover.calls import CallJournal
+from dfs.mount.legacy.late_truncation import punch_holes, read_parts, traced_layout
 from dfs.mount.legacy.path_adapter import PathAdapter
-from dfs.mount.remote.gaps import fill_gaps
-from dfs.mount.remote.late_truncation import TOO_BUSY, UNTRACEABLE, IfExtents, LateTruncation
 from dfs.mount.remote.lost_versions import is_lost, is_number_lost, lost_error
 from dfs.mount.status import GONE, version_of, with_mtime
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
-from dfs.net.messages.relocations import ZEROS
 from dfs.net.parts import (
     HOLE_NUMBER,
     FileStatus,
@@ -77,7 +75,6 @@ class _Target(NamedTuple):
     mtime_ns: int = 0
     rules: Rules = Rules(0, may_keep=False)
     is_small: bool = False  # the commit replaces the whole content, which may be sent inline
-    if_extents: IfExtents = None  # of the first attempt of a call
     yields: bool = False  # see `Facts.yields`; not set while a replayed conflict could hide a success of this commit
 
     def mtime_after(self, base: FileStatus) -> int:
@@ -124,7 +121,7 @@ class Committer:
             raise errors.Conflict(text) from None
 
     def _apply(self, target: _Target, wanted: Changes) -> Committed:
-        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _), yields = wanted
+        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_version), yields = wanted
         yields &= changes.written > 0
         pending = self._pending()  # if any, the previous daemon has checked
         if not pending and tried_size > changes.min_size:
@@ -136,6 +133,7 @@ class Committer:
         whole = with_mtime(new, mtime_ns) if new.mtime_us is None else new
         is_forced = is_cut and emptied is None and not is_cut_refused
         tries = CONFLICTS_MAX if is_forced else 1
+        emptied_version = emptied.status.version if emptied and not changes.kept else 0 if is_cut else empty_version
         try:
             if not changes.kept:
                 is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and self._adapter.has_inodes
@@ -149,13 +147,12 @@ class Committer:
             if is_forced:
                 raise
             target = target._replace(yields=yields)  # another client wrote first
-            if emptied is None or changes.kept:
-                done = Committed(self._refreshed(target, base), is_alone=False)
-            else:
-                status, is_complete = self._truncate_late(target, base, emptied, changes, new)
-                done = Committed(status, is_alone=False)
-                if is_complete:
-                    return done
+            done = Committed(base if emptied_version else self._refreshed(target, base), is_alone=False)
+        if emptied_version and not committed:
+            status, is_complete = self._truncate_late(target._replace(yields=yields), base, emptied_version, wanted)
+            done = Committed(status, is_alone=False)
+            if is_complete:
+                return done
         done, replayed = self._replay_writes(target, done)
         if yields:
             self._refreshed(target := target._replace(yields=True), done.status)
@@ -206,79 +203,63 @@ class Committer:
 
     def store_in_trash(self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int) -> str:
         """Store uncommitted changes of `base` as a deleted file, whose name extends `path`. Return its path."""
-        parts = (part._replace(is_zero=part.data is None) for part in ranges.parts(0, ranges.size))
+        ranges = ranges.without_base()
         rules = rules_for(ranges, may_keep=self._adapter.has_inodes)
         saved = _Target(paths.saved_path(path, label, base.inode, base.version), chunk_size, rules=rules)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
         with self._unrecorded():
-            self._replace(saved, replace(base, version=0), parts, new, tries=1)
+            done = self._replace(saved, replace(base, version=0), _first_call(ranges, rules), new, tries=1)
+            self._write_ranges(saved, done, ranges, [(0, done.status.size)])
             with contextlib.suppress(errors.DfsError):  # then the file stays visible
                 self._core.change(lambda call: m.Delete(call, saved.path), m.DeleteReply)
         return saved.path
 
     def _truncate_late(
-        self, target: _Target, base: FileStatus, emptied: Layout, changes: DirtyRanges, new: NewAttributes
+        self, target: _Target, base: FileStatus, emptied_version: int, wanted: Changes
     ) -> tuple[FileStatus, bool]:
-        """Remove the bytes of `emptied` from a file that another client has changed since.
+        """Remove the bytes of `emptied_version` from a file that another client has changed since.
 
-        Return the new status, and whether `changes` and `new` were committed in the same step.
+        Return the new status, and whether all of `wanted` was committed in the same step.
         """
-        parts = _first_call(changes, target.rules)
-        is_complete = sum(part.length for part in parts) == changes.size
-        if not is_complete:  # the appended data must move now; the ranges can follow in several calls
-            parts, new = [Part(0, changes.size, is_zero=True)], NewAttributes()
+        (parts, is_complete), emptied = plan_delayed_truncation(wanted.ranges), wanted.history.emptied
+        new = wanted.attributes if is_complete else NewAttributes()
         for sent in self._unreplayed(m.CommitFile):
-            with contextlib.suppress(errors.Conflict, errors.LimitExceeded):
+            with contextlib.suppress(errors.Conflict, errors.LimitExceeded, errors.Unsupported, errors.AccessDenied):
                 return self._resend(replace(sent, attributes=new), target.path), is_complete
-        self._refreshed(target, base)
-        refresh = partial(self._refreshed, target._replace(yields=False), emptied.status)
-        late = LateTruncation(
-            self._core,
-            target.path,
-            emptied,
-            refresh=refresh,
-            store=lambda parts, rules: self._store(target._replace(rules=rules), parts, emptied.status),
-            may_keep=target.rules.may_keep,
-        )
+        now = self._refreshed(target, base)
+        if self._core.has_feature_level(LEVEL_EDITS):
+            sparse = target._replace(rules=target.rules._replace(gap_size_max=0))
+            try:
+                return self._replace(sparse, now, parts, new, CONFLICTS_MAX, emptied_version).status, is_complete
+            except errors.Unsupported:
+                pass  # the other client's change precedes that level
+            except errors.DfsError as error:  # with nothing to remove, plain writes may still succeed
+                if emptied or not (isinstance(error, errors.AccessDenied) or "too_late" in error.details):
+                    raise
+        if emptied is None:
+            return now, False
+        status, has_parts = self._truncate_by_extents(target, base, emptied, parts, new)
+        return status, has_parts and is_complete
+
+    def _truncate_by_extents(
+        self, target: _Target, base: FileStatus, emptied: Layout, parts: list[Part], new: NewAttributes
+    ) -> tuple[FileStatus, bool]:
+        """Do the same before feature level 5. Return the new status, and whether `parts` and `new` were committed."""
+        size = sum(part.length for part in parts)
         for _ in range(CONFLICTS_MAX):
             try:
-                now, plan, if_extents = late.plan()
-                if target.yields:
-                    self._refreshed(target, base)
-                planned = target._replace(if_extents=if_extents)
-                if isinstance(plan, Replace):
-                    return self._replace_keeping(planned, now, parts, new, plan.appended), is_complete
-                with self._unrecorded():
-                    if plan.size < now.size:
-                        self._truncate(planned, now, plan.size, tries=1)
-                    late.erase()
-                return (refresh() if now.size else now), False  # a later version of an empty file is another client's
-            except errors.Conflict as error:
-                if error.template in (UNTRACEABLE, TOO_BUSY):
-                    raise
-                refresh()
-        raise errors.Conflict(TOO_BUSY(path=emptied.status.path))
-
-    def _replace_keeping(
-        self, target: _Target, now: FileStatus, parts: list[Part], new: NewAttributes, appended: Range
-    ) -> FileStatus:
-        """Replace the version of `now` with `parts`, followed by its range `appended`."""
-        start, length = appended
-        if not length and new.mtime_us is None:  # otherwise the time of the write would hide the appends
-            new = with_mtime(new, target.mtime_ns)
-        if length and self._core.has_feature_level(LEVEL_IF_EXTENTS):
-            return self._replace(target, now, parts, new, 1, kept_offset=start).status
-        moved = self._read_parts(target, now, appended, sum(part.length for part in parts))
-        return self._replace(target._replace(if_extents=None), now, itertools.chain(parts, moved), new, 1).status
-
-    def _read_parts(self, target: _Target, status: FileStatus, source: Range, offset: int) -> Iterator[Part]:
-        """Yield a range of the version of `status`, one chunk at a time, as parts that start at `offset`."""
-        file, (start, length) = self._core.download.open(target.path), source
-        if file.version != status.version:
-            raise errors.Conflict(f"{status.path!r} changed while it was being truncated")
-        for done in range(0, length, target.chunk_size):
-            data = file.read_at(start + done, min(target.chunk_size, length - done))
-            yield Part(offset + done, len(data), memoryview(data))
+                now = traced_layout(self._core, target.path, emptied)
+                self._refreshed(target, base)
+                if isinstance(plan := resolve(emptied, now), Erase):
+                    with self._unrecorded():
+                        status = punch_holes(self._core, target.path, now.status, plan)
+                        is_longer = status.size > plan.size
+                        return (self._truncate(target, status, plan.size, tries=1) if is_longer else status), False
+                moved = read_parts(self._core, target.path, now.status, plan.appended, size, target.chunk_size)
+                return self._replace(target, now.status, itertools.chain(parts, moved), new, tries=1).status, True
+            except errors.Conflict:
+                self._refreshed(target, base)
+        raise errors.Conflict(f"{emptied.status.path!r} changes too often to be truncated")
 
     def _replace(
         self,
@@ -287,14 +268,14 @@ class Committer:
         parts: Iterable[Part],
         new: NewAttributes,
         tries: int,
-        kept_offset: int = 0,
+        emptied_version: int = 0,
     ) -> Committed:
-        """Replace the content of a file with contiguous parts, atomically. See `CommitFile.kept_offset`."""
+        """Replace the content of a file with contiguous parts, atomically. See `CommitFile.emptied_version`."""
         chunks, extents = self._store(target, parts, base)
         message = m.CommitFile(NO_CALL, target.path, chunks, extents, base.replication, overwrite=True, attributes=new)
 
-        def commit(base: FileStatus, if_extents: IfExtents) -> FileStatus:
-            sent = replace(message, version=base.version, if_extents=if_extents, kept_offset=kept_offset)
+        def commit(base: FileStatus, accepts_later: bool) -> FileStatus:
+            sent = replace(message, version=base.version, accepts_later=accepts_later, emptied_version=emptied_version)
             return self._core.upload.commit(sent, chunks, m.StatReply).status
 
         return self._commit(target, base, commit, tries)
@@ -337,7 +318,9 @@ class Committer:
                 yield sent
 
     def _resend(self, sent: m.CommitFile | m.WriteRange, path: str) -> FileStatus:
-        return self._core.change(lambda call: replace(sent, call=call, path=path, if_extents=None), m.StatReply).status
+        return self._core.change(
+            lambda call: replace(sent, call=call, path=path, accepts_later=False), m.StatReply
+        ).status
 
     def _write_planned(self, target: _Target, done: Committed, write: Write) -> Committed:
         """Write with one call, unless its filled gaps or its zeros would overwrite the data of another client."""
@@ -346,25 +329,31 @@ class Committer:
             return self._write(target, done, write.parts)
         if (zeros is None or done.status.size <= zeros.offset) and (done.is_alone or not write.filled):
             try:
-                if (filled := self._fill(target.path, done.status, write)) is not None:
-                    parts, copies = filled
-                    if zeros is not None and not target.rules.is_hole(zeros):  # else they would look like an append
-                        copies.append(Copy(zeros.offset, ZEROS, 0, zeros.length))
-                    return self._write(target, done, parts, sorted(copies), tries=1)
+                if (parts := self._fill(target.path, done.status, write)) is not None:
+                    first_zeros = [] if zeros is None else [(zeros.offset, zeros.length)]  # they are not an append
+                    return self._write(target, done, parts, sorted(write.filled + first_zeros), tries=1)
             except errors.Conflict:
                 done = Committed(self._refreshed(target, done.status), is_alone=False)
         for safe in plan_safe_writes(write.parts, target.rules):
             done = self._write(target, done, safe.parts)
         return self._extend(target, done, write.parts[-1].end) if write.parts[-1].is_zero else done
 
-    def _fill(self, path: str, status: FileStatus, write: Write) -> tuple[list[Part], list[Copy]] | None:
-        """Call `fill_gaps` with the version of `status`."""
+    def _fill(self, path: str, status: FileStatus, write: Write) -> list[Part] | None:
+        """Return the parts of a call with gaps filled from the version of `status`, or None if that is unreadable."""
         if not write.filled:
-            return write.parts, []
+            return write.parts
         file = self._core.download.open(path, range(write.filled[0][0], sum(write.filled[-1])), retain=False)
         if file.version != status.version:
             raise errors.Conflict(f"{status.path!r} was changed by another client")
-        return fill_gaps(file, write)
+        try:
+            found = file.read_ranges(write.filled)
+        except errors.DfsError:  # this must not prevent the commit
+            return None
+        gaps = {
+            offset: Part(offset, length, memoryview(data.ljust(length, b"\0")))  # another client may have truncated
+            for (offset, length), data in zip(write.filled, found, strict=True)
+        }
+        return [gaps.get(part.offset, part) for part in write.parts]
 
     def _extend(self, target: _Target, done: Committed, size: int) -> Committed:
         """Extend a file to at least `size` bytes."""
@@ -384,17 +373,16 @@ class Committer:
         target: _Target,
         done: Committed,
         parts: list[Part],
-        copies: Sequence[Copy] = (),
+        filled: Sequence[Range] = (),
         tries: int = CONFLICTS_MAX,
     ) -> Committed:
         """Store contiguous parts and commit them with one call."""
         offset, (chunks, extents) = parts[0].offset, self._store(target, parts, done.status)
         content = target.path, offset, chunks, extents
-        sources = sources_of(offset, extents, len(chunks), copies) if copies else ()
 
-        def commit(base: FileStatus, if_extents: IfExtents) -> FileStatus:
+        def commit(base: FileStatus, accepts_later: bool) -> FileStatus:
             message = m.WriteRange(
-                NO_CALL, *content, base.version, False, target.mtime_after(base), sources, if_extents
+                NO_CALL, *content, base.version, False, target.mtime_after(base), tuple(filled), accepts_later
             )
             return self._core.upload.commit(message, message.chunks, m.StatReply).status
 
@@ -403,10 +391,10 @@ class Committer:
         return Committed(merged, is_alone and done.is_alone and merged is status)
 
     def _truncate(self, target: _Target, base: FileStatus, size: int, tries: int = CONFLICTS_MAX) -> FileStatus:
-        def commit(base: FileStatus, if_extents: IfExtents) -> FileStatus:
+        def commit(base: FileStatus, accepts_later: bool) -> FileStatus:
             message = m.Truncate(NO_CALL, target.path, size, base.version, target.mtime_after(base))
             return self._core.change(
-                lambda call: replace(message, call=call, if_extents=if_extents), m.StatReply
+                lambda call: replace(message, call=call, accepts_later=accepts_later), m.StatReply
             ).status
 
         return self._commit(target, base, commit, tries).status
@@ -418,10 +406,10 @@ class Committer:
     def free_range(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
         """Turn a range of a file into a hole."""
 
-        def commit(now: FileStatus, if_extents: IfExtents) -> FileStatus:
+        def commit(now: FileStatus, accepts_later: bool) -> FileStatus:
             message = m.WriteRange(NO_CALL, path, offset, (), (NewExtent(HOLE_NUMBER, 0, length),), now.version)
             return self._core.change(
-                lambda call: replace(message, call=call, if_extents=if_extents), m.StatReply
+                lambda call: replace(message, call=call, accepts_later=accepts_later), m.StatReply
             ).status
 
         return self._commit(_Target(path), base, commit).status
@@ -430,7 +418,7 @@ class Committer:
         self,
         target: _Target,
         base: FileStatus,
-        commit: Callable[[FileStatus, IfExtents], FileStatus],
+        commit: Callable[[FileStatus, bool], FileStatus],
         tries: int = CONFLICTS_MAX,
     ) -> Committed:
         """Call `commit` with the file's current version, and retry if another client changes the file first.
@@ -438,10 +426,12 @@ class Committer:
         A retry also accepts any later version, so that a faster client cannot make all of them fail.
         """
         for attempt in range(tries):
-            if_extents = () if attempt and self._adapter.has_inodes and not target.yields else target.if_extents
+            accepts_later = attempt > 0 and self._adapter.has_inodes and not target.yields
             try:
-                return Committed(commit(base, if_extents), is_alone=not attempt and if_extents is None)
-            except errors.Conflict:  # possible with the current version too: a replayed call gets its recorded reply
+                return Committed(commit(base, accepts_later), is_alone=not attempt)
+            except errors.Conflict as error:  # also with the current version: a replayed call gets its recorded reply
+                if "too_late" in error.details:
+                    raise
                 base = self._refreshed(target, base)
         raise errors.Conflict(f"{base.path!r} changes too often to be written")
 

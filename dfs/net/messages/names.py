@@ -18,7 +18,6 @@ from dfs.net.messages.base import Message, Mutation, message
 from dfs.net.messages.compaction import CompactionStatus
 from dfs.net.messages.erasure import ErasureStatus
 from dfs.net.messages.members import MemberList
-from dfs.net.messages.relocations import ChunkSpan
 from dfs.net.messages.repair import RollbackStatus
 from dfs.net.messages.write_back import RejectionStatus
 
@@ -380,6 +379,10 @@ class CommitFile(Mutation, frozen=True, array_like=True):
 
     With `version`, the file is updated in place for all its hard links. Without it, or with `root_depth` from feature
     level 4 on, only `path` is replaced.
+
+    With `emptied_version`, only the bytes of that version are removed. Bytes that were written since stay where the
+    extents have no data, and bytes that were appended follow. If the masters cannot tell these apart, the error is
+    `Conflict` with the detail `too_late`, or `Unsupported` if the file was changed before feature level 5.
     """
 
     path: str
@@ -392,8 +395,8 @@ class CommitFile(Mutation, frozen=True, array_like=True):
     attributes: p.NewAttributes | None = None  # a replaced file keeps the attributes that are not given
     version: int = 0  # if not 0, replace the file only if it exists with this version (else `Conflict`)
     root_depth: int | None = None  # confines the request to an object tree (dfs.net.messages.objects)
-    if_extents: tuple[ChunkSpan, ...] | None = None  # as in `WriteRange`, at offset 0
-    kept_offset: int = 0  # if not 0, the file's bytes from here on follow the new ones; requires `version` and level 5
+    accepts_later: bool = False  # as in `WriteRange`
+    emptied_version: int = 0  # requires `version` and feature level 5
 
 
 @message(0x0207)
@@ -656,7 +659,7 @@ class Truncate(Mutation, frozen=True, array_like=True):
     size: int
     version: int = 0  # if not 0, fail with `Conflict` unless the file has this version
     mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
-    if_extents: tuple[ChunkSpan, ...] | None = None  # as in `WriteRange`; unless empty, all extents after `size`
+    accepts_later: bool = False  # as in `WriteRange`
 
 
 @message(0x020F)
@@ -686,10 +689,9 @@ class WriteRange(Mutation, frozen=True, array_like=True):
     version: int = 0
     is_same_content: bool = False
     mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
-    # For `TraceExtents`: where the bytes of each chunk come from. New bytes have an empty handle.
-    copied_from: tuple[tuple[ChunkSpan, ...], ...] = ()  # dropped before feature level 5
-    # Also accept a later version than `version` if it has these extents at `offset`, or any later one if this is empty.
-    if_extents: tuple[ChunkSpan, ...] | None = None  # dropped before feature level 5
+    # These two are dropped before feature level 5.
+    filled: tuple[tuple[int, int], ...] = ()  # the offset and length of each range that is only stored again, in order
+    accepts_later: bool = False  # also accept a later version than `version`, unless a restore has lost that one
 
 
 # --- snapshots

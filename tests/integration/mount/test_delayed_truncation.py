@@ -1,6 +1,7 @@
 """`O_TRUNC` is committed later, but removes exactly the bytes that the file had at the time of the call."""
 
 import os
+import re
 import threading
 from contextlib import contextmanager
 from itertools import count
@@ -10,7 +11,8 @@ import pytest
 
 from dfs import errors
 from dfs.client.rpc.masters import Masters
-from dfs.master.files.recent_relocations import RecentRelocations
+from dfs.feature_level import LEVEL_EDITS
+from dfs.master.state.content.edits import Edits
 from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
@@ -28,13 +30,13 @@ def no_background_commits(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "40"))))
-def test_a_delayed_truncation_leaves_what_an_immediate_one_would(here, there, other, tmp_path, monkeypatch, seed):
+def test_a_delayed_truncation_leaves_what_an_immediate_one_would(here, there, other, tmp_path, seed):
     """A write at the old end of the file is left out: it counts as an append."""
-    if seed % 3 == 0:
-        monkeypatch.setattr("dfs.master.files.recent_relocations.STEPS_MAX", 20)
     rng, path = Random(seed), f"/{next(_names)}"
     size = rng.choice([2, 100, 3000, 200_000])
     other.put(b"o" * size, path)
+    if seed % 3 == 0:  # it ends in a hole
+        other.truncate(path, size := 2 * size)
     handle = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC)
     far = there.open(node := node_on(there, path))
     with (tmp_path / "local").open("wb", buffering=0) as local:
@@ -55,19 +57,93 @@ def test_a_delayed_truncation_leaves_what_an_immediate_one_would(here, there, ot
     assert other.read_file(path)[1] == (tmp_path / "local").read_bytes()
 
 
-@pytest.mark.parametrize("is_full", [False, True])
-def test_a_delayed_truncation_fragments_dense_writes_only_without_space(here, there, other, monkeypatch, is_full):
-    other.put(b"o" * 4000, path := f"/{next(_names)}")
-    handle, far = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), there.open(node_on(there, path))
-    for offset in range(3, 4000, 4):
-        there.write(far, b"x", offset)
-    there.close(far)
-    if is_full:
-        monkeypatch.setattr(type(here.client.core.upload), "store_pack", refuse)
+def stored(client, path):
+    return bytes(client.read_file(path)[1])
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "30"))))
+def test_overlapping_truncations_keep_exactly_the_appends_that_follow_the_last_one(here, there, other, seed):
+    rng, path = Random(seed), f"/{next(_names)}"
+    other.put(rng.choice([b"", b"o", b"o" * 30]), path)
+    handles, appended = {}, b""
+    for step, machine in enumerate(rng.sample([here, there] * 2 + [None] * 5, 9)):
+        if machine is None:
+            appended += (record := b"<%d>" % step)
+            other.append_record(path, record) if rng.random() < 0.3 else other.append(record, path)
+        elif machine in handles:
+            machine.close(handles[machine])
+        else:
+            handles[machine], appended = machine.open(node_on(machine, path), os.O_RDWR | os.O_TRUNC), b""
+            machine.write(handles[machine], b"H" * rng.choice([1, 5, 50]))
+    assert re.fullmatch(b"H+" + appended, stored(other, path))
+
+
+@pytest.mark.parametrize("old", ["missing", "empty", "data", "log", "fragmented"])
+@pytest.mark.parametrize("is_noticed", [False, True])
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_records_follow_the_data_whatever_the_file_held(cluster, other, monkeypatch, old, is_noticed, is_restarted):
+    server, path, flags = begin(cluster), f"/{next(_names)}", os.O_RDWR | os.O_TRUNC
+    if old != "missing":
+        other.put(b"" if old == "empty" else b"older", path)
+    if old == "log":
+        other.append_record(path, b"record 0")
+    if old == "fragmented":
+        monkeypatch.setattr(server.client, "layout", lambda _: None)
+    if old == "missing":
+        reply = server.ask(k.Create(path[1:], flags | os.O_CREAT, 0o100644, 0))[-16:]
+    else:
+        reply = server.ask(k.Open(flags), k.node_of(server.ask(k.Lookup(path[1:]))))
+    server.write(handle := int.from_bytes(reply[:8], "little"), b"header,", 0)
+    other.append_record(path, b"record 1")
+    if is_noticed:
+        server.filesystem._files.by_handle(handle).content.refresh()
+    server = server.successor() if is_restarted else server
+    server.ask(k.Flush(handle))
+    server.end()
+    assert stored(other, path) == b"header,record 1"
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_a_write_replaces_appended_bytes_that_an_empty_file_has_shown_before(here, other, is_own):
+    other.put(b"", path := f"/{next(_names)}")
+    handle = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC)
+    if is_own:
+        here.ask(k.Write(handle, 0, memoryview(b"....body"), 0, os.O_APPEND))
+    else:
+        other.append(b"....body", path)
+        here.filesystem._files.by_handle(handle).content.refresh()
+    here.write(handle, b"head")
     here.close(handle)
-    status, data = other.read_file(path)
-    assert data == b"\0\0\0x" * 1000
-    assert (status.extent_count > 10) == is_full
+    assert stored(other, path) == b"headbody"
+
+
+@pytest.mark.parametrize("data", [b"n", b"longer than before"])
+def test_an_append_follows_both_the_data_and_other_writes(here, other, data):
+    other.put(b"older", path := f"/{next(_names)}")
+    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), data)
+    other.append(b"<1>", path)
+    other.write_at(path, 2, b"x")
+    other.append(b"<2>", path)
+    here.close(handle)
+    assert stored(other, path) == data + b"\0\0x"[len(data) :] + b"<1><2>"
+
+
+def test_a_copy_that_shares_the_old_chunks_is_new_data(here, other):
+    other.put(b"older", path := f"/{next(_names)}")
+    other.copy(path, backup := f"/{next(_names)}")
+    other.write_at(backup, 0, b"O")
+    handle = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC)
+    other.copy(backup, path, overwrite=True)
+    here.close(handle)
+    assert stored(other, path) == b"Older"
+
+
+def test_a_truncation_without_data_needs_no_space(here, there, other, monkeypatch):
+    path, handle, far = emptied_under_dense_writes(here, there, other, 4000, 4000)
+    there.close(far)
+    monkeypatch.setattr(type(here.client.core.upload), "store_pack", refuse)
+    here.close(handle)
+    assert stored(other, path) == b"\0\0\0x" * 1000
 
 
 def emptied_under_dense_writes(here, there, other, size, end):
@@ -125,7 +201,7 @@ def test_a_truncation_finishes_although_another_mount_writes_before_each_request
         here.close(handle)
     there.close(far)
     assert other.read_file(path)[1] == expected
-    assert m.WriteRange in kinds
+    assert m.CommitFile in kinds
 
 
 @pytest.mark.parametrize("data", [b"", b"new", b"longer than before"])
@@ -188,38 +264,46 @@ def test_an_unanswered_write_is_not_resent_over_the_next_lock_holders(cluster, o
     assert other.read_file(f"/{name}")[1] == b"nextx"
 
 
-@pytest.fixture
-def forget(cluster):
-    """Make the masters start from a checkpoint, which lacks the sources of copies."""
-
+def load_checkpoints(cluster):
     async def load():
         for master in cluster.masters:
             master.state.load(list(master.state.dump()))
-            for observer in master.state.on_change.__self__._applied:
-                if isinstance(observer.__self__, RecentRelocations):
-                    observer.__self__.__init__(master.state)
 
-    return lambda: cluster.run(load())
+    cluster.run(load())
 
 
-@pytest.mark.parametrize("cause", ["checkpoint", "RANGES_MAX", "DEPTH_MAX"])
+@pytest.fixture(params=["edits.EDITS_SIZE_MAX", "delayed_truncation.STEPS_MAX"])
+def too_many_edits(monkeypatch, request):
+    monkeypatch.setattr(f"dfs.master.state.content.{request.param}", 0)
+
+
+@pytest.mark.usefixtures("too_many_edits")
+def test_too_many_edits_do_not_matter_if_the_file_was_empty(here, there, other):
+    path, handle, far = emptied_under_dense_writes(here, there, other, 0, 8)
+    there.close(far)
+    here.write(handle, b"new")
+    here.close(handle)
+    assert stored(other, path) == b"newx\0\0\0x"
+
+
+@pytest.mark.usefixtures("too_many_edits")
 @pytest.mark.parametrize("size", [2, 400])
-def test_a_forgotten_copy_fails_the_truncation_and_loses_no_data(here, there, other, monkeypatch, forget, cause, size):
-    if cause != "checkpoint":
-        monkeypatch.setattr(f"dfs.master.files.recent_relocations.{cause}", 0)
+def test_too_many_edits_fail_the_truncation_and_lose_no_data(cluster, here, there, other, monkeypatch, size):
+    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 2)
+    monkeypatch.setattr(m, "COMMIT_CHUNKS_MAX", 100)  # the data does not fit in one call
     path, handle, far = emptied_under_dense_writes(here, there, other, size, 400)
     there.close(far)
     before = other.read_file(path)[1]
-    here.write(handle, b"data")
-    if cause == "checkpoint":
-        forget()
+    for number in range(60):
+        here.write(handle, b"x", number * 70_000)
+    load_checkpoints(cluster)
     with pytest.raises(errors.Conflict):
         here.ask(k.Flush(handle))
     here.ask(k.Release(handle))
     assert other.read_file(path)[1] == before
     (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{path}.lost-"))
     other.undelete(saved)
-    assert other.read_file(saved)[1] == b"data"
+    assert other.read_file(saved)[1] == bytes(69_999).join([b"x"] * 60)
     here.close(here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC))
     assert other.read_file(path)[1] == b""
 
@@ -235,23 +319,23 @@ def test_a_forgotten_copy_fails_the_truncation_and_loses_no_data(here, there, ot
     ],
     ids=["nothing", "append", "write", "replace", "truncate"],
 )
-def test_a_checkpoint_does_not_matter_unless_bytes_of_the_file_were_copied(here, other, forget, change, expected):
+@pytest.mark.parametrize("event", ["checkpoint", "upgrade"])
+def test_a_checkpoint_or_an_upgrade_before_the_commit_does_not_matter(cluster, here, other, change, expected, event):
     other.put(b"older", path := f"/{next(_names)}")
     here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"new")
     change(other, path)
-    forget()
+    if event == "upgrade":
+        for master in cluster.masters:
+            master.state.parts.edits = Edits()
+            master.state.parts.raise_level(LEVEL_EDITS)
+    load_checkpoints(cluster)
     here.close(handle)
     assert other.read_file(path)[1] == expected
 
 
-def test_copies_that_were_forgotten_before_the_truncation_do_not_matter(here, there, other, forget, monkeypatch):
-    """The other mount shares a chunk that has a filled gap."""
+def test_a_copy_by_another_mount_is_not_an_append(here, there, other):
     other.put(b"older", path := f"/{next(_names)}")
-    other.put(b"sha", source := f"/{next(_names)}")
-    there.write(far := there.open(node_on(there, source)), b"ed", 4)
-    there.close(far)
-    forget()
-    monkeypatch.setattr("dfs.master.files.recent_relocations.CLOCK_SKEW_MS", -3_600_000)  # as if an hour had passed
+    other.put(b"sha\0ed", source := f"/{next(_names)}")
     here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"NEW")
     far, reader = there.open(node := node_on(there, path), os.O_RDWR | os.O_TRUNC), there.open(node_on(there, source))
     there.ask(k.CopyRange(reader, 0, node, far, 0, 100, 0))
@@ -264,7 +348,7 @@ def test_copies_that_were_forgotten_before_the_truncation_do_not_matter(here, th
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_a_truncation_whose_reply_is_lost_takes_effect_once(cluster, other, monkeypatch, is_applied, is_restarted):
     def lose(masters, message, *arguments, **options):
-        if getattr(message, "kept_offset", 0) and not lost:
+        if getattr(message, "emptied_version", 0) and not lost:
             lost.append(is_applied and call(masters, message, *arguments, **options))
             raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
         return call(masters, message, *arguments, **options)
@@ -319,7 +403,7 @@ def test_a_retry_yields_to_a_lock_holder_that_writes_during_it(here, other, befo
 def test_a_retry_does_not_yield_to_its_own_first_call(cluster, other, monkeypatch):
     def lose(masters, message, *arguments, **options):
         reply = call(masters, message, *arguments, **options)
-        if getattr(message, "kept_offset", 0) and is_cut_off:
+        if getattr(message, "emptied_version", 0) and is_cut_off:
             raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
         return reply
 
@@ -349,13 +433,13 @@ def test_the_mtime_of_a_truncation_does_not_hide_a_later_append(here, other):
     assert other.stat(path).mtime_ns >= appended.mtime_ns
 
 
-def test_a_retry_yields_to_a_lock_holder_that_empties_the_file_first(here, other, before_requests, monkeypatch):
+def test_a_retry_yields_to_a_lock_holder_that_empties_the_file_first(here, other, before_requests):
     other.put(b"older", path := f"/{next(_names)}")
     here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"old")
     content = here.filesystem._files.by_handle(handle).content
     with before_requests(refuse):
         close_under_lock(here, handle)
     other.truncate(path, 0)
-    monkeypatch.setattr("dfs.mount.remote.committer.LateTruncation.erase", lambda _: other.append(b"next", path))
-    content.commit()
+    with before_requests(lambda message: getattr(message, "emptied_version", 0) and other.append(b"next", path)):
+        content.commit()
     assert other.read_file(path)[1] == b"next"

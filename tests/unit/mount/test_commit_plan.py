@@ -32,15 +32,6 @@ def send(file: bytearray, write: Write, rules: Rules) -> None:
     assert all(0 < chunk.length <= CHUNK_SIZE for chunk in chunks)
     assert sum(chunk.length for chunk in chunks) == sum(extent.length for extent in extents if extent.chunk >= 0)
     offset = parts[0].offset
-    copies = [shared_chunks.Copy(start, b"file", start, length) for start, length in write.filled]
-    copied_size = 0
-    for chunk, sources in zip(chunks, shared_chunks.sources_of(offset, extents, len(chunks), copies), strict=True):
-        rest = chunk.content
-        for handle, start, length in sources:
-            assert not handle or rest[:length] == file[start : start + length]
-            rest, copied_size = rest[length:], copied_size + length * bool(handle)
-        assert not rest
-    assert copied_size == sum(length for _, length in write.filled)
     file += bytes(max(0, parts[-1].end - len(file)))
     for extent in extents:
         if extent.chunk != KEPT_NUMBER:

@@ -24,23 +24,26 @@ from dfs.errors import (
 )
 from dfs.feature_level import (
     LEVEL_ATTRIBUTES,
+    LEVEL_EDITS,
     LEVEL_FIRST,
     LEVEL_HOLES,
     LEVEL_ID_SKIPS,
-    LEVEL_IF_EXTENTS,
     LEVEL_KEPT_RANGES,
+    LEVEL_LATER_VERSIONS,
     LEVEL_OBJECT_LINKS,
     LEVEL_OBJECTS,
-    LEVEL_TRACED_GAPS,
 )
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.master.state import error_texts, file_extents
 from dfs.master.state.content import extent_tree
 from dfs.master.state.content import extents as packing
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
+from dfs.master.state.content.delayed_truncation import data_spans, merged_content, survivors_of
+from dfs.master.state.content.edits import Edit, EditKind
 from dfs.master.state.content.extent_tree import PAGE_MAX, Piece
 from dfs.master.state.content.extents import Packable
 from dfs.master.state.content.inline import MEMORY_MAX
+from dfs.master.state.content.spans import Span, Spans
 from dfs.master.state.handlers.preconditions import require_version
 from dfs.master.state.handlers.tree_commands import (
     check_subtree,
@@ -101,8 +104,8 @@ class Content(NamedTuple):
     m.CommitFile,
     since=Since(
         LEVEL_FIRST,
-        refuses={"version": LEVEL_ATTRIBUTES, "root_depth": LEVEL_OBJECTS, "kept_offset": LEVEL_IF_EXTENTS},
-        drops={"if_extents": LEVEL_IF_EXTENTS},
+        refuses={"version": LEVEL_ATTRIBUTES, "root_depth": LEVEL_OBJECTS, "emptied_version": LEVEL_EDITS},
+        drops={"accepts_later": LEVEL_LATER_VERSIONS},
     ),
     paths={"path": follow(on_deleted=True)},
     rights=Rights(lambda it: [need_to_put(it.path, it.overwrite or it.version > 0, effects.commits_without_loss)]),
@@ -114,7 +117,7 @@ class Content(NamedTuple):
 )
 def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     """Create or replace a file. Replaced content is released immediately; only `Delete` uses the trash."""
-    if command.kept_offset or command.if_extents is not None:
+    if command.emptied_version or command.accepts_later:
         return _commit_in_place(parts, command)
     replication = command.replication or parts.replication
     check_replication(replication)
@@ -137,14 +140,23 @@ def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
 
 
 def _commit_in_place(parts: StateParts, command: m.CommitFile) -> m.StatReply:
-    """Replace the content of an existing file, up to `kept_offset` if that is set. The file keeps its replication."""
-    if command.version <= 0 or command.root_depth is not None or command.mtime_ms:
-        raise InvalidArgument("if_extents and kept_offset require a version, and exclude root_depth and mtime_ms")
+    """Replace the content of an existing file, or that of its `emptied_version`. The file keeps its replication."""
+    if command.version <= 0 or command.emptied_version < 0 or command.root_depth is not None or command.mtime_ms:
+        raise InvalidArgument("accepts_later and emptied_version need a version, and exclude root_depth and mtime_ms")
     resolved, file = _existing_file(parts, command.path)
     require_version(parts, command, file)
-    if not 0 <= command.kept_offset <= file.size:
-        raise InvalidArgument(f"offset {command.kept_offset} is outside the {file.size} bytes of {shown(command.path)}")
-    write_stored(parts, command, check_content(parts, command.chunks, command.extents).extents)
+    content = check_content(parts, command.chunks, command.extents)
+    if not command.emptied_version:
+        _replace_from(parts, command, resolved, 0, content.extents, content.size)
+        return stat_reply(resolved)
+    if lineage.is_lost(parts, command.emptied_version):
+        raise Conflict(error_texts.VERSION_GONE(path=shown(command.path), version=command.emptied_version))
+    kept = survivors_of(parts.edits, command.path, command.emptied_version, file.version, file.size)
+    pieces = merged_content(parts.chunks.pages.root(file.extents, file.size), kept, content.extents)
+    written = tuple(Spans(span for span, _ in data_spans(content.extents)))
+    edit = Edit(EditKind.DELAYED_TRUNCATION, file.version, file.size, written, content.size, kept.appended_size)
+    _replace_from(parts, command, resolved, 0, pieces, max(kept.end, content.size) + kept.appended_size)
+    parts.edits.record(file.version, edit)
     return stat_reply(resolved)
 
 
@@ -196,10 +208,10 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
         try:
             mtime_us = modification_us(parts, packed.mtime_ms, packed.attributes)
             resolved = resolve_file(parts, command, packed.path, packed.version, is_costly=index in costly)
-            goal, mtime_rest_ns = replication, rest_ns(packed.attributes)
+            goal, mtime_rest_ns, repack = replication, rest_ns(packed.attributes), None
             if resolved.node is not None and _is_repack(parts, command, packed):
                 mtime_us, goal = resolved.node.mtime_us, resolved.node.attributes.replication
-                mtime_rest_ns = resolved.node.mtime_rest_ns
+                mtime_rest_ns, repack = resolved.node.mtime_rest_ns, copy(resolved.node)
             require_extents(parts, resolved, len(extents))
             size = sum(length for _, _, length in extents)
             attributes = attributes_at(parts, resolved, goal, packed.attributes)
@@ -217,6 +229,8 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
                 parts.chunks.reference(handle, goal)
         file_extents.page_if_long(parts, file)
         parts.namespace.put(resolved, file, parts.now_us)
+        if isinstance(repack, File) and isinstance(resolved.node, File) and repack.size == size:
+            parts.edits.record(resolved.node.version, Edit(EditKind.WRITE, repack.version, size))
     for chunk in command.chunks:
         parts.chunks.dereference(chunk.handle, replication, parts.clock_ms)
     return m.CommitManyReply(tuple(failures))
@@ -366,6 +380,7 @@ def _write(
     resolved: ResolvedPath,
     span: tuple[int, int],
     pieces: Sequence[Piece],
+    edit: Edit,
     mtime_ns: int = 0,
     *,
     keeps_times: bool = False,
@@ -378,25 +393,41 @@ def _write(
         content.mtime_us, rest = divmod(mtime_ns, 1000) if mtime_ns else (parts.now_us, 0)
         content.mtime_rest_ns, content.ctime_us = NANOSECONDS[rest], parts.now_us
     parts.namespace.set_content(resolved, content)  # `replace_range` has released what it removed
+    parts.edits.record(resolved.node.version, edit)
 
 
 def write_stored(parts: StateParts, command: m.CommitFile | m.AppendExtents, extents: Sequence[Packable]) -> m.Done:
-    """Replace or extend the content of an existing file with validated extents of new or existing chunks."""
+    """Replace or extend the content of an existing file with extents whose chunks are already in the chunk map."""
     resolved, file = _existing_file(parts, command.path)
     if (parts.namespace.reserved_id or parts.namespace.next_id) <= file.version:
         raise InvalidArgument(f"the new version of {shown(command.path)} must be above {file.version}")
-    start, stop = (0, command.kept_offset or file.size) if isinstance(command, m.CommitFile) else (file.size, file.size)
+    append = Edit(EditKind.APPEND, file.version, file.size) if isinstance(command, m.AppendExtents) else None
+    start = file.size if append else 0
+    _replace_from(parts, command, resolved, start, extents, start + sum(length for _, _, length in extents))
+    if append:
+        parts.edits.record(file.version, append)
+    return m.Done()
+
+
+def _replace_from(
+    parts: StateParts,
+    command: m.CommitFile | m.AppendExtents,
+    resolved: ResolvedPath,
+    start: int,
+    pieces: Sequence[Piece],
+    size: int,
+) -> None:
+    """Give a file the attributes of `command`, and `pieces` from `start` up to its new `size`."""
+    file = resolved.node
+    assert isinstance(file, File), "cannot set the content of a directory"
     content = copy(file)
     content.attributes, content.ctime_us = changed(file.attributes, command.attributes), parts.now_us
     content.mtime_us, content.mtime_rest_ns = modification_us(parts, 0, command.attributes), rest_ns(command.attributes)
-    kept_size = file.size - (stop - start)
-    require_extents(parts, resolved, (packing.count(file.extents) if kept_size else 0) + len(extents))
-    _require_room_for(parts, resolved, (kept_size + sum(length for _, _, length in extents)) * file.replication)
+    require_extents(parts, resolved, (packing.count(file.extents) if start else 0) + extent_tree.count_of(pieces))
+    _require_room_for(parts, resolved, size * file.replication)
     add_unreferenced(parts, command.chunks)
-    moved = file_extents.pieces_of(parts.chunks, file, stop) if stop < file.size else ()
-    file_extents.replace_range(parts, content, start, file.size, [*extents, *moved])
+    file_extents.replace_range(parts, content, start, file.size, pieces)
     parts.namespace.set_content(resolved, content)
-    return m.Done()
 
 
 def _check_time(command: m.AppendExtents | m.Truncate | m.WriteRange) -> None:
@@ -451,7 +482,8 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
         parts.namespace.create_file(resolved, file, parts.now_us)
     elif content.extents:
         add_unreferenced(parts, command.chunks)
-        _write(parts, resolved, (file.size, file.size), content.extents, command.mtime_ns)
+        edit = Edit(EditKind.APPEND, file.version, file.size)
+        _write(parts, resolved, (file.size, file.size), content.extents, edit, command.mtime_ns)
     return stat_reply(resolved)
 
 
@@ -640,7 +672,7 @@ def add_unreferenced(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
 
 @mutation(
     m.Truncate,
-    since=Since(LEVEL_FIRST, refuses={"version": LEVEL_ATTRIBUTES}, drops={"if_extents": LEVEL_IF_EXTENTS}),
+    since=Since(LEVEL_FIRST, refuses={"version": LEVEL_ATTRIBUTES}, drops={"accepts_later": LEVEL_LATER_VERSIONS}),
     paths={"path": follow(on_deleted=True)},
     rights=write_or_append(effects.extends),
     seals=True,
@@ -661,7 +693,8 @@ def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
             error_texts.BAD_TRUNCATION(path=shown(command.path), size=file.size, new_size=command.size)
         )
     if command.size < file.size:
-        _write(parts, resolved, (command.size, file.size), (), command.mtime_ns)
+        edit = Edit(EditKind.RESIZE, file.version, file.size)
+        _write(parts, resolved, (command.size, file.size), (), edit, command.mtime_ns)
     return stat_reply(resolved)
 
 
@@ -669,13 +702,14 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
     file_extents.require_room(parts, command.path, file, packing.count(file.extents) + 1)
     gap = command.size - file.size
     parts.require_room(0, gap * file.replication, resolved)
-    _write(parts, resolved, (file.size, file.size), [(packing.HOLE, 0, gap)], command.mtime_ns)
+    edit = Edit(EditKind.RESIZE, file.version, file.size)
+    _write(parts, resolved, (file.size, file.size), [(packing.HOLE, 0, gap)], edit, command.mtime_ns)
     return stat_reply(resolved)
 
 
 @mutation(
     m.WriteRange,
-    since=Since(LEVEL_FIRST, drops={"copied_from": LEVEL_TRACED_GAPS, "if_extents": LEVEL_IF_EXTENTS}),
+    since=Since(LEVEL_FIRST, drops={"filled": LEVEL_EDITS, "accepts_later": LEVEL_LATER_VERSIONS}),
     paths={"path": follow(on_deleted=True)},
     rights=write_or_append(effects.writes_past_end),
     seals=True,
@@ -705,12 +739,28 @@ def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
     count = file_extents.count_after(parts.chunks, file, *span, extent_tree.count_of(new))
     file_extents.require_room(parts, command.path, file, count)
     parts.require_room(0, (size - file.size) * file.replication, resolved)
+    written, end = ((), 0) if command.is_same_content else (_written_spans(command), command.offset + length)
+    edit = Edit(EditKind.WRITE, file.version, file.size, written, end)
     add_unreferenced(parts, command.chunks)
-    _write(parts, resolved, span, new, command.mtime_ns, keeps_times=command.is_same_content)
-    for chunk, sources in zip(command.chunks, command.copied_from, strict=False):
-        if any(handle for handle, _, _ in sources):
-            parts.copied_chunks.record(chunk.handle, parts.clock_ms)
+    _write(parts, resolved, span, new, edit, command.mtime_ns, keeps_times=command.is_same_content)
     return stat_reply(resolved)
+
+
+def _written_spans(command: m.WriteRange) -> tuple[Span, ...]:
+    """Return where a write with valid extents has new data. Validate `filled`."""
+    if len(command.filled) > m.COMMIT_CHUNKS_MAX:
+        raise LimitExceeded(f"request fills {len(command.filled)} ranges, the limit is {m.COMMIT_CHUNKS_MAX}; split it")
+    spans, end = Spans(), command.offset
+    for extent in command.extents:
+        if extent.chunk >= 0:
+            spans.add(end, end + extent.length)
+        end += extent.length
+    previous = command.offset
+    for start, length in command.filled:
+        if not previous <= start < start + length <= end:
+            raise InvalidArgument("the filled ranges of a write must be in order, and within its extents")
+        spans.remove(start, previous := start + length)
+    return tuple(spans)
 
 
 def _written_pieces(parts: StateParts, command: m.WriteRange, file: File) -> tuple[Sequence[Piece], int]:
@@ -778,7 +828,11 @@ def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
     parts.require_total(0, sum(item.stored_size for item in growth))
     if added:
         pieces = [piece for _, source in sources for piece in file_extents.pieces_of(parts.chunks, source)]
-        _write(parts, resolved, (file.size, file.size), pieces)
+        if file.size:
+            edit = Edit(EditKind.APPEND, file.version, file.size)
+        else:  # a mount copies a file this way
+            edit = Edit(EditKind.WRITE, file.version, 0, ((0, added),), added)
+        _write(parts, resolved, (file.size, file.size), pieces, edit)
     if not command.keep_sources:
         for found, _ in sources:
             parts.namespace.discard(found, parts.now_us)

@@ -16,7 +16,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.errors import Conflict, DfsError, InvalidArgument, Overloaded
-from dfs.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_COMPACTION, LEVEL_TRACED_GAPS
+from dfs.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_COMPACTION
 from dfs.ids import ChunkHandle, id_text
 from dfs.master.state import file_extents
 from dfs.master.state.content.extent_tree import Piece
@@ -138,8 +138,6 @@ def relocate_extents(parts: StateParts, command: RelocateExtents) -> RelocatedEx
     changed = tuple([index for index, holder in enumerate(command.holders) if editor.repoint(holder)])
     if changed:
         count_change(parts, is_rewrite=True)
-        if parts.level >= LEVEL_TRACED_GAPS:
-            parts.copied_chunks.record(chunk.handle, parts.clock_ms)
     return RelocatedExtents(changed)
 
 

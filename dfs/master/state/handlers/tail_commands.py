@@ -14,6 +14,7 @@ from dfs.master.state import error_texts, file_extents
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders, ReopenTail
 from dfs.master.state.content import extents
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
+from dfs.master.state.content.edits import Edit, EditKind
 from dfs.master.state.handlers.backup_commands import record_empty_seal
 from dfs.master.state.operations.declarations import Change, leader_command
 from dfs.master.state.parts import StateParts
@@ -126,7 +127,7 @@ def commit_tail(parts: StateParts, command: CommitTail) -> Done:
     parts.tails.close(tail.path)
     parts.tails.remember(file.inode, command.appenders, command.closed, parts.clock_ms)
     if command.length:
-        before = file.version
+        edit = Edit(EditKind.APPEND, file.version, file.size)
         parts.chunks.add(command.handle, command.length, command.crc, command.servers)
         content = copy(file)
         added = [Extent(command.handle, 0, command.length)]
@@ -135,7 +136,8 @@ def commit_tail(parts: StateParts, command: CommitTail) -> Done:
         if parts.level >= LEVEL_INODES:
             content.mtime_us, content.mtime_rest_ns = _time_of_last_record(parts, command, tail, file)
         parts.namespace.set_content(resolved, content)
-        parts.tails.appended(file.inode, before, file.version)
+        parts.edits.record(file.version, edit)
+        parts.tails.appended(file.inode, edit.old_version, file.version)
     else:
         record_empty_seal(parts, command.handle)
     return Done()

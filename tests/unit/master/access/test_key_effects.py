@@ -117,10 +117,10 @@ class Requests:
             "after": lambda: rng.choice(["", "a"]),
             "hidden": lambda: "d",
             "inode": lambda: 0,
-            "if_extents": lambda: rng.choice([None, None, None, ()]),
-            "kept_offset": lambda: rng.choice([0, 0, 0, 1]),
+            "accepts_later": lambda: rng.choice([False, False, False, True]),
+            "emptied_version": lambda: rng.choice([0, 0, 0, 1]),
             "whiteout": lambda: (0, 0),
-            **dict.fromkeys(("target_version", "trash_id", "mtime_ns", "seen", "copied_from"), lambda: ...),
+            **dict.fromkeys(("target_version", "trash_id", "mtime_ns", "seen", "filled"), lambda: ...),
         }
         return makers.get(name, lambda: rng.random() < 0.6)()  # all other fields are flags
 

@@ -1,0 +1,116 @@
+"""The most recent changes of parts of files, from which a delayed truncation learns what it must keep.
+
+Every command that gives a file a new version records an `Edit`, unless it replaces the whole content.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import OrderedDict
+from typing import Final
+
+import msgspec
+
+from dfs.master.state.content.spans import Span
+from dfs.master.state.table import UNCHANGED, Table, hex_field, require
+
+EDITS_SIZE_MAX: Final = 4 * 1024 * 1024  # about 50,000 simple edits, which take 12 MB of memory
+_OVERHEAD: Final = 64  # what an edit counts towards that in addition to its encoded size
+
+
+class EditKind(enum.IntEnum):
+    WRITE = 0
+    APPEND = 1
+    RESIZE = 2
+    DELAYED_TRUNCATION = 3
+
+
+class Edit(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How a version was made from `old_version`."""
+
+    kind: EditKind
+    old_version: int
+    old_size: int
+    written: tuple[Span, ...] = ()  # the new data of a write or a delayed truncation
+    end: int = 0  # the size to which these would have extended an empty file
+    moved_size: int = 0  # appended bytes that a delayed truncation has moved to the new end of the file
+
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(Edit).decode
+
+
+class Edits:
+    def __init__(self) -> None:
+        self.encoded: OrderedDict[int, bytes] = OrderedDict()  # by the version that each has made, oldest first
+        self.first_version = 0  # the next version when the cluster reached `LEVEL_EDITS`; 0 before that level
+        self.forgotten_version = 0  # the highest version whose edit was dropped
+        self._size = 0
+
+    def get(self, version: int) -> Edit | None:
+        return None if (encoded := self.encoded.get(version)) is None else _decode(encoded)
+
+    def record(self, version: int, edit: Edit) -> None:
+        if not self.first_version:
+            return
+        self.encoded[version] = encoded = _encode(edit)
+        self._size += _OVERHEAD + len(encoded)
+        while self._size > EDITS_SIZE_MAX:
+            oldest, encoded = self.encoded.popitem(last=False)
+            self._size -= _OVERHEAD + len(encoded)
+            self.forgotten_version = max(self.forgotten_version, oldest)
+
+    def restore(self, row: EditRow) -> None:
+        require(self.first_version > 0 and row.version not in self.encoded, "an edit is misplaced or repeated")
+        self.record(row.version, _decode(row.edit))
+
+    def restore_bounds(self, row: EditBoundsRow) -> None:
+        self.first_version, self.forgotten_version = row.first_version, row.forgotten_version
+
+    def check_invariants(self) -> None:
+        size = _OVERHEAD * len(self.encoded) + sum(map(len, self.encoded.values()))
+        assert size == self._size, f"the edits take {size} bytes, but {self._size} are counted"
+
+
+class EditBoundsRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    first_version: int
+    forgotten_version: int
+
+
+class EditBoundsRows(msgspec.Struct, frozen=True, array_like=True, tag=213):
+    rows: list[EditBoundsRow]  # one row; absent before LEVEL_EDITS
+
+
+class EditRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    version: int
+    edit: bytes  # an `Edit` in MessagePack
+
+
+class EditRows(msgspec.Struct, frozen=True, array_like=True, tag=214):
+    rows: list[EditRow]
+
+
+EDIT_BOUNDS: Final = Table[Edits, EditBoundsRow](
+    piece=EditBoundsRows,
+    export_name="edit_bounds",
+    export_fields={},
+    rows=lambda it: [(24, EditBoundsRow(it.first_version, it.forgotten_version))] if it.first_version else [],
+    restore=Edits.restore_bounds,
+    check_invariants=Edits.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
+)
+EDITS: Final = Table[Edits, EditRow](
+    piece=EditRows,
+    export_name="edit",
+    export_fields={"edit": hex_field("edit")},
+    rows=lambda it: ((16 + len(edit), EditRow(version, edit)) for version, edit in it.encoded.items()),
+    restore=Edits.restore,
+    check_invariants=Edits.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
+)

@@ -1,0 +1,55 @@
+"""Commits a delayed truncation of a file that another client has changed, before feature level 5."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dfs import errors
+from dfs.client.core import Core
+from dfs.client.write.upload import NO_CALL
+from dfs.feature_level import LEVEL_COMPACTION
+from dfs.mount.changes.dirty_ranges import Part, Range
+from dfs.mount.changes.truncation import Erase, Extent, Layout, layout_of
+from dfs.net import messages as m
+from dfs.net.parts import HOLE_NUMBER, FileStatus, NewExtent
+
+
+def traced_layout(core: Core, path: str, old: Layout) -> Layout:
+    """Return all extents of a file, without an open tail. Those that compaction has copied from the chunks of `old` are
+    reported as ranges of these chunks."""
+    now = layout_of(*core.download.extents(path, with_tail=False))
+    if not core.has_feature_level(LEVEL_COMPACTION):
+        return now
+    origins = tuple({extent.handle for extent in old.extents if extent.handle})
+    return Layout(now.status, tuple(_traced(core, now.extents, origins)))
+
+
+def _traced(core: Core, extents: tuple[Extent, ...], origins: tuple[bytes, ...]) -> Iterator[Extent]:
+    for start in range(0, len(extents), m.TRACED_EXTENTS_MAX):
+        asked = extents[start : start + m.TRACED_EXTENTS_MAX]
+        try:
+            yield from map(Extent._make, core.ask(m.TraceExtents(asked, origins), m.TracedExtents).extents)
+        except errors.LimitExceeded:
+            if len(asked) == 1:
+                yield from asked
+            else:
+                yield from _traced(core, asked[: len(asked) // 2], origins)
+                yield from _traced(core, asked[len(asked) // 2 :], origins)
+
+
+def punch_holes(core: Core, path: str, status: FileStatus, plan: Erase) -> FileStatus:
+    """Punch the holes of `plan` into the version of `status`; raise `Conflict` if the file has another one."""
+    for offset, length in plan.holes:
+        message = m.WriteRange(NO_CALL, path, offset, (), (NewExtent(HOLE_NUMBER, 0, length),), status.version)
+        status = core.upload.commit(message, (), m.StatReply).status
+    return status
+
+
+def read_parts(core: Core, path: str, status: FileStatus, source: Range, offset: int, size_max: int) -> Iterator[Part]:
+    """Yield a range of the version of `status` as parts of up to `size_max` bytes that start at `offset`."""
+    file, (start, length) = core.download.open(path), source
+    if file.version != status.version:
+        raise errors.Conflict(f"{status.path!r} changed while it was being truncated")
+    for done in range(0, length, size_max):
+        data = file.read_at(start + done, min(size_max, length - done))
+        yield Part(offset + done, len(data), memoryview(data))
