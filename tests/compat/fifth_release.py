@@ -294,6 +294,9 @@ def _leave_mount(client: DfsClient, cluster_ini: Path) -> None:
         mount.write(handle, b"n", 0)
         client.write_at(f"/mounted/emptied-{offset}", offset, b"x")
         mount.ask(k.Flush(handle))
+    version = client.put(b"older", "/mounted/shortened").version
+    client.append(b" still", "/mounted/shortened")
+    client._change(lambda call: m.Truncate(call, "/mounted/shortened", 3, version, accepts_later=True), m.StatReply)
     log = int.from_bytes(mount.ask(k.Lookup("log"))[:8], "little")
     appender = int.from_bytes(mount.ask(k.Open(os.O_WRONLY | os.O_APPEND), log)[:8], "little")
     write_with_attributes("unsent")
@@ -334,6 +337,7 @@ def check_journal_has_level5_commands(cluster_ini: Path) -> None:
         m.AcquireDirectory: ("has_working_set",),
         m.WriteBack: ("sessions", "more_extents"),
         m.WriteRange: ("filled",),
+        m.Truncate: ("accepts_later",),
         m.CommitFile: ("emptied_version",),
         m.BeginPull: ("position",),
         m.ApplyPull: ("goes_on", "donors"),

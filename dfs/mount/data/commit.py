@@ -18,7 +18,7 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Executor
+from concurrent.futures import Executor, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -59,6 +59,7 @@ from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes
 
 COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
 BACKOFF_MAX: Final = 12  # times that age, while the cluster refuses the commit
+MERGE_WAIT_S: Final = 1.0  # how long a request waits for the commit that reveals the data of other clients
 TOUCH_INTERVAL_S: Final = 1.0  # between mtime updates of a file that receives records
 
 log = get_logger(__name__)
@@ -204,7 +205,7 @@ class Commit:
 
     def record_base(self) -> None:
         """Let later writes replace the data that a new base shows. The caller holds the layers' lock."""
-        if self.history.empty_version and self._layers.base.size and not self._layers.has_ranges:
+        if self.history.empty_version and self._layers.base.size:
             self.history = self.history._replace(empty_version=0)
 
     @property
@@ -217,6 +218,11 @@ class Commit:
         """Whether a truncation of bytes that are or may be stored is waiting. The caller holds the layers' lock."""
         dirty, history = self._layers.dirty, self.history
         return dirty.kept < self._layers.base.size or dirty.min_size < history.tried_size or history.emptied is not None
+
+    @property
+    def precedes_appends(self) -> bool:
+        """Whether the commit of an empty file will move the appends of others. The caller holds the layers' lock."""
+        return bool(self.history.empty_version) and self._layers.has_ranges
 
     @property
     def yields(self) -> bool:
@@ -337,6 +343,14 @@ class Commit:
         except Exception:  # the executor would swallow it
             log.exception("mount_commit_crashed", path=self._node.shown_path)
         return False
+
+    def merge(self) -> None:
+        """Commit if `precedes_appends` hides a later version. A slow commit continues in the background."""
+        with self._layers.lock:
+            is_due = self.precedes_appends and self.state is State.NORMAL and not self.is_in_flight
+        if is_due:
+            with suppress(RuntimeError):  # the mount is ending, and commits all files itself
+                wait([self._services.background.submit(self.run_quietly)], MERGE_WAIT_S)
 
     def start_chunk(self) -> None:
         """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""

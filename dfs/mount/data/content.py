@@ -5,7 +5,8 @@ It joins the file's layers (dfs.mount.data.layers), its reader and its commits. 
 invariants:
 
 1. The base follows the versions of other clients, also under dirty data, unless a commit is in flight or a truncation
-   is waiting. It is read only while `dfs.mount.cache.freshness` allows that. Writes do not depend on it.
+   is waiting, or the first writes after one. It is read only while `dfs.mount.cache.freshness` allows that. Writes do
+   not depend on it.
 2. Dirty ranges and appended data do not wait at the same time: a write of one kind first commits the other.
 3. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
    removes stored bytes is committed immediately, unless it empties the file and the removed version is known
@@ -205,6 +206,8 @@ class Content:
         is_newer = version_of(status) > version_of(base)
         if is_older or is_distant(base, status) or (is_newer and commit is not None and commit.are_records_lost()):
             self.check_lost()
+        if is_newer and commit is not None:
+            commit.merge()
         return self.take_in(status, asked_s, before, is_own=is_own)
 
     def take_in(
@@ -268,7 +271,8 @@ class Content:
         """Return whether the uncommitted changes mean the same on any base. The caller holds the lock."""
         if (commit := self._commit) is None:
             return True
-        return not (commit.is_cut or commit.is_in_flight or (commit.yields and self._layers.has_writes))
+        is_pinned = commit.is_cut or commit.precedes_appends or commit.is_in_flight
+        return not (is_pinned or (commit.yields and self._layers.has_writes))
 
     def _follow(self, status: FileStatus) -> None:
         """Continue from a version that another client has committed. The caller holds the lock."""

@@ -52,11 +52,12 @@ class _Call:
 class _Operation:
     """A context in which a thread's calls are recorded. `pending`: recorded calls that were not replayed yet."""
 
-    __slots__ = ("_is_resent", "_journal", "_outer", "is_retained", "key", "pending", "sent", "slots")
+    __slots__ = ("_is_resent", "_journal", "_outer", "is_replayed", "is_retained", "key", "pending", "sent", "slots")
 
     def __init__(self, journal: CallJournal, key: int, *, is_resent: bool, is_retained: bool) -> None:
         self._journal, self.key, self._is_resent, self.is_retained = journal, key, is_resent, is_retained
         self._outer: _Operation | None = None
+        self.is_replayed = False  # the last call got its reply in an earlier attempt
         self.pending: list[_Call] = []
         self.sent: list[_Call] = []
         self.slots: list[int] = []
@@ -73,12 +74,13 @@ class _Operation:
         for index, call in enumerate(self.pending):
             if _signature(call.message) == _signature(message):
                 self.sent.append(call)
+                self.is_replayed = call.reply is not None
                 return self.pending.pop(index)
         return None
 
     def add(self, message: m.Message, slot: int) -> _Call:
         """Add a new call whose record is in `slot`."""
-        call = _Call(message, None, [slot])
+        call, self.is_replayed = _Call(message, None, [slot]), False
         self.sent.append(call)
         self.slots.append(slot)
         return call
@@ -208,6 +210,7 @@ class CallJournal(Interceptor):
         if (operation := self._local.operation) is None:
             return False
         is_refused = bool(operation.sent) and isinstance(operation.sent[-1].reply, m.ErrorReply)
+        is_refused &= not operation.is_replayed  # the earlier attempt went on after that error
         return any(call.reply is None for call in operation.sent) or (bool(operation.pending) and not is_refused)
 
     @property

@@ -1,4 +1,7 @@
-"""Commits a delayed truncation of a file that another client has changed, before feature level 5."""
+"""Commits a delayed truncation of a file that another client has changed, before feature level 5.
+
+From that level on, it only serves a file that was appended to, and whose edits the masters have dropped.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from dfs.client.core import Core
 from dfs.client.write.upload import NO_CALL
 from dfs.feature_level import LEVEL_COMPACTION
 from dfs.mount.changes.dirty_ranges import Part, Range
-from dfs.mount.changes.truncation import Erase, Extent, Layout, layout_of
+from dfs.mount.changes.truncation import Erase, Extent, Layout, layout_of, resolve
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewExtent
 
@@ -35,6 +38,14 @@ def _traced(core: Core, extents: tuple[Extent, ...], origins: tuple[bytes, ...])
             else:
                 yield from _traced(core, asked[: len(asked) // 2], origins)
                 yield from _traced(core, asked[len(asked) // 2 :], origins)
+
+
+def has_only_grown(core: Core, path: str, old: Layout) -> bool:
+    """Return whether the extents show nothing but appends to `old`. Zeros could be the gap before a write instead."""
+    if isinstance(plan := resolve(old, traced_layout(core, path, old)), Erase):
+        return False
+    start, length = plan.appended
+    return not length or any(core.download.open(path, range(start, start + 1)).read_at(start, 1))
 
 
 def punch_holes(core: Core, path: str, status: FileStatus, plan: Erase) -> FileStatus:

@@ -34,7 +34,7 @@ from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.changes.shared_chunks import store_parts
 from dfs.mount.changes.truncation import Erase, Layout, resolve
 from dfs.mount.handover.calls import CallJournal
-from dfs.mount.legacy.late_truncation import punch_holes, read_parts, traced_layout
+from dfs.mount.legacy.late_truncation import has_only_grown, punch_holes, read_parts, traced_layout
 from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.lost_versions import is_lost, is_number_lost, lost_error
 from dfs.mount.status import GONE, version_of, with_mtime
@@ -133,7 +133,6 @@ class Committer:
         whole = with_mtime(new, mtime_ns) if new.mtime_us is None else new
         is_forced = is_cut and emptied is None and not is_cut_refused
         tries = CONFLICTS_MAX if is_forced else 1
-        emptied_version = emptied.status.version if emptied and not changes.kept else 0 if is_cut else empty_version
         try:
             if not changes.kept:
                 is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and self._adapter.has_inodes
@@ -147,12 +146,13 @@ class Committer:
             if is_forced:
                 raise
             target = target._replace(yields=yields)  # another client wrote first
-            done = Committed(base if emptied_version else self._refreshed(target, base), is_alone=False)
-        if emptied_version and not committed:
-            status, is_complete = self._truncate_late(target._replace(yields=yields), base, emptied_version, wanted)
-            done = Committed(status, is_alone=False)
-            if is_complete:
-                return done
+            if changes.kept or not (emptied or empty_version):
+                done = Committed(self._refreshed(target, base), is_alone=False)
+            else:
+                status, is_complete = self._truncate_late(target, base, wanted)
+                done = Committed(status, is_alone=False)
+                if is_complete:
+                    return done
         done, replayed = self._replay_writes(target, done)
         if yields:
             self._refreshed(target := target._replace(yields=True), done.status)
@@ -214,10 +214,8 @@ class Committer:
                 self._core.change(lambda call: m.Delete(call, saved.path), m.DeleteReply)
         return saved.path
 
-    def _truncate_late(
-        self, target: _Target, base: FileStatus, emptied_version: int, wanted: Changes
-    ) -> tuple[FileStatus, bool]:
-        """Remove the bytes of `emptied_version` from a file that another client has changed since.
+    def _truncate_late(self, target: _Target, base: FileStatus, wanted: Changes) -> tuple[FileStatus, bool]:
+        """Commit a truncation to size 0 of a file that another client has changed since.
 
         Return the new status, and whether all of `wanted` was committed in the same step.
         """
@@ -228,13 +226,18 @@ class Committer:
                 return self._resend(replace(sent, attributes=new), target.path), is_complete
         now = self._refreshed(target, base)
         if self._core.has_feature_level(LEVEL_EDITS):
+            emptied_version = emptied.status.version if emptied else wanted.history.empty_version
             sparse = target._replace(rules=target.rules._replace(gap_size_max=0))
             try:
                 return self._replace(sparse, now, parts, new, CONFLICTS_MAX, emptied_version).status, is_complete
             except errors.Unsupported:
                 pass  # the other client's change precedes that level
-            except errors.DfsError as error:  # with nothing to remove, plain writes may still succeed
-                if emptied or not (isinstance(error, errors.AccessDenied) or "too_late" in error.details):
+            except errors.AccessDenied:
+                if emptied:  # otherwise an append-only key may still write beyond the end
+                    raise
+            except errors.Conflict as error:
+                is_too_late = "too_late" in error.details
+                if not is_too_late or (emptied and not has_only_grown(self._core, target.path, emptied)):
                     raise
         if emptied is None:
             return now, False
@@ -244,7 +247,7 @@ class Committer:
     def _truncate_by_extents(
         self, target: _Target, base: FileStatus, emptied: Layout, parts: list[Part], new: NewAttributes
     ) -> tuple[FileStatus, bool]:
-        """Do the same before feature level 5. Return the new status, and whether `parts` and `new` were committed."""
+        """Do the same without the masters' edits. Return the status, and whether `parts` and `new` were committed."""
         size = sum(part.length for part in parts)
         for _ in range(CONFLICTS_MAX):
             try:

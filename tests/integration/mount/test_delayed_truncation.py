@@ -17,6 +17,7 @@ from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.net import messages as m
+from dfs.net.parts import NewExtent, PackedFile
 from tests.support.mount.daemon import begin
 from tests.support.mount.machine import node_on, refuse
 from tests.support.mount.requests import setattr_
@@ -27,6 +28,7 @@ _names = (f"file-{number}" for number in count())
 @pytest.fixture(autouse=True)
 def no_background_commits(monkeypatch):
     monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
+    monkeypatch.setattr("dfs.mount.data.commit.MERGE_WAIT_S", 60)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "40"))))
@@ -115,6 +117,45 @@ def test_a_write_replaces_appended_bytes_that_an_empty_file_has_shown_before(her
     here.write(handle, b"head")
     here.close(handle)
     assert stored(other, path) == b"headbody"
+
+
+@pytest.mark.parametrize("offset", [0, 5, 11])
+def test_appended_bytes_do_not_move_once_the_mount_has_shown_them(here, other, offset):
+    other.put(b"", path := f"/{next(_names)}")
+    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"H")
+    other.append(b"0123456789", path)
+    (content := here.filesystem._files.by_handle(handle).content).refresh()
+    content.await_commit()
+    assert (shown := bytes(content.read(0, 99))) == b"H0123456789"
+    here.write(handle, b"x", offset)
+    here.close(handle)
+    assert stored(other, path) == shown[:offset] + b"x" + shown[offset + 1 :]
+
+
+def test_a_copied_range_keeps_its_offset_and_a_hole_extends_nothing(here, there, other):
+    other.put(b"o" * 100, punched := f"/{next(_names)}")
+    here.write(handle := here.open(node_on(here, punched), os.O_RDWR | os.O_TRUNC), b"BBBB")
+    there.ask(k.Allocate(source := there.open(node_on(there, punched)), 10, 20, PUNCH_HOLE | KEEP_SIZE))
+    here.close(handle)
+    assert stored(other, punched) == b"BBBB"
+    other.put(b"", path := f"/{next(_names)}")
+    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"CCCC", 8)
+    there.write(far := there.open(node := node_on(there, path)), b"AAAA")
+    there.ask(k.CopyRange(source, 0, node, far, 4, 4, 0))
+    here.close(handle)
+    assert stored(other, path) == b"AAAABBBBCCCC"
+
+
+def test_a_repack_by_an_old_client_is_not_new_data(here, other):
+    version = other.put(b"older", path := f"/{next(_names)}").version
+    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"new")
+    chunk = here.client.core.upload.store_small_file(memoryview(b"older"), path, 0)
+    file = PackedFile(path, (NewExtent(0, 0, 5),), 0, version)
+    reply = other._change(
+        lambda call: m.CommitMany(call, chunks=(chunk,), files=(file,), replication=0), m.CommitManyReply
+    )
+    here.close(handle)
+    assert (reply.failures, stored(other, path)) == ((), b"new")
 
 
 @pytest.mark.parametrize("data", [b"n", b"longer than before"])
@@ -272,7 +313,7 @@ def load_checkpoints(cluster):
     cluster.run(load())
 
 
-@pytest.fixture(params=["edits.EDITS_SIZE_MAX", "delayed_truncation.STEPS_MAX"])
+@pytest.fixture(params=["edits.EDITS_SIZE_MAX", "delayed_truncation.STEPS_MAX", "delayed_truncation.PIECES_MAX"])
 def too_many_edits(monkeypatch, request):
     monkeypatch.setattr(f"dfs.master.state.content.{request.param}", 0)
 
@@ -284,6 +325,15 @@ def test_too_many_edits_do_not_matter_if_the_file_was_empty(here, there, other):
     here.write(handle, b"new")
     here.close(handle)
     assert stored(other, path) == b"newx\0\0\0x"
+
+
+@pytest.mark.usefixtures("too_many_edits")
+def test_too_many_edits_do_not_matter_if_the_file_was_only_appended_to(here, other):
+    other.put(b"older", path := f"/{next(_names)}")
+    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"new")
+    other.append(b" more", path)
+    here.close(handle)
+    assert stored(other, path) == b"new more"
 
 
 @pytest.mark.usefixtures("too_many_edits")
@@ -346,12 +396,17 @@ def test_a_copy_by_another_mount_is_not_an_append(here, there, other):
 
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_a_truncation_whose_reply_is_lost_takes_effect_once(cluster, other, monkeypatch, is_applied, is_restarted):
+def test_a_truncation_whose_reply_is_lost_takes_effect_once(
+    cluster, other, monkeypatch, before_requests, is_applied, is_restarted
+):
     def lose(masters, message, *arguments, **options):
         if getattr(message, "emptied_version", 0) and not lost:
             lost.append(is_applied and call(masters, message, *arguments, **options))
             raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
         return call(masters, message, *arguments, **options)
+
+    def time_out(_):
+        raise errors.DeadlineExceeded("no reply")
 
     call, lost = Masters.call_reporting_resends, []
     monkeypatch.setattr(Masters, "call_reporting_resends", lose)
@@ -363,6 +418,8 @@ def test_a_truncation_whose_reply_is_lost_takes_effect_once(cluster, other, monk
     server.write(handle, b"new", 0)
     other.append(b" one", path := f"/{name}")
     with pytest.raises(errors.DeadlineExceeded):
+        server.ask(k.Fsync(handle))
+    with before_requests(time_out), pytest.raises(errors.DeadlineExceeded):  # the outage outlasts a retry
         server.ask(k.Fsync(handle))
     other.append(b" two", path)
     if is_applied:

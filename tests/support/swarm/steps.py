@@ -431,6 +431,22 @@ def _enter(actor: Actor, path: str, last: sequences.Change) -> None:
         _require_equal(sequences.stored_tree(client, stored), last.tree)
 
 
+@step(1.5, "appends")
+def append_during_truncation(actor: Actor) -> None:
+    """Another client's append follows the data of a mount's `O_TRUNC`, whatever the file held."""
+    mount = actor.pick([one for one in actor.interfaces if isinstance(one, Mounted) and "write" in one.rights])
+    client, path = actor.admin.client, f"{BURSTS}/emptied-{next(actor.numbers)}"
+    stored, old, header, record = f"{ROOT}/{path}", *(actor.data()[:100] for _ in range(3))
+    with actor.record("truncate under appends", mount, "", path):
+        if actor.rng.random() < 0.7:
+            (mount.point / path).write_bytes(actor.rng.choice((b"", old, old)))
+        with (mount.point / path).open("wb", buffering=0) as file:
+            file.write(header)
+            client.append_record(stored, record) if actor.rng.random() < 0.5 else client.append(record, stored)
+        _require_equal(bytes(client.read_file(stored)[1]), header + record)
+        (mount.point / path).unlink()
+
+
 def _require_equal(found: object, expected: object) -> None:
     if found != expected:
         raise Failure(Error.WRONG, f"expected {expected}, found {found}")

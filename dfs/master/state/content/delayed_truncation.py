@@ -19,6 +19,7 @@ from dfs.master.state.content.spans import Span, Spans
 from dfs.paths import shown
 
 STEPS_MAX: Final = 30_000  # edits and their spans that one truncation may follow
+PIECES_MAX: Final = 12_000  # extents and pages of written bytes that it may keep, which takes about 0.25 s
 
 
 class Survivors:
@@ -116,14 +117,18 @@ def data_spans(extents: Iterable[Packable]) -> Iterator[tuple[Span, Packable]]:
         offset += length
 
 
-def merged_content(root: Page, survivors: Survivors, extents: Sequence[Packable]) -> list[Piece]:
+def merged_content(path: str, root: Page, survivors: Survivors, extents: Sequence[Packable]) -> list[Piece]:
     """Return the `survivors` of the content `root` with new `extents`. Written bytes show through their holes."""
     appended_start, kept = root.size - survivors.appended_size, Spans(survivors.spans)
     end = max(survivors.end, sum(length for _, _, length in extents))
     placed: dict[Span, Sequence[Piece]] = {span: [extent] for span, extent in data_spans(extents)}
     for span in (*placed, (appended_start, root.size)):
         kept.remove(*span)
-    placed |= {span: extent_tree.cut(root, *span) for span in kept}
+    count = 0
+    for span in kept:
+        placed[span] = extent_tree.cut(root, *span)
+        if (count := count + len(placed[span])) > PIECES_MAX:
+            raise _too_late(path)
     placed[end, end + survivors.appended_size] = extent_tree.cut(root, appended_start, root.size)
     pieces: list[Piece] = []
     offset = 0

@@ -152,7 +152,7 @@ def _commit_in_place(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     if lineage.is_lost(parts, command.emptied_version):
         raise Conflict(error_texts.VERSION_GONE(path=shown(command.path), version=command.emptied_version))
     kept = survivors_of(parts.edits, command.path, command.emptied_version, file.version, file.size)
-    pieces = merged_content(parts.chunks.pages.root(file.extents, file.size), kept, content.extents)
+    pieces = merged_content(command.path, parts.chunks.pages.root(file.extents, file.size), kept, content.extents)
     written = tuple(Spans(span for span, _ in data_spans(content.extents)))
     edit = Edit(EditKind.DELAYED_TRUNCATION, file.version, file.size, written, content.size, kept.appended_size)
     _replace_from(parts, command, resolved, 0, pieces, max(kept.end, content.size) + kept.appended_size)
@@ -739,7 +739,8 @@ def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
     count = file_extents.count_after(parts.chunks, file, *span, extent_tree.count_of(new))
     file_extents.require_room(parts, command.path, file, count)
     parts.require_room(0, (size - file.size) * file.replication, resolved)
-    written, end = ((), 0) if command.is_same_content else (_written_spans(command), command.offset + length)
+    written = () if command.is_same_content else _written_spans(command)
+    end = command.offset + length if written or size > file.size else 0  # punching a hole extends no file
     edit = Edit(EditKind.WRITE, file.version, file.size, written, end)
     add_unreferenced(parts, command.chunks)
     _write(parts, resolved, span, new, edit, command.mtime_ns, keeps_times=command.is_same_content)
@@ -828,10 +829,10 @@ def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
     parts.require_total(0, sum(item.stored_size for item in growth))
     if added:
         pieces = [piece for _, source in sources for piece in file_extents.pieces_of(parts.chunks, source)]
-        if file.size:
+        if command.keep_sources:  # as for a mount's `copy_file_range`, whose caller has chosen this offset
+            edit = Edit(EditKind.WRITE, file.version, file.size, ((file.size, file.size + added),), file.size + added)
+        else:
             edit = Edit(EditKind.APPEND, file.version, file.size)
-        else:  # a mount copies a file this way
-            edit = Edit(EditKind.WRITE, file.version, 0, ((0, added),), added)
         _write(parts, resolved, (file.size, file.size), pieces, edit)
     if not command.keep_sources:
         for found, _ in sources:

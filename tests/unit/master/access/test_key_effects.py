@@ -118,7 +118,7 @@ class Requests:
             "hidden": lambda: "d",
             "inode": lambda: 0,
             "accepts_later": lambda: rng.choice([False, False, False, True]),
-            "emptied_version": lambda: rng.choice([0, 0, 0, 1]),
+            "emptied_version": lambda: rng.choice([0, 0, 0, getattr(self._node(), "version", 0)]),
             "whiteout": lambda: (0, 0),
             **dict.fromkeys(("target_version", "trash_id", "mtime_ns", "seen", "filled"), lambda: ...),
         }
