@@ -516,7 +516,7 @@ class Commit:
             if done.is_alone:
                 layers.keep_ctime(done.status)
             layers.frozen, self._member = None, None
-            self.history = NO_HISTORY
+            self.history = NO_HISTORY if done.status.size else History(empty_version=done.status.version)
             self._mark_succeeded()
             has_more = layers.dirty.is_dirty or layers.appended.data  # their commit would overwrite the mtime
             left = NewAttributes(mtime_us=new.mtime_us, mtime_rest_ns=new.mtime_rest_ns) if has_more else NOTHING_NEW

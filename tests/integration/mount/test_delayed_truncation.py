@@ -80,7 +80,7 @@ def test_overlapping_truncations_keep_exactly_the_appends_that_follow_the_last_o
     assert re.fullmatch(b"H+" + appended, stored(other, path))
 
 
-@pytest.mark.parametrize("old", ["missing", "empty", "data", "log", "fragmented"])
+@pytest.mark.parametrize("old", ["missing", "empty", "data", "flushed", "log", "fragmented"])
 @pytest.mark.parametrize("is_noticed", [False, True])
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_records_follow_the_data_whatever_the_file_held(cluster, other, monkeypatch, old, is_noticed, is_restarted):
@@ -95,7 +95,10 @@ def test_records_follow_the_data_whatever_the_file_held(cluster, other, monkeypa
         reply = server.ask(k.Create(path[1:], flags | os.O_CREAT, 0o100644, 0))[-16:]
     else:
         reply = server.ask(k.Open(flags), k.node_of(server.ask(k.Lookup(path[1:]))))
-    server.write(handle := int.from_bytes(reply[:8], "little"), b"header,", 0)
+    handle = int.from_bytes(reply[:8], "little")
+    if old == "flushed":  # as after 5 seconds, or when a child process closes its copy of the descriptor
+        server.ask(k.Fsync(handle))
+    server.write(handle, b"header,", 0)
     other.append_record(path, b"record 1")
     if is_noticed:
         server.filesystem._files.by_handle(handle).content.refresh()

@@ -7,6 +7,7 @@ import pytest
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RevokeDirectories
+from dfs.master.state.content.delayed_truncation import survivors_of
 from dfs.master.state.queries.lineage import is_lost
 from dfs.net import messages as m
 from dfs.net.messages import Action
@@ -46,6 +47,15 @@ def test_a_batch_that_overlaps_an_earlier_one_applies_only_its_new_changes(world
     reply = mount.write_back(*appends, start=0)
     assert (reply.count, reply.must_return, sizes(world)) == (3, False, {"f": 15})
     assert world.state.parts.find("/data/d/f").version == appends[2].number
+
+
+def test_a_delayed_truncation_keeps_only_the_deferred_appends_even_after_an_export(world, mount):
+    mount.write_back(*(mount.change(Action.APPEND, "/data/d/f") for _ in range(2)))
+    twin = MasterState()
+    twin.load(import_pieces(list(export_lines(world.state.dump(), cluster="c", log_index=1))))
+    file = twin.parts.find("/data/d/f")
+    kept = survivors_of(twin.parts.edits, "/data/d/f", world.file.version, file.version, file.size)
+    assert (list(kept.spans), kept.appended_size) == ([(3, 11)], 8)
 
 
 def test_delegations_survive_a_checkpoint_and_an_export(world, mount):
