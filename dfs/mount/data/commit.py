@@ -18,7 +18,7 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Executor, wait
+from concurrent.futures import Executor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -59,7 +59,6 @@ from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes
 
 COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
 BACKOFF_MAX: Final = 12  # times that age, while the cluster refuses the commit
-MERGE_WAIT_S: Final = 1.0  # how long a request waits for the commit that reveals the data of other clients
 TOUCH_INTERVAL_S: Final = 1.0  # between mtime updates of a file that receives records
 
 log = get_logger(__name__)
@@ -201,7 +200,7 @@ class Commit:
         """Record that a program has emptied the file, if the base is empty. The caller holds the layers' lock."""
         if not self._layers.base.size and self._layers.frozen is None:
             self.history = self.history._replace(empty_version=self._layers.base.version)
-            self._journal.refresh_state()
+            self._journal.save_state()
 
     def record_base(self) -> None:
         """Let later writes replace the data that a new base shows. The caller holds the layers' lock."""
@@ -345,12 +344,16 @@ class Commit:
         return False
 
     def merge(self) -> None:
-        """Commit if `precedes_appends` hides a later version. A slow commit continues in the background."""
+        """Commit if `precedes_appends` hides a later version. After a failure the changes are ordinary writes."""
         with self._layers.lock:
-            is_due = self.precedes_appends and self.state is State.NORMAL and not self.is_in_flight
-        if is_due:
-            with suppress(RuntimeError):  # the mount is ending, and commits all files itself
-                wait([self._services.background.submit(self.run_quietly)], MERGE_WAIT_S)
+            if not self.precedes_appends or self.is_in_flight or self.yields:
+                return
+        with self.lock:
+            if not self.run_quietly():
+                with self._layers.lock:
+                    if not self.is_in_flight:
+                        self.history = self.history._replace(empty_version=0)
+                        self._journal.refresh_state()
 
     def start_chunk(self) -> None:
         """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""

@@ -81,7 +81,12 @@ class Content:
         with self._lock:
             if self._commit is None:
                 self._commit = Commit(
-                    self._services, self.node, self._layers, self._reader, scope=self.scope, update=self.update
+                    self._services,
+                    self.node,
+                    self._layers,
+                    self._reader,
+                    scope=self.scope,
+                    update=self._update_in_commit,
                 )
             return self._commit
 
@@ -198,6 +203,17 @@ class Content:
         which happens before feature level 3. `is_own` marks the reply to a change by this mount. Raise `Conflict` if
         the status is of another file.
         """
+        if self._check_status(status, asked_s) and self._commit is not None:
+            self._commit.merge()
+        return self.take_in(status, asked_s, before, is_own=is_own)
+
+    def _update_in_commit(self, status: FileStatus, asked_s: float = NEVER, *, is_own: bool = False) -> None:
+        """Do what `update` does, but start no further commit."""
+        self._check_status(status, asked_s)
+        self.take_in(status, asked_s, is_own=is_own)
+
+    def _check_status(self, status: FileStatus, asked_s: float) -> bool:
+        """Become stale if a status reveals that the base is lost. Return whether it has a later version."""
         if status.inode != self._layers.base.inode:
             raise Conflict(f"{status.path!r} has been replaced by another file")
         self.check_rejected()
@@ -206,9 +222,7 @@ class Content:
         is_newer = version_of(status) > version_of(base)
         if is_older or is_distant(base, status) or (is_newer and commit is not None and commit.are_records_lost()):
             self.check_lost()
-        if is_newer and commit is not None:
-            commit.merge()
-        return self.take_in(status, asked_s, before, is_own=is_own)
+        return is_newer
 
     def take_in(
         self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
@@ -406,6 +420,9 @@ class Content:
         self._check_size(offset + len(data))
         if layers.appended.data:
             self.commit()
+        if commit.history.empty_version and not layers.has_ranges and not self.is_current:
+            with suppress(DfsError):  # appends that precede this write must not move
+                self.revalidate()
         self._make_room()
         with self._lock:
             if commit.state is not State.NORMAL:

@@ -41,11 +41,8 @@ def _traced(core: Core, extents: tuple[Extent, ...], origins: tuple[bytes, ...])
 
 
 def has_only_grown(core: Core, path: str, old: Layout) -> bool:
-    """Return whether the extents show nothing but appends to `old`. Zeros could be the gap before a write instead."""
-    if isinstance(plan := resolve(old, traced_layout(core, path, old)), Erase):
-        return False
-    start, length = plan.appended
-    return not length or any(core.download.open(path, range(start, start + 1)).read_at(start, 1))
+    """Return whether the extents show nothing but appends to `old`."""
+    return not isinstance(resolve(old, traced_layout(core, path, old)), Erase)
 
 
 def punch_holes(core: Core, path: str, status: FileStatus, plan: Erase) -> FileStatus:

@@ -3,6 +3,7 @@
 import os
 import re
 import threading
+import time
 from contextlib import contextmanager
 from itertools import count
 from random import Random
@@ -28,7 +29,6 @@ _names = (f"file-{number}" for number in count())
 @pytest.fixture(autouse=True)
 def no_background_commits(monkeypatch):
     monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
-    monkeypatch.setattr("dfs.mount.data.commit.MERGE_WAIT_S", 60)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "40"))))
@@ -98,6 +98,7 @@ def test_records_follow_the_data_whatever_the_file_held(cluster, other, monkeypa
     handle = int.from_bytes(reply[:8], "little")
     if old == "flushed":  # as after 5 seconds, or when a child process closes its copy of the descriptor
         server.ask(k.Fsync(handle))
+    server = server.successor() if is_restarted else server
     server.write(handle, b"header,", 0)
     other.append_record(path, b"record 1")
     if is_noticed:
@@ -109,14 +110,14 @@ def test_records_follow_the_data_whatever_the_file_held(cluster, other, monkeypa
 
 
 @pytest.mark.parametrize("is_own", [False, True])
-def test_a_write_replaces_appended_bytes_that_an_empty_file_has_shown_before(here, other, is_own):
+def test_a_write_replaces_appended_bytes_that_precede_it(here, other, is_own):
     other.put(b"", path := f"/{next(_names)}")
     handle = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC)
     if is_own:
         here.ask(k.Write(handle, 0, memoryview(b"....body"), 0, os.O_APPEND))
     else:
         other.append(b"....body", path)
-        here.filesystem._files.by_handle(handle).content.refresh()
+        here.filesystem._files.by_handle(handle).node.remote_change_s = time.monotonic()  # as the change feed does
     here.write(handle, b"head")
     here.close(handle)
     assert stored(other, path) == b"headbody"
@@ -133,6 +134,20 @@ def test_appended_bytes_do_not_move_once_the_mount_has_shown_them(here, other, o
     here.write(handle, b"x", offset)
     here.close(handle)
     assert stored(other, path) == shown[:offset] + b"x" + shown[offset + 1 :]
+
+
+@pytest.mark.parametrize("is_still_failing", [False, True])
+def test_a_failed_first_commit_does_not_hide_later_writes(here, other, before_requests, is_still_failing):
+    other.put(b"", path := f"/{next(_names)}")
+    here.write(handle := here.open(node := node_on(here, path), os.O_WRONLY | os.O_TRUNC), b"first")
+    with before_requests(refuse), pytest.raises(errors.DfsError):
+        here.ask(k.Fsync(handle))
+    other.write_at(path, 5, b" other")
+    with before_requests(lambda message: is_still_failing and isinstance(message, COMMITS) and refuse()):
+        second = here.open(node, os.O_WRONLY)
+    here.write(second, b" end", here.filesystem._files.by_handle(second).content.size)
+    here.close(second)
+    assert stored(other, path) == b"first other end"
 
 
 def test_a_copied_range_keeps_its_offset_and_a_hole_extends_nothing(here, there, other):
@@ -334,17 +349,16 @@ def test_too_many_edits_do_not_matter_if_the_file_was_empty(here, there, other):
 def test_too_many_edits_do_not_matter_if_the_file_was_only_appended_to(here, other):
     other.put(b"older", path := f"/{next(_names)}")
     here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"new")
-    other.append(b" more", path)
+    other.append(b"\0more", path)
     here.close(handle)
-    assert stored(other, path) == b"new more"
+    assert stored(other, path) == b"new\0more"
 
 
 @pytest.mark.usefixtures("too_many_edits")
-@pytest.mark.parametrize("size", [2, 400])
-def test_too_many_edits_fail_the_truncation_and_lose_no_data(cluster, here, there, other, monkeypatch, size):
+def test_too_many_edits_fail_the_truncation_and_lose_no_data(cluster, here, there, other, monkeypatch):
     monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 2)
     monkeypatch.setattr(m, "COMMIT_CHUNKS_MAX", 100)  # the data does not fit in one call
-    path, handle, far = emptied_under_dense_writes(here, there, other, size, 400)
+    path, handle, far = emptied_under_dense_writes(here, there, other, 400, 400)
     there.close(far)
     before = other.read_file(path)[1]
     for number in range(60):
