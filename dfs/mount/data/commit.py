@@ -202,10 +202,11 @@ class Commit:
             self.history = self.history._replace(empty_version=self._layers.base.version)
             self._journal.save_state()
 
-    def record_base(self) -> None:
-        """Let later writes replace the data that a new base shows. The caller holds the layers' lock."""
-        if self.history.empty_version and self._layers.base.size:
+    def forget_empty(self) -> None:
+        """Treat the changes as ordinary writes, unless they may be stored. The caller holds the layers' lock."""
+        if self.history.empty_version and self._layers.frozen is None:
             self.history = self.history._replace(empty_version=0)
+            self._journal.refresh_state()
 
     @property
     def is_in_flight(self) -> bool:
@@ -217,11 +218,6 @@ class Commit:
         """Whether a truncation of bytes that are or may be stored is waiting. The caller holds the layers' lock."""
         dirty, history = self._layers.dirty, self.history
         return dirty.kept < self._layers.base.size or dirty.min_size < history.tried_size or history.emptied is not None
-
-    @property
-    def precedes_appends(self) -> bool:
-        """Whether the commit of an empty file will move the appends of others. The caller holds the layers' lock."""
-        return bool(self.history.empty_version) and self._layers.has_ranges
 
     @property
     def yields(self) -> bool:
@@ -342,18 +338,6 @@ class Commit:
         except Exception:  # the executor would swallow it
             log.exception("mount_commit_crashed", path=self._node.shown_path)
         return False
-
-    def merge(self) -> None:
-        """Commit if `precedes_appends` hides a later version. After a failure the changes are ordinary writes."""
-        with self._layers.lock:
-            if not self.precedes_appends or self.is_in_flight or self.yields:
-                return
-        with self.lock:
-            if not self.run_quietly():
-                with self._layers.lock:
-                    if not self.is_in_flight:
-                        self.history = self.history._replace(empty_version=0)
-                        self._journal.refresh_state()
 
     def start_chunk(self) -> None:
         """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""
@@ -549,7 +533,8 @@ class Commit:
         self._node.committed_version = version_of(status)  # before any thread can see the file as clean
         self._reader.file = file
         self._layers.set_base(status)
-        self.record_base()
+        if status.size:
+            self.forget_empty()
 
     def _finish_pack(self, member: Member) -> None:
         """Take the result of an inherited pack. The ranges stay frozen unless it has committed them."""

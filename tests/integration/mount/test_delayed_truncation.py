@@ -110,7 +110,7 @@ def test_records_follow_the_data_whatever_the_file_held(cluster, other, monkeypa
 
 
 @pytest.mark.parametrize("is_own", [False, True])
-def test_a_write_replaces_appended_bytes_that_precede_it(here, other, is_own):
+def test_a_write_replaces_appended_bytes_that_precede_it(here, other, monkeypatch, is_own):
     other.put(b"", path := f"/{next(_names)}")
     handle = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC)
     if is_own:
@@ -118,22 +118,49 @@ def test_a_write_replaces_appended_bytes_that_precede_it(here, other, is_own):
     else:
         other.append(b"....body", path)
         here.filesystem._files.by_handle(handle).node.remote_change_s = time.monotonic()  # as the change feed does
+        monkeypatch.setattr(here.filesystem._files._nodes.freshness, "is_tracked", lambda _: True)
     here.write(handle, b"head")
     here.close(handle)
     assert stored(other, path) == b"headbody"
 
 
-@pytest.mark.parametrize("offset", [0, 5, 11])
-def test_appended_bytes_do_not_move_once_the_mount_has_shown_them(here, other, offset):
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "40"))))
+def test_changes_of_an_empty_file_match_a_local_one_if_the_mount_sees_each_append(here, other, tmp_path, seed):
+    rng = Random(seed)
     other.put(b"", path := f"/{next(_names)}")
-    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"H")
-    other.append(b"0123456789", path)
-    (content := here.filesystem._files.by_handle(handle).content).refresh()
-    content.await_commit()
-    assert (shown := bytes(content.read(0, 99))) == b"H0123456789"
-    here.write(handle, b"x", offset)
+    handle = here.open(node := node_on(here, path), os.O_RDWR | os.O_TRUNC)
+    content, appended_at = here.filesystem._files.by_handle(handle).content, rng.randrange(3)
+    with (local_path := tmp_path / "local").open("wb", buffering=0) as local:
+        for step in range(4):
+            action, offset = rng.choice(["write", "write", "truncate", "allocate", "open"]), rng.randrange(15)
+            if step == appended_at:
+                other.append(b"0123456789", path)
+                os.pwrite(local.fileno(), b"0123456789", local_path.stat().st_size)
+                content.refresh()
+            elif action == "write" or step < appended_at:
+                here.write(handle, b"abc", offset)
+                os.pwrite(local.fileno(), b"abc", offset)
+            elif action == "truncate":
+                here.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=offset), node)
+                local.truncate(offset)
+            elif action == "allocate":
+                here.ask(k.Allocate(handle, offset, 5, 0))
+                os.posix_fallocate(local.fileno(), offset, 5)
+            else:
+                here.close(here.open(node, os.O_RDONLY))
+                assert bytes(content.read(0, 99)) == local_path.read_bytes()
     here.close(handle)
-    assert stored(other, path) == shown[:offset] + b"x" + shown[offset + 1 :]
+    assert stored(other, path) == local_path.read_bytes()
+
+
+def test_an_open_during_a_failure_does_not_cost_an_append(here, other, before_requests):
+    other.put(b"", path := f"/{next(_names)}")
+    here.write(handle := here.open(node := node_on(here, path), os.O_WRONLY | os.O_TRUNC), b"header,")
+    other.append(b"record", path)
+    with before_requests(lambda message: isinstance(message, COMMITS) and refuse()):
+        here.close(here.open(node, os.O_RDONLY))
+    here.close(handle)
+    assert stored(other, path) == b"header,record"
 
 
 @pytest.mark.parametrize("is_still_failing", [False, True])
