@@ -79,11 +79,9 @@ def plan_delayed_truncation(changes: DirtyRanges) -> tuple[list[Part], bool]:
     If they are too many, the call only makes room for them in front of the appends of other clients.
     """
     parts = list(changes.parts(0, changes.size))
-    if parts and parts[-1].is_base:  # another client's data, which the base has followed
-        parts.pop()
-    if sum(part.data is None for part in parts) > HOLES_MAX:
-        return [Part(0, parts[-1].end, is_zero=True)], False
-    return [part._replace(is_zero=part.data is None) for part in parts], True
+    if sum(part.is_zero for part in parts) > HOLES_MAX:
+        return [Part(0, changes.size, is_zero=True)], False
+    return parts, True
 
 
 def changed_spans(changes: DirtyRanges) -> Iterator[range]:

@@ -202,11 +202,10 @@ class Commit:
             self.history = self.history._replace(empty_version=self._layers.base.version)
             self._journal.save_state()
 
-    def forget_empty(self) -> None:
-        """Treat the changes as ordinary writes, unless they may be stored. The caller holds the layers' lock."""
-        if self.history.empty_version and self._layers.frozen is None:
+    def record_base(self) -> None:
+        """Let later writes replace the data that a new base shows. The caller holds the layers' lock."""
+        if self.history.empty_version and self._layers.base.size:
             self.history = self.history._replace(empty_version=0)
-            self._journal.refresh_state()
 
     @property
     def is_in_flight(self) -> bool:
@@ -218,6 +217,11 @@ class Commit:
         """Whether a truncation of bytes that are or may be stored is waiting. The caller holds the layers' lock."""
         dirty, history = self._layers.dirty, self.history
         return dirty.kept < self._layers.base.size or dirty.min_size < history.tried_size or history.emptied is not None
+
+    @property
+    def precedes_appends(self) -> bool:
+        """Whether the commit of an empty file will move the appends of others. The caller holds the layers' lock."""
+        return bool(self.history.empty_version) and self._layers.has_ranges
 
     @property
     def yields(self) -> bool:
@@ -338,6 +342,22 @@ class Commit:
         except Exception:  # the executor would swallow it
             log.exception("mount_commit_crashed", path=self._node.shown_path)
         return False
+
+    def merge(self) -> None:
+        """Commit if `precedes_appends` hides a later version. Bytes must not move once a program has seen them, so
+        after a failure the changes are ordinary writes."""
+        if not self._needs_merge():
+            return
+        with self.lock:
+            if self._needs_merge() and not self.run_quietly():
+                with self._layers.lock:
+                    if not self.is_in_flight:
+                        self.history = self.history._replace(empty_version=0)
+                        self._journal.refresh_state()
+
+    def _needs_merge(self) -> bool:
+        with self._layers.lock:
+            return self.precedes_appends and not self.yields
 
     def start_chunk(self) -> None:
         """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""
@@ -503,7 +523,10 @@ class Commit:
             if done.is_alone:
                 layers.keep_ctime(done.status)
             layers.frozen, self._member = None, None
-            self.history = NO_HISTORY if done.status.size else History(empty_version=done.status.version)
+            self.history = History(
+                is_cut_refused=self.history.is_cut_refused and layers.dirty.kept < frozen.size,  # a later truncation
+                empty_version=0 if done.status.size else done.status.version,
+            )
             self._mark_succeeded()
             has_more = layers.dirty.is_dirty or layers.appended.data  # their commit would overwrite the mtime
             left = NewAttributes(mtime_us=new.mtime_us, mtime_rest_ns=new.mtime_rest_ns) if has_more else NOTHING_NEW
@@ -533,8 +556,7 @@ class Commit:
         self._node.committed_version = version_of(status)  # before any thread can see the file as clean
         self._reader.file = file
         self._layers.set_base(status)
-        if status.size:
-            self.forget_empty()
+        self.record_base()
 
     def _finish_pack(self, member: Member) -> None:
         """Take the result of an inherited pack. The ranges stay frozen unless it has committed them."""

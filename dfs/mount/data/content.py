@@ -5,8 +5,8 @@ It joins the file's layers (dfs.mount.data.layers), its reader and its commits. 
 invariants:
 
 1. The base follows the versions of other clients, also under dirty data, unless a commit is in flight or a truncation
-   is waiting. It is read only while `dfs.mount.cache.freshness` allows that. Writes do not depend on it,
-   except the first ones of an emptied file (`_order_after_appends`).
+   is waiting, or the first writes after one. It is read only while `dfs.mount.cache.freshness` allows that. Writes do
+   not depend on it, except in `_follow_earlier_appends`.
 2. Dirty ranges and appended data do not wait at the same time: a write of one kind first commits the other.
 3. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
    removes stored bytes is committed immediately, unless it empties the file and the removed version is known
@@ -81,7 +81,12 @@ class Content:
         with self._lock:
             if self._commit is None:
                 self._commit = Commit(
-                    self._services, self.node, self._layers, self._reader, scope=self.scope, update=self.update
+                    self._services,
+                    self.node,
+                    self._layers,
+                    self._reader,
+                    scope=self.scope,
+                    update=self._update_in_commit,
                 )
             return self._commit
 
@@ -172,11 +177,6 @@ class Content:
             return self._layers.is_dirty and (self._layers.size > 0 or self._layers.frozen is not None)
 
     @property
-    def may_hide_appends(self) -> bool:
-        """Whether the first writes of an emptied file lie over other clients' data, which their commit may move."""
-        return self._commit is not None and bool(self._commit.history.empty_version and self._layers.base.size)
-
-    @property
     def is_current(self) -> bool:
         """Whether the committed version may be used without asking the masters."""
         return self._nodes.freshness.is_content_current(self._asked_s, self.node)
@@ -203,6 +203,17 @@ class Content:
         which happens before feature level 3. `is_own` marks the reply to a change by this mount. Raise `Conflict` if
         the status is of another file.
         """
+        if self._check_status(status, asked_s) and self._commit is not None:
+            self._commit.merge()
+        return self.take_in(status, asked_s, before, is_own=is_own)
+
+    def _update_in_commit(self, status: FileStatus, asked_s: float = NEVER, *, is_own: bool = False) -> None:
+        """Do what `update` does, but start no further commit."""
+        self._check_status(status, asked_s)
+        self.take_in(status, asked_s, is_own=is_own)
+
+    def _check_status(self, status: FileStatus, asked_s: float) -> bool:
+        """Become stale if a status reveals that the base is lost. Return whether it has a later version."""
         if status.inode != self._layers.base.inode:
             raise Conflict(f"{status.path!r} has been replaced by another file")
         self.check_rejected()
@@ -211,7 +222,7 @@ class Content:
         is_newer = version_of(status) > version_of(base)
         if is_older or is_distant(base, status) or (is_newer and commit is not None and commit.are_records_lost()):
             self.check_lost()
-        return self.take_in(status, asked_s, before, is_own=is_own)
+        return is_newer
 
     def take_in(
         self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
@@ -274,15 +285,16 @@ class Content:
         """Return whether the uncommitted changes mean the same on any base. The caller holds the lock."""
         if (commit := self._commit) is None:
             return True
-        return not (commit.is_cut or commit.is_in_flight or (commit.yields and self._layers.has_writes))
+        is_pinned = commit.is_cut or commit.precedes_appends or commit.is_in_flight
+        return not (is_pinned or (commit.yields and self._layers.has_writes))
 
     def _follow(self, status: FileStatus) -> None:
         """Continue from a version that another client has committed. The caller holds the lock."""
         if self._layers.is_dirty:
             self.node.kernel_version = NO_VERSION  # the kernel has the size of the old base with the changes
         self._layers.set_base(status)
-        if self._commit is not None and status.size and not self._layers.has_ranges:
-            self._commit.forget_empty()
+        if self._commit is not None:
+            self._commit.record_base()
         self._reader.file = None
         self._refresh_record()
 
@@ -291,8 +303,6 @@ class Content:
 
         The part that a failed commit has stored needs none: a program must be able to truncate what exceeds its quota.
         """
-        if self._commit is not None and self.may_hide_appends:
-            self._order_after_appends(self._commit)
         is_behind = version_of(status) > version_of(self._layers.base)
         if is_behind and self._commit is not None and status.size > self._commit.history.tried_size:
             self.commit()
@@ -410,8 +420,8 @@ class Content:
         self._check_size(offset + len(data))
         if layers.appended.data:
             self.commit()
-        if commit.history.empty_version:
-            self._order_after_appends(commit)
+        if commit.history.empty_version and not layers.has_ranges:
+            self._follow_earlier_appends()
         self._make_room()
         with self._lock:
             if commit.state is not State.NORMAL:
@@ -426,13 +436,9 @@ class Content:
         elif is_full:
             commit.start_chunk()
 
-    def _order_after_appends(self, commit: Commit) -> None:
-        """Make a change of an emptied file follow the appends that have reached this mount, as on a local disk."""
-        if self._layers.has_ranges:
-            if self.may_hide_appends and not commit.run_quietly():
-                with self._lock:
-                    commit.forget_empty()  # this change relies on the offsets that the file shows now
-        elif not self.is_current and self._nodes.freshness.is_tracked(time.monotonic()):  # not during an outage
+    def _follow_earlier_appends(self) -> None:
+        """Take in the appends that precede the first write of an emptied file, which its commit must not move."""
+        if not self.is_current and self._nodes.freshness.is_tracked(time.monotonic()):  # not during an outage
             with suppress(DfsError):
                 self.revalidate()
 

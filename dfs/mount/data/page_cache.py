@@ -43,8 +43,7 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
     node, asked_s = content.node, time.monotonic()
     try:
         version = content.revalidate()
-        if may_commit and (version == NO_VERSION or content.may_hide_appends):
-            version = NO_VERSION
+        if version == NO_VERSION and may_commit:
             content.commit()
     except GONE:  # what is cached is all that is left, unless a restore has lost it
         content.check_lost()

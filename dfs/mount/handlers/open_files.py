@@ -435,9 +435,6 @@ class OpenFiles:
                     self._stop_caching(node)
                     status = content.refresh() if content.commit_quietly() else status
                 version = content.update(status, asked_s)
-                if content.may_hide_appends and not content.has_failed and content.commit_quietly():
-                    self._stop_caching(node)
-                    version = content.update(status := content.refresh())
                 if not content.is_stale:
                     return content, status, version
             except BaseException as error:

@@ -133,7 +133,6 @@ class Committer:
         whole = with_mtime(new, mtime_ns) if new.mtime_us is None else new
         is_forced = is_cut and emptied is None and not is_cut_refused
         tries = CONFLICTS_MAX if is_forced else 1
-        is_merged = not changes.kept if emptied else bool(empty_version) and not is_cut
         try:
             if not changes.kept:
                 is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and self._adapter.has_inodes
@@ -147,12 +146,13 @@ class Committer:
             if is_forced:
                 raise
             target = target._replace(yields=yields)  # another client wrote first
-            done = Committed(base if is_merged else self._refreshed(target, base), is_alone=False)
-        if is_merged and not committed:  # after a conflict, or because the base has followed another client
-            status, is_complete = self._truncate_late(target._replace(yields=yields), base, wanted)
-            done = Committed(status, is_alone=False)
-            if is_complete:
-                return done
+            if changes.kept or not (emptied or empty_version):
+                done = Committed(self._refreshed(target, base), is_alone=False)
+            else:
+                status, is_complete = self._truncate_late(target, base, wanted)
+                done = Committed(status, is_alone=False)
+                if is_complete:
+                    return done
         done, replayed = self._replay_writes(target, done)
         if yields:
             self._refreshed(target := target._replace(yields=True), done.status)

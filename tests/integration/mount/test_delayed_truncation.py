@@ -20,7 +20,7 @@ from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent, PackedFile
 from tests.support.mount.daemon import begin
-from tests.support.mount.machine import node_on, refuse
+from tests.support.mount.machine import Machine, node_on, refuse
 from tests.support.mount.requests import setattr_
 
 _names = (f"file-{number}" for number in count())
@@ -137,7 +137,8 @@ def test_changes_of_an_empty_file_match_a_local_one_if_the_mount_sees_each_appen
                 other.append(b"0123456789", path)
                 os.pwrite(local.fileno(), b"0123456789", local_path.stat().st_size)
                 content.refresh()
-            elif action == "write" or step < appended_at:
+                assert content.size == local_path.stat().st_size
+            elif action == "write":
                 here.write(handle, b"abc", offset)
                 os.pwrite(local.fileno(), b"abc", offset)
             elif action == "truncate":
@@ -153,14 +154,39 @@ def test_changes_of_an_empty_file_match_a_local_one_if_the_mount_sees_each_appen
     assert stored(other, path) == local_path.read_bytes()
 
 
-def test_an_open_during_a_failure_does_not_cost_an_append(here, other, before_requests):
+def lose_commits(message):
+    if isinstance(message, COMMITS):
+        raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+
+
+def test_an_unanswered_first_commit_does_not_hide_later_writes(here, other, before_requests):
     other.put(b"", path := f"/{next(_names)}")
-    here.write(handle := here.open(node := node_on(here, path), os.O_WRONLY | os.O_TRUNC), b"header,")
-    other.append(b"record", path)
-    with before_requests(lambda message: isinstance(message, COMMITS) and refuse()):
-        here.close(here.open(node, os.O_RDONLY))
-    here.close(handle)
-    assert stored(other, path) == b"header,record"
+    here.write(handle := here.open(node := node_on(here, path), os.O_WRONLY | os.O_TRUNC), b"first")
+    with before_requests(lose_commits), pytest.raises(errors.DeadlineExceeded):
+        here.ask(k.Fsync(handle))
+    other.write_at(path, 5, b" other")
+    assert here.filesystem._files.by_handle(here.open(node, os.O_WRONLY)).content.size == 11
+
+
+def test_a_truncation_that_failed_behind_an_unanswered_commit_keeps_later_appends(cluster, other, monkeypatch):
+    def lose(masters, message, *arguments, **options):
+        reply = call(masters, message, *arguments, **options)
+        return (is_cut_off and lose_commits(message)) or reply
+
+    other.put(b"older", path := f"/{next(_names)}")
+    call, is_cut_off = Masters.call_reporting_resends, True
+    monkeypatch.setattr(Masters, "call_reporting_resends", lose)
+    machine = Machine(cluster)
+    machine.write(handle := machine.open(node_on(machine, path)), b"newer")
+    content = machine.filesystem._files.by_handle(handle).content
+    for change in content.commit, lambda: content.truncate(2):
+        with pytest.raises(errors.DeadlineExceeded):
+            change()
+    is_cut_off = False
+    other.append(b" later", path)
+    machine.close(handle)
+    machine.end()
+    assert stored(other, path) == b"newer later"
 
 
 @pytest.mark.parametrize("is_still_failing", [False, True])
