@@ -359,6 +359,18 @@ class Commit:
         with self._layers.lock:
             return self.precedes_appends and not self.yields
 
+    @contextmanager
+    def settled(self) -> Iterator[None]:
+        """Finish the commit of the frozen ranges, and start no other in the block. Raise if its outcome is unknown."""
+        with self.lock:
+            try:
+                if self._layers.frozen is not None:
+                    self._commit_frozen()
+            except DfsError:
+                if self._layers.frozen is not None:
+                    raise
+            yield
+
     def start_chunk(self) -> None:
         """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""
         with self.lock:
@@ -523,10 +535,7 @@ class Commit:
             if done.is_alone:
                 layers.keep_ctime(done.status)
             layers.frozen, self._member = None, None
-            self.history = History(
-                is_cut_refused=self.history.is_cut_refused and layers.dirty.kept < frozen.size,  # a later truncation
-                empty_version=0 if done.status.size else done.status.version,
-            )
+            self.history = NO_HISTORY if done.status.size else History(empty_version=done.status.version)
             self._mark_succeeded()
             has_more = layers.dirty.is_dirty or layers.appended.data  # their commit would overwrite the mtime
             left = NewAttributes(mtime_us=new.mtime_us, mtime_rest_ns=new.mtime_rest_ns) if has_more else NOTHING_NEW

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from msgspec import structs
 
@@ -468,7 +468,8 @@ class Content:
             self.commit()
         if layout is not None and is_distant(layers.base, layout.status):
             self.check_lost()
-        with self._lock:
+        # Behind an unanswered commit, a truncation would fail, and later remove what other clients have added since.
+        with commit.settled() if size < layers.dirty.kept else nullcontext(), self._lock:
             self.require_usable()
             is_delayed = not size and layout is not None and self._start_from(layout, commit)
             first = layers.frozen or layers.dirty

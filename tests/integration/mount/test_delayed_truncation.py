@@ -118,7 +118,7 @@ def test_a_write_replaces_appended_bytes_that_precede_it(here, other, monkeypatc
     else:
         other.append(b"....body", path)
         here.filesystem._files.by_handle(handle).node.remote_change_s = time.monotonic()  # as the change feed does
-        monkeypatch.setattr(here.filesystem._files._nodes.freshness, "is_tracked", lambda _: True)
+        monkeypatch.setattr(here.filesystem._files._nodes.freshness, "is_tracked", lambda *_: True)
     here.write(handle, b"head")
     here.close(handle)
     assert stored(other, path) == b"headbody"
@@ -166,27 +166,38 @@ def test_an_unanswered_first_commit_does_not_hide_later_writes(here, other, befo
         here.ask(k.Fsync(handle))
     other.write_at(path, 5, b" other")
     assert here.filesystem._files.by_handle(here.open(node, os.O_WRONLY)).content.size == 11
+    assert stored(other, path) == b"first other"
 
 
-def test_a_truncation_that_failed_behind_an_unanswered_commit_keeps_later_appends(cluster, other, monkeypatch):
+@pytest.mark.parametrize("size", [0, 2])
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_a_truncation_behind_an_unanswered_commit_fails_without_effect(
+    cluster, other, monkeypatch, size, is_applied, is_retried
+):
     def lose(masters, message, *arguments, **options):
-        reply = call(masters, message, *arguments, **options)
-        return (is_cut_off and lose_commits(message)) or reply
+        if is_cut_off and isinstance(message, COMMITS):
+            if is_applied:
+                call(masters, message, *arguments, **options)
+            lose_commits(message)
+        return call(masters, message, *arguments, **options)
 
     other.put(b"older", path := f"/{next(_names)}")
     call, is_cut_off = Masters.call_reporting_resends, True
     monkeypatch.setattr(Masters, "call_reporting_resends", lose)
     machine = Machine(cluster)
-    machine.write(handle := machine.open(node_on(machine, path)), b"newer")
-    content = machine.filesystem._files.by_handle(handle).content
-    for change in content.commit, lambda: content.truncate(2):
+    machine.write(handle := machine.open(node := node_on(machine, path)), b"newer")
+    truncation = setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=size)
+    for request in k.Fsync(handle), truncation:
         with pytest.raises(errors.DeadlineExceeded):
-            change()
+            machine.ask(request, node)
     is_cut_off = False
+    if is_retried:
+        machine.ask(truncation, node)
     other.append(b" later", path)
     machine.close(handle)
     machine.end()
-    assert stored(other, path) == b"newer later"
+    assert stored(other, path) == b"newer"[: size if is_retried else None] + b" later"
 
 
 @pytest.mark.parametrize("is_still_failing", [False, True])
