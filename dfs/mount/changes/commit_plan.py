@@ -76,11 +76,12 @@ def plan_safe_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
 def plan_delayed_truncation(changes: DirtyRanges) -> tuple[list[Part], bool]:
     """Return the parts of the call that merges an emptied file, and whether they are all of its `changes`.
 
-    If they are too many, the call only makes room for them in front of the appends of other clients.
+    If they are too many, the call has only the last data, which makes room in front of the appends of other clients.
     """
     parts = list(changes.parts(0, changes.size))
     if sum(part.is_zero for part in parts) > HOLES_MAX:
-        return [Part(0, changes.size, is_zero=True)], False
+        last = parts[-2:] if parts[-1].is_zero else parts[-1:]
+        return [Part(0, last[0].offset, is_zero=True), *last], False
     return parts, True
 
 

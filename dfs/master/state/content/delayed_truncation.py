@@ -71,6 +71,13 @@ class Survivors:
             self.end, self.appended_size = 0, self.size - first
         self._old_size = 0
 
+    def admit(self, written: Sequence[Span], size: int) -> None:
+        """Prepare for a new content of `size` bytes. Its final hole alone moves no appends: their client may have
+        truncated the file first, which leaves no edit if the size was the same."""
+        start = self.size - self.appended_size
+        if self.end == start < size and all(stop <= start for _, stop in written):
+            self.end, self.appended_size = self.size, 0
+
 
 def survivors_of(edits: Edits, path: str, emptied_version: int, version: int, size: int) -> Survivors:
     """Return what was stored between `emptied_version` and `version`, which has `size` bytes."""
@@ -102,7 +109,7 @@ def survivors_of(edits: Edits, path: str, emptied_version: int, version: int, si
 def _too_late(path: str) -> Conflict:
     return Conflict(
         f"{shown(path)} cannot be truncated, because there have been too many writes since to tell which of its bytes "
-        "are another client's; open the file again",
+        "are another client's",
         too_late="yes",
     )
 
