@@ -103,8 +103,8 @@ def mount_command(
     raise click.exceptions.Exit(status)
 
 
-def _warn(text: str) -> None:
-    exit_codes.report("mount", f"warning: {output.escape_controls(text)}")
+def _warn(text: str, name: str = "mount") -> None:
+    exit_codes.report(name, f"warning: {output.escape_controls(text)}")
 
 
 def _report_mounted(mount_point: Path) -> None:
@@ -153,7 +153,7 @@ def umount_command(_cli: Cli, mount_point: Path, lazy: bool) -> None:
 
     resolved = mounted_at(mount_point.absolute())
     os.chdir("/")  # this process must not keep the mount busy
-    unmount(resolved, is_lazy=lazy)
+    unmount(resolved, is_lazy=lazy, warn=partial(_warn, name="umount"))
 
 
 def mount_helper() -> NoReturn:

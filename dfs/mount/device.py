@@ -16,7 +16,7 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -35,6 +35,7 @@ LINKS_MAX: Final = 40  # the kernel's limit for following symbolic links
 RESTART: Final = "user.dfs.restart"  # reading this xattr restarts the daemon; the value is the new version and PID
 STORED: Final = "system.dfs.stored"  # reading this one commits all dirty data; system.* needs no permission
 UNSTORED: Final = "system.dfs.unstored"  # the paths of some files whose commits fail, as text
+ABANDONED: Final = "system.dfs.abandoned"  # the same for closed files whose changes were not applied
 ROOT: Final = Path("/")
 MS_RDONLY: Final = 1  # flags of mount(2) and umount2(2)
 MS_NOSUID: Final = 2
@@ -247,13 +248,21 @@ def _mount_by_helper(mount_point: Path, source: str, words: list[str]) -> int:
     return descriptors[0]
 
 
-def unmount(mount_point: Path, *, is_lazy: bool = False, wait_s: float = UNMOUNT_WAIT_S) -> None:
+def unmount(
+    mount_point: Path,
+    *,
+    is_lazy: bool = False,
+    wait_s: float = UNMOUNT_WAIT_S,
+    warn: Callable[[str], None] | None = None,
+) -> None:
     """Commit all dirty data and unmount. Fail if the mount stays busy for `wait_s`. With `is_lazy`, only `detach`."""
     _require_mount(mount_point)
     if is_lazy:
         detach(mount_point)
         return
     _wait_until_stored(mount_point)
+    if warn and (abandoned := _ask(mount_point, ABANDONED)):
+        warn(f"some failed writes were not applied, such as to {abandoned}. Check the log of the mount and the trash")
     deadline_s = time.monotonic() + wait_s
     while True:
         number = _unmount(mount_point)
@@ -291,11 +300,15 @@ def _wait_until_stored(mount_point: Path) -> None:
             raise LocalFileError(f"{str(mount_point)!r} is still mounted: {_failure_text(mount_point, error)}")
 
 
-def _failure_text(mount_point: Path, error: OSError) -> str:
+def _ask(mount_point: Path, name: str) -> str | None:
     try:
-        unstored = os.getxattr(mount_point, UNSTORED).decode(errors="replace")
-    except OSError:  # a daemon of an earlier release
-        unstored = None
+        return os.getxattr(mount_point, name).decode(errors="replace")
+    except OSError:  # see `_CANNOT_ASK`
+        return None
+
+
+def _failure_text(mount_point: Path, error: OSError) -> str:
+    unstored = _ask(mount_point, UNSTORED)
     if unstored == "" and error.errno == errno.EIO:
         return "some of its changes were rejected. Check the log of the mount and the trash, then try again"
     return (

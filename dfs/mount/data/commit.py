@@ -43,6 +43,7 @@ from dfs.mount.changes.changes import NO_HISTORY, Changes, History
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.changes.truncation import Layout
+from dfs.mount.data.abandoned import AbandonedFiles
 from dfs.mount.data.appenders import Appenders, LogFile
 from dfs.mount.data.layers import NOTHING_NEW, Layers, merged
 from dfs.mount.data.memory import Memory
@@ -82,6 +83,7 @@ class Services:
     handover: HandoverState
     memory: Memory
     appenders: Appenders
+    abandoned: AbandonedFiles
     background: Executor
     chunk_size: int
     on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
@@ -254,6 +256,10 @@ class Commit:
             self.history = self.history._replace(is_guarded=False)
             self._enter(State.NORMAL)
 
+    def record_abandoned(self) -> None:
+        """Record that the changes of a closed file will not be applied. Call this before their records are dropped."""
+        self._services.abandoned.add(self._node.inode, self._node.shown_path)
+
     def discard(self) -> None:
         """Drop all uncommitted changes, with their records and calls. The caller holds the layers' lock."""
         self._calls.forget([self._journal.commit_key])
@@ -277,9 +283,7 @@ class Commit:
             try:
                 return self._run(access)
             except DfsError as error:
-                if "too_late" in error.details:
-                    self._set_aside(AccessDenied, NotFound)
-                elif isinstance(error, GONE) or self.is_rejected:
+                if isinstance(error, GONE) or self.is_rejected:
                     with suppress(DfsError):  # the next attempt checks again
                         self.check_lost()
                     self.require_usable()
@@ -443,6 +447,8 @@ class Commit:
             except BaseException:  # keep the changes; the next use of the file finds the loss again
                 self._enter(before)
                 raise
+            if before is State.LATE:
+                self.record_abandoned()
             with layers.lock:
                 self.discard()
                 self._reader.file = None
@@ -507,6 +513,8 @@ class Commit:
                 else:
                     self._thaw(frozen)
             raise
+        if done.is_superseded:
+            self.record_abandoned()
         self._end(frozen, done, queued, asked_s, is_replay=is_replay)
         if access is not None:
             self._node.acls = dict(done.status.xattrs)

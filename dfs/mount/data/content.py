@@ -22,6 +22,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
+from typing import Final
 
 from msgspec import structs
 
@@ -45,6 +46,8 @@ from dfs.mount.remote.lost_versions import is_distant
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
 from dfs.net.attributes import CAPABILITY, SET_IDS
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
+
+FIRST_WRITE_WAIT_S: Final = 1.0  # for the current version of an emptied file
 
 log = get_logger(__name__)
 
@@ -439,8 +442,9 @@ class Content:
     def _follow_earlier_appends(self) -> None:
         """Take in the appends that precede the first write of an emptied file, which its commit must not move."""
         if not self.is_current and self._nodes.freshness.is_tracked(time.monotonic()):  # not during an outage
-            with suppress(DfsError):
-                self.revalidate()
+            with suppress(DfsError, TimeoutError):
+                asked_s, reply = time.monotonic(), self._services.background.submit(self._client.lookup, self.node.path)
+                self.update(reply.result(FIRST_WRITE_WAIT_S), asked_s)
 
     def _check_size(self, size: int) -> None:
         """Refuse a size now that the masters would refuse at the commit."""
@@ -483,6 +487,7 @@ class Content:
             self.commit_truncation()
         if not size:
             self.record_empty()
+            self._services.abandoned.forget(self.node.inode)
 
     def record_empty(self) -> None:
         """Order the next writes of an empty file before the appends of other clients, as after a delayed truncation."""
@@ -699,6 +704,8 @@ class Content:
             if not self._layers.is_dirty:
                 return
             log.error("mount_changes_discarded", path=self.node.shown_path, reason=error.message)
+            if self.is_late:
+                commit.record_abandoned()
             commit.discard()
             commit.losses = (*commit.losses, error)
             self._reader.file = None

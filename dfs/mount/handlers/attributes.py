@@ -14,7 +14,7 @@ from dfs.errors import DfsError, LimitExceeded, NoAttribute
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.content import Content
-from dfs.mount.device import STORED, UNSTORED
+from dfs.mount.device import ABANDONED, STORED, UNSTORED
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, without_privileges
 from dfs.mount.handlers.cleared import ClearedMetadata
@@ -125,8 +125,9 @@ class AttributeRequests:
             except PermissionError:  # EACCES would mean that the kernel has not let the caller ask
                 raise os_error(errno.EKEYREJECTED) from None
             return _sized(b"yes", size)
-        if name == UNSTORED and header.uid in (0, os.getuid()):
-            return _sized(", ".join(map(repr, self._files.failed_paths()[:UNSTORED_MAX])).encode(), size)
+        if name in (UNSTORED, ABANDONED) and header.uid in (0, os.getuid()):
+            found = self._files.failed_paths() if name == UNSTORED else self._files.abandoned.unreported_paths()
+            return _sized(", ".join(map(repr, found[:UNSTORED_MAX])).encode(), size)
         if _is_hidden(name):
             raise os_error(errno.EOPNOTSUPP)
         node = self._names.with_attributes(header) if name in _ACLS else self._nodes[header.node]

@@ -114,6 +114,7 @@ class FileIo:
                 note_direct_write(file.node)
         elif request == header.unique or request not in self._handover.appended:  # else the previous daemon has it
             file.content.append(data, request, header.pid)
+        file.has_written = True
         if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
             self._files.sync(file, header)
         file.node.kernel_size.written(offset, offset + len(data), header.pid)

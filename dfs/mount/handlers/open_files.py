@@ -22,6 +22,7 @@ from dfs.mount.cache.freshness import NEVER, may_keep_pages, may_open_at
 from dfs.mount.cache.kernel_size import RACE_S
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.truncation import Layout
+from dfs.mount.data.abandoned import AbandonedFiles
 from dfs.mount.data.appenders import Appenders
 from dfs.mount.data.commit import Services, send_attributes
 from dfs.mount.data.content import Content
@@ -51,6 +52,7 @@ class OpenFile:
 
     __slots__ = (
         "content",
+        "has_written",
         "is_appending",
         "is_direct",
         "is_emptied",
@@ -68,6 +70,7 @@ class OpenFile:
         self.slot = slot  # of its record in the handover state
         self.version = version  # of the page cache once the kernel has processed the reply to OPEN; then NO_VERSION
         self.is_writable = flags & os.O_ACCMODE != os.O_RDONLY
+        self.has_written = False
         self.is_appending = bool(flags & os.O_APPEND)
         self.is_direct = bool(flags & os.O_DIRECT)  # it bypasses the page cache
         self.is_emptied = bool(flags & os.O_TRUNC)  # until the first FLUSH
@@ -134,12 +137,14 @@ class OpenFiles:
         self._has_direct_writes = has_direct_writes
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
         self._appenders = Appenders(client, chunk_size)
+        self.abandoned = AbandonedFiles(handover)
         self._services = Services(
             client,
             nodes,
             handover,
             memory,
             self._appenders,
+            self.abandoned,
             self._background,
             chunk_size,
             self._detach,
@@ -542,6 +547,8 @@ class OpenFiles:
         """Make a file durable, and with it all earlier deferred changes."""
         file.commit(caller)
         self._client.write_back.flush()
+        if not file.has_written:  # a writer would take the error for that of its own data
+            self.abandoned.report(file.node.inode, caller.unique & ~k.RESENT)
 
     def _fsync_directory(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
         """With close=async, make all changes durable. Otherwise those of the namespace already are."""
@@ -705,6 +712,7 @@ class OpenFiles:
             return False
         if is_deleted := is_deleted and content.user_count == 1:
             content.discard(errors.Conflict("the file was deleted before its changes could be committed"))
+            self.abandoned.forget(content.node.inode)
         return is_deleted
 
     def _put_held(self, content: Content) -> None:

@@ -58,6 +58,7 @@ class Committed(NamedTuple):
 
     status: FileStatus
     is_alone: bool
+    is_superseded: bool = False
 
 
 class _SupersededError(Exception):
@@ -199,7 +200,7 @@ class Committer:
             log.error("mount_changes_discarded", path=path, reason="a later version exists, and the quota is full")
         else:
             log.error("mount_changes_superseded", path=path, saved_as=saved)
-        return Committed(now, is_alone=False)
+        return Committed(now, is_alone=False, is_superseded=True)
 
     def store_in_trash(self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int) -> str:
         """Store uncommitted changes of `base` as a deleted file, whose name extends `path`. Return its path."""
@@ -210,9 +211,20 @@ class Committer:
         with self._unrecorded():
             done = self._replace(saved, replace(base, version=0), _first_call(ranges, rules), new, tries=1)
             self._write_ranges(saved, done, ranges, [(0, done.status.size)])
-            with contextlib.suppress(errors.DfsError):  # then the file stays visible
-                self._core.change(lambda call: m.Delete(call, saved.path), m.DeleteReply)
+            self._move_to_trash(saved.path)
         return saved.path
+
+    def _copy_to_trash(self, now: FileStatus) -> None:
+        """Save another client's version before it is overwritten. The copy shares its chunks."""
+        saved = paths.saved_path(now.path, "superseded", now.inode, now.version)
+        with self._unrecorded():
+            self._core.change(lambda call: m.Copy(call, now.path, saved, overwrite=True), m.StatReply)
+            self._move_to_trash(saved)
+        log.warning("mount_version_saved", path=now.path, saved_as=saved)
+
+    def _move_to_trash(self, path: str) -> None:
+        with contextlib.suppress(errors.DfsError):  # then the file stays visible
+            self._core.change(lambda call: m.Delete(call, path), m.DeleteReply)
 
     def _truncate_late(self, target: _Target, base: FileStatus, wanted: Changes) -> tuple[FileStatus, bool]:
         """Commit a truncation to size 0 of a file that another client has changed since.
@@ -236,9 +248,12 @@ class Committer:
                 if emptied:  # otherwise an append-only key may still write beyond the end
                     raise
             except errors.Conflict as error:
-                is_too_late = "too_late" in error.details
-                if not is_too_late or (emptied and not has_only_grown(self._core, target.path, emptied)):
+                if "too_late" not in error.details:
                     raise
+                now = self._refreshed(target, base)
+                may_overwrite = wanted.ranges.written and now.size and now.link_count
+                if may_overwrite and not (emptied and has_only_grown(self._core, target.path, emptied)):
+                    self._copy_to_trash(now)  # its extents do not tell which bytes were appended
         if emptied is None:
             return now, False
         status, has_parts = self._truncate_by_extents(target, base, emptied, parts, new)
@@ -389,7 +404,7 @@ class Committer:
             )
             return self._core.upload.commit(message, message.chunks, m.StatReply).status
 
-        status, is_alone = self._commit(target, done.status, commit, tries)
+        status, is_alone, _ = self._commit(target, done.status, commit, tries)
         merged = self._core.merged(target.path, status)
         return Committed(merged, is_alone and done.is_alone and merged is status)
 

@@ -18,7 +18,7 @@ from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.net import messages as m
-from dfs.net.parts import NewExtent, PackedFile
+from dfs.net.parts import NewAttributes, NewExtent, PackedFile
 from tests.support.mount.daemon import begin
 from tests.support.mount.machine import Machine, node_on, refuse
 from tests.support.mount.requests import setattr_
@@ -119,6 +119,7 @@ def test_a_write_replaces_appended_bytes_that_precede_it(here, other, monkeypatc
         other.append(b"....body", path)
         here.filesystem._files.by_handle(handle).node.remote_change_s = time.monotonic()  # as the change feed does
         monkeypatch.setattr(here.filesystem._files._nodes.freshness, "is_tracked", lambda *_: True)
+        monkeypatch.setattr("dfs.mount.data.content.FIRST_WRITE_WAIT_S", 60)
     here.write(handle, b"head")
     here.close(handle)
     assert stored(other, path) == b"headbody"
@@ -134,6 +135,8 @@ def test_changes_of_an_empty_file_match_a_local_one_if_the_mount_sees_each_appen
         for step in range(4):
             action, offset = rng.choice(["write", "write", "truncate", "allocate", "open"]), rng.randrange(15)
             if step == appended_at:
+                if not any(local_path.read_bytes()):  # an extension alone takes effect at its commit
+                    here.ask(k.Fsync(handle))
                 other.append(b"0123456789", path)
                 os.pwrite(local.fileno(), b"0123456789", local_path.stat().st_size)
                 content.refresh()
@@ -152,6 +155,49 @@ def test_changes_of_an_empty_file_match_a_local_one_if_the_mount_sees_each_appen
                 assert bytes(content.read(0, 99)) == local_path.read_bytes()
     here.close(handle)
     assert stored(other, path) == local_path.read_bytes()
+
+
+def test_the_first_write_does_not_wait_for_masters_that_hang(here, other, monkeypatch):
+    other.put(b"", path := f"/{next(_names)}")
+    handle, answer = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), threading.Event()
+    here.filesystem._files.by_handle(handle).node.remote_change_s = time.monotonic()
+    monkeypatch.setattr("dfs.mount.data.content.FIRST_WRITE_WAIT_S", 0.01)
+    monkeypatch.setattr(here.filesystem._files._nodes.freshness, "is_tracked", lambda *_: True)
+    monkeypatch.setattr(here.client, "lookup", lambda _: answer.wait(30) or pytest.fail("the write has waited"))
+    here.write(handle, b"head")
+    answer.set()
+    here.close(handle)
+    assert stored(other, path) == b"head"
+
+
+@pytest.mark.parametrize("old", [b"", b"older"])
+@pytest.mark.parametrize("is_put", [False, True])
+@pytest.mark.parametrize(
+    ("offsets", "expected"),
+    [([], b"\0\0<1>\0\0\0"), ([1], b"\0x<1>\0\0\0"), ([2], b"\0\0x\0\0\0\0\0<1>"), ([1, 3, 5], b"\0x\0x\0x\0\0<1>")],
+)
+def test_only_data_moves_the_appends_of_a_client_that_has_set_the_size(
+    here, other, monkeypatch, old, is_put, offsets, expected
+):
+    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 2)  # three ranges take several calls
+    other.put(old, path := f"/{next(_names)}")
+    here.ask(k.Allocate(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), 0, 8, 0))
+    for offset in offsets:
+        here.write(handle, b"x", offset)
+    other.put(bytes(2), path, overwrite=True) if is_put else other.truncate(path, 2)
+    other.append(b"<1>", path)
+    here.close(handle)
+    assert stored(other, path) == expected
+
+
+@pytest.mark.parametrize("old", [b"", b"older"])
+def test_an_extension_does_not_precede_the_appends_of_a_mount_that_has_emptied_the_file(here, there, other, old):
+    other.put(old, path := f"/{next(_names)}")
+    here.ask(k.Allocate(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), 0, 4, 0))
+    there.close(there.open(node_on(there, path), os.O_WRONLY | os.O_TRUNC))
+    other.append(b"record", path)
+    here.close(handle)
+    assert stored(other, path) == b"record"
 
 
 def lose_commits(message):
@@ -419,24 +465,20 @@ def test_too_many_edits_do_not_matter_if_the_file_was_only_appended_to(here, oth
 
 
 @pytest.mark.usefixtures("too_many_edits")
-def test_too_many_edits_fail_the_truncation_and_lose_no_data(cluster, here, there, other, monkeypatch):
-    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 2)
-    monkeypatch.setattr(m, "COMMIT_CHUNKS_MAX", 100)  # the data does not fit in one call
-    path, handle, far = emptied_under_dense_writes(here, there, other, 400, 400)
-    there.close(far)
-    before = other.read_file(path)[1]
-    for number in range(60):
-        here.write(handle, b"x", number * 70_000)
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_too_many_edits_leave_the_other_version_in_the_trash(cluster, here, other, is_replaced):
+    other.put(b"older", path := f"/{next(_names)}")
+    other.set_attributes(path, NewAttributes(mode=0o600, uid=11))
+    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"new", 3)
+    other.put(b"other", path, overwrite=True) if is_replaced else other.write_at(path, 1, b"x")
+    other.append(b"<more>", path)
+    before = stored(other, path)
     load_checkpoints(cluster)
-    with pytest.raises(errors.Conflict):
-        here.ask(k.Flush(handle))
-    here.ask(k.Release(handle))
-    assert other.read_file(path)[1] == before
-    (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{path}.lost-"))
+    here.close(handle)
+    assert stored(other, path) == (b"oth" if is_replaced else b"\0x\0") + b"newmore>"
+    (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{path}.superseded-"))
     other.undelete(saved)
-    assert other.read_file(saved)[1] == bytes(69_999).join([b"x"] * 60)
-    here.close(here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC))
-    assert other.read_file(path)[1] == b""
+    assert (stored(other, saved), other.stat(saved).mode, other.stat(saved).uid) == (before, 0o100600, 11)
 
 
 @pytest.mark.parametrize(

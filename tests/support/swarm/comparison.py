@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 from functools import partial
@@ -37,7 +38,8 @@ def compare_directory(actor: Actor, directory: str) -> None:
     for path in paths:
         for mount in writable_mounts(actor) if actor.configuration.has_tight_quota else ():
             with contextlib.suppress(FileNotFoundError):
-                mount.sync(path)  # retries a commit that the quota has refused
+                if steps.error_of(mount.sync, path, errno.EIO):  # retries a commit that the quota has refused
+                    mount.sync(path)  # it was superseded, which is reported once
         with contextlib.suppress(Skip):
             steps.read_path(actor, actor.admin, "whole", path)
     paths = [path for path in paths if not path.partition("/")[2].startswith((EXPIRING, TAGGED))]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import hashlib
 import os
@@ -445,6 +446,41 @@ def append_during_truncation(actor: Actor) -> None:
             client.append_record(stored, record) if actor.rng.random() < 0.5 else client.append(record, stored)
         _require_equal(bytes(client.read_file(stored)[1]), header + record)
         (mount.point / path).unlink()
+
+
+@step(1, "quotas")
+def sync_after_failed_close(actor: Actor) -> None:
+    """`fsync` stores the data of a refused `close`, or fails once if another client's version stays."""
+    mounts = [one for one in actor.interfaces if isinstance(one, Mounted) and "write" in one.rights]
+    mount = actor.pick([one for one in mounts if "close=async" not in actor.configuration.mounts[one.name].options])
+    client, directory = actor.admin.client, f"{BURSTS}/refused-{next(actor.numbers)}"
+    path, draft, later = f"{directory}/file", b"draft" * 200, actor.rng.choice((b"", b"later"))
+    with actor.record("sync after failed close", mount, "", path):
+        (mount.point / directory).mkdir()
+        try:
+            client.quotas.set(f"{ROOT}/{directory}", stored_size=100)
+            _require_equal(error_of((mount.point / path).write_bytes, draft, errno.EDQUOT), errno.EDQUOT)
+            if later:
+                client.append(later, f"{ROOT}/{path}")
+            client.quotas.set(f"{ROOT}/{directory}", stored_size=1 << 20)
+            # RELEASE is asynchronous, and the changes of a file that is still open are not superseded.
+            is_superseded = later and error_of(mount.sync, path, errno.EIO)
+            mount.sync(path)
+            found = bytes(client.read_file(f"{ROOT}/{path}")[1])
+            _require_equal(found[: len(draft)], later if is_superseded else draft)
+        finally:
+            shutil.rmtree(mount.point / directory)
+
+
+def error_of(function, argument, expected: int) -> int:
+    """Return the error number of a call, or 0. Raise any error other than `expected`."""
+    try:
+        function(argument)
+    except OSError as error:
+        if error.errno != expected:
+            raise
+        return expected
+    return 0
 
 
 def _require_equal(found: object, expected: object) -> None:

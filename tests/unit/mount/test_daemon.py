@@ -249,3 +249,12 @@ def test_unmount_names_rejected_changes(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "getxattr", getxattr)
     with pytest.raises(LocalFileError, match="still mounted: some of its changes were rejected"):
         device._wait_until_stored(tmp_path)
+
+
+@pytest.mark.parametrize("abandoned", [b"", b"'/draft'"])
+def test_unmount_warns_of_abandoned_changes(tmp_path, monkeypatch, abandoned):
+    monkeypatch.setattr(os, "getxattr", lambda _path, name: abandoned if name == device.ABANDONED else b"yes")
+    monkeypatch.setattr(device, "mounts", lambda: [device.Mount(tmp_path, "dfs:/", "0", "")])
+    monkeypatch.setattr(device, "_unmount", lambda _path: 0)
+    device.unmount(tmp_path, warn=(warnings := []).append)
+    assert ["'/draft'" in text for text in warnings] == [True] * bool(abandoned)

@@ -1,0 +1,52 @@
+"""The closed files whose uncommitted changes the mount has given up. No descriptor was left to get the error."""
+
+from __future__ import annotations
+
+import threading
+from typing import NamedTuple
+
+from dfs import paths
+from dfs.errors import DfsError
+from dfs.mount.handover.state import ABANDONED_FILE, HandoverState
+
+
+class _File(NamedTuple):
+    slot: int  # in the handover state
+    path: str
+    request: int  # that has reported it, or 0
+
+
+class AbandonedFiles:
+    """Thread-safe. Files are identified by inode, so a report follows renames and outlasts the kernel's cache."""
+
+    def __init__(self, handover: HandoverState) -> None:
+        self._records, self._lock = handover.records, threading.Lock()
+        self._files = {
+            record.key: _File(record.slot, paths.decode_name(bytes(record.body)), record.extra)
+            for record in handover.latest(ABANDONED_FILE)
+        }
+
+    def add(self, inode: int, path: str) -> None:
+        with self._lock:
+            before = self._files.get(inode)
+            self._files[inode] = _File(self._records.put(ABANDONED_FILE, inode, 0, paths.encode_name(path)), path, 0)
+            if before is not None:
+                self._records.drop([before.slot])
+
+    def forget(self, inode: int) -> None:
+        """Cancel the report of a file, because a program has removed its content anyway."""
+        with self._lock:
+            if (file := self._files.pop(inode, None)) is not None:
+                self._records.drop([file.slot])
+
+    def report(self, inode: int, request: int) -> None:
+        """Raise in the first request that asks about an abandoned file, and again if the kernel resends it."""
+        with self._lock:
+            if (file := self._files.get(inode)) is not None and file.request in (0, request):
+                self._records.set_extra(file.slot, request)
+                self._files[inode] = file._replace(request=request)
+                raise DfsError(f"earlier changes of {file.path!r} were not applied")
+
+    def unreported_paths(self) -> list[str]:
+        with self._lock:
+            return sorted(file.path for file in self._files.values() if not file.request)

@@ -1,0 +1,108 @@
+"""If the mount gives up the changes of a closed file, neither `sync FILE` nor `dfs umount` is silent about it."""
+
+import os
+from itertools import count
+
+import pytest
+
+from dfs import errors
+from dfs.mount.device import ABANDONED, STORED
+from dfs.mount.fuse import protocol as k
+from dfs.mount.remote.fencing import Scope, Sessions
+from dfs.net import messages as m
+from tests.support.mount.daemon import begin
+from tests.support.mount.machine import refuse
+
+_names = (f"file-{number}" for number in count())
+
+
+class FailedClose:
+    """A mount with one file whose `close` has failed. The cause is gone."""
+
+    def __init__(self, cluster, other, monkeypatch, offsets=(0,)):
+        monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
+        self.server, self.other, self.monkeypatch, self.path = begin(cluster), other, monkeypatch, f"/{next(_names)}"
+        self.node, handle = self.server.create(self.path[1:])
+        for offset in offsets:
+            self.server.write(handle, b"draft", offset)
+        with monkeypatch.context() as patch:
+            patch.setattr(self.server.client.committer, "apply", refuse)
+            self.server.ask(k.Release(handle))
+
+    def open(self, flags=os.O_RDONLY):
+        return int.from_bytes(self.server.ask(k.Open(flags), self.node)[:8], "little")
+
+    def warning(self):
+        self.server.ask(k.GetXattr(STORED, 128))
+        return self.server.ask(k.GetXattr(ABANDONED, 128)).decode()
+
+    def supersede(self):
+        self.other.append(b"later", self.path)
+
+    def supersede_without_room(self):
+        self.monkeypatch.setattr(self.server.client.committer, "store_in_trash", refuse)
+        self.supersede()
+
+    def lose_lock(self):
+        lost = Scope(self.other.stat(self.path).inode, Sessions())
+        self.server.filesystem._files.discard_dirty([lost], errors.Fenced("the lock is lost"))
+
+    def lose_version(self):
+        with self.monkeypatch.context() as patch:
+            patch.setattr("dfs.mount.remote.committer.is_lost", lambda *_: True)
+            (content,) = self.server.filesystem._contents.values()
+            content.check_lost()
+
+
+@pytest.fixture
+def failed(cluster, other, monkeypatch, request):
+    yield (failed := FailedClose(cluster, other, monkeypatch, *getattr(request, "param", ())))
+    failed.server.end()
+
+
+@pytest.mark.parametrize("cause", ["supersede", "supersede_without_room", "lose_lock", "lose_version"])
+@pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_WRONLY])
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_the_next_fsync_fails_once(failed, cause, flags, is_restarted):
+    getattr(failed, cause)()
+    if is_restarted:
+        assert failed.warning() == repr(failed.path)
+        failed.server = failed.server.successor()
+    sync = k.Fsync(failed.open(flags))
+    with pytest.raises(errors.DfsError, match="not applied"):
+        failed.server.ask(sync, failed.node)
+    if is_restarted:  # before the reply
+        request, failed.server = failed.server.unique, failed.server.successor()
+        failed.server.unique = request
+        with pytest.raises(errors.DfsError, match="not applied"):
+            failed.server.ask(sync, failed.node, again=request)
+    failed.server.ask(sync, failed.node)
+    assert failed.warning() == ""
+
+
+@pytest.mark.parametrize("flags", [0, os.O_APPEND, os.O_TRUNC])
+def test_a_later_writer_gets_no_error_and_only_a_rewrite_ends_the_warning(failed, flags):
+    failed.supersede()
+    failed.server.write(handle := failed.open(os.O_WRONLY | flags), b"new")
+    failed.server.ask(k.Fsync(handle))
+    assert failed.warning() == ("" if flags == os.O_TRUNC else repr(failed.path))
+
+
+def test_a_successful_retry_is_not_reported(failed):
+    failed.server.ask(k.Fsync(failed.open()))
+    assert (failed.warning(), failed.other.read_file(failed.path)[1]) == ("", b"draft")
+
+
+def test_the_changes_of_a_deleted_file_are_not_reported(failed):
+    failed.server.ask(k.Unlink(failed.path[1:]))
+    assert failed.warning() == ""
+
+
+@pytest.mark.parametrize("failed", [[range(0, 60 * 70_000, 70_000)]], indirect=True)
+def test_changes_that_exceed_one_call_reach_the_trash(failed, other, monkeypatch):
+    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 2)
+    monkeypatch.setattr(m, "COMMIT_CHUNKS_MAX", 100)
+    failed.lose_version()
+    (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{failed.path}.lost-"))
+    other.undelete(saved)
+    assert other.read_file(saved)[1] == bytes(69_995).join([b"draft"] * 60)
