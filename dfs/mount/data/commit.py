@@ -88,6 +88,7 @@ class Services:
     chunk_size: int
     on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
     on_new_mode: Callable[[Node], object]  # a commit has changed the mode without the kernel's knowledge
+    has_writers: Callable[[Node], bool]
     failed: set[Commit] = field(default_factory=set)
 
 
@@ -256,9 +257,10 @@ class Commit:
             self.history = self.history._replace(is_guarded=False)
             self._enter(State.NORMAL)
 
-    def record_abandoned(self) -> None:
-        """Record that the changes of a closed file will not be applied. Call this before their records are dropped."""
-        self._services.abandoned.add(self._node.inode, self._node.shown_path)
+    def record_abandoned(self, *, is_late: bool) -> None:
+        """Record that the changes are about to be dropped, unless their writer is still there to get an error."""
+        if is_late or (self._layers.has_writes and not self._services.has_writers(self._node)):
+            self._services.abandoned.add(self._node.inode, self._node.shown_path)
 
     def discard(self) -> None:
         """Drop all uncommitted changes, with their records and calls. The caller holds the layers' lock."""
@@ -364,8 +366,13 @@ class Commit:
             return self.precedes_appends and not self.yields
 
     @contextmanager
-    def settled(self) -> Iterator[None]:
-        """Finish the commit of the frozen ranges, and start no other in the block. Raise if its outcome is unknown."""
+    def truncating(self, size: int) -> Iterator[None]:
+        """Hold the layers' lock for a truncation. If it removes stored or frozen bytes, finish the running commit, or
+        raise: behind an unanswered one it would fail, and later remove what other clients have added since."""
+        with self._layers.lock:
+            if size >= self._layers.dirty.kept:
+                yield
+                return
         with self.lock:
             try:
                 if self._layers.frozen is not None:
@@ -373,7 +380,8 @@ class Commit:
             except DfsError:
                 if self._layers.frozen is not None:
                     raise
-            yield
+            with self._layers.lock:
+                yield
 
     def start_chunk(self) -> None:
         """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""
@@ -447,8 +455,7 @@ class Commit:
             except BaseException:  # keep the changes; the next use of the file finds the loss again
                 self._enter(before)
                 raise
-            if before is State.LATE:
-                self.record_abandoned()
+            self.record_abandoned(is_late=before is State.LATE)
             with layers.lock:
                 self.discard()
                 self._reader.file = None
@@ -514,7 +521,7 @@ class Commit:
                     self._thaw(frozen)
             raise
         if done.is_superseded:
-            self.record_abandoned()
+            self.record_abandoned(is_late=True)
         self._end(frozen, done, queued, asked_s, is_replay=is_replay)
         if access is not None:
             self._node.acls = dict(done.status.xattrs)

@@ -21,7 +21,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Final
 
 from msgspec import structs
@@ -442,8 +443,10 @@ class Content:
     def _follow_earlier_appends(self) -> None:
         """Take in the appends that precede the first write of an emptied file, which its commit must not move."""
         if not self.is_current and self._nodes.freshness.is_tracked(time.monotonic()):  # not during an outage
+            thread = ThreadPoolExecutor(1, "dfs-mount-lookup")  # those for commits may all be busy
+            asked_s, reply = time.monotonic(), thread.submit(self._client.lookup, self.node.path)
+            thread.shutdown(wait=False)
             with suppress(DfsError, TimeoutError):
-                asked_s, reply = time.monotonic(), self._services.background.submit(self._client.lookup, self.node.path)
                 self.update(reply.result(FIRST_WRITE_WAIT_S), asked_s)
 
     def _check_size(self, size: int) -> None:
@@ -472,8 +475,7 @@ class Content:
             self.commit()
         if layout is not None and is_distant(layers.base, layout.status):
             self.check_lost()
-        # Behind an unanswered commit, a truncation would fail, and later remove what other clients have added since.
-        with commit.settled() if size < layers.dirty.kept else nullcontext(), self._lock:
+        with commit.truncating(size):
             self.require_usable()
             is_delayed = not size and layout is not None and self._start_from(layout, commit)
             first = layers.frozen or layers.dirty
@@ -704,8 +706,7 @@ class Content:
             if not self._layers.is_dirty:
                 return
             log.error("mount_changes_discarded", path=self.node.shown_path, reason=error.message)
-            if self.is_late:
-                commit.record_abandoned()
+            commit.record_abandoned(is_late=self.is_late)
             commit.discard()
             commit.losses = (*commit.losses, error)
             self._reader.file = None

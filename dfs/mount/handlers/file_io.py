@@ -204,6 +204,7 @@ class FileIo:
         for one in handle, target_handle:
             self._files.by_handle(one).commit(header)
         source, target, asked_s = self._refreshed(handle), self._refreshed(target_handle), time.monotonic()
+        target.has_written = True
         size, version = source.content.size, version_of(source.content.status)
         if not self._handover.calls.pending and (  # otherwise the previous daemon may have changed the target
             offset

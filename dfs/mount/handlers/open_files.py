@@ -149,6 +149,7 @@ class OpenFiles:
             chunk_size,
             self._detach,
             on_new_mode=lambda node: notify(k.invalidate_inode(node.id, with_pages=False)),
+            has_writers=lambda node: (content := contents.get(node)) is not None and bool(self._writers(content)),
         )
         self._metadata = ObjectMetadata(client, nodes, handover.calls)
         self._pages = PageFollower(nodes.freshness, notify)
@@ -187,7 +188,8 @@ class OpenFiles:
             if note.flags & os.O_ACCMODE != os.O_RDONLY:
                 self._metadata.opened(content, note.status)
                 self._metadata.opened(content, content.status)
-            self._files[record.key] = OpenFile(content, note.flags, record.slot)
+            file = self._files[record.key] = OpenFile(content, note.flags, record.slot)
+            file.has_written = file.is_writable  # it may have
         closing = [  # files that were being truncated by path, or closed
             self._resume(closed, found.state.status, recovered, packs)
             for node_id, found in tuple(recovered.items())

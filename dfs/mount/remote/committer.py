@@ -206,25 +206,39 @@ class Committer:
         """Store uncommitted changes of `base` as a deleted file, whose name extends `path`. Return its path."""
         ranges = ranges.without_base()
         rules = rules_for(ranges, may_keep=self._adapter.has_inodes)
-        saved = _Target(paths.saved_path(path, label, base.inode, base.version), chunk_size, rules=rules)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
         with self._unrecorded():
-            done = self._replace(saved, replace(base, version=0), _first_call(ranges, rules), new, tries=1)
-            self._write_ranges(saved, done, ranges, [(0, done.status.size)])
-            self._move_to_trash(saved.path)
-        return saved.path
+            saved, version = self._place_to_save(path, label, base)
+            target = _Target(saved, chunk_size, rules=rules)
+            done = self._replace(target, replace(base, version=version), _first_call(ranges, rules), new, tries=1)
+            if self._adapter.has_inodes:
+                target = target._replace(path=paths.at_inode(done.status.inode))
+            self._write_ranges(target, done, ranges, [(0, done.status.size)])
+            with contextlib.suppress(errors.DfsError):  # then the file stays visible
+                self._core.change(lambda call: m.Delete(call, saved), m.DeleteReply)
+        return saved
 
-    def _copy_to_trash(self, now: FileStatus) -> None:
-        """Save another client's version before it is overwritten. The copy shares its chunks."""
-        saved = paths.saved_path(now.path, "superseded", now.inode, now.version)
-        with self._unrecorded():
-            self._core.change(lambda call: m.Copy(call, now.path, saved, overwrite=True), m.StatReply)
-            self._move_to_trash(saved)
-        log.warning("mount_version_saved", path=now.path, saved_as=saved)
+    def _place_to_save(self, path: str, label: str, base: FileStatus) -> tuple[str, int]:
+        """Return a free path and 0, or the path and version of an earlier attempt. A link must not be written to."""
+        number = base.version
+        while True:
+            try:
+                found = self._lookup(saved := paths.saved_path(path, label, base.inode, number))
+            except errors.NotFound:
+                return saved, 0
+            if stat.S_ISREG(found.mode) and found.link_count == 1 and found.uid == base.uid:
+                return saved, found.version
+            number += 1
 
-    def _move_to_trash(self, path: str) -> None:
-        with contextlib.suppress(errors.DfsError):  # then the file stays visible
-            self._core.change(lambda call: m.Delete(call, path), m.DeleteReply)
+    def _save_overwritten(self, target: _Target, changes: DirtyRanges) -> None:
+        """Store the bytes that `changes` are about to replace in the trash, at their offsets."""
+        file, old = self._core.download.open(target.path), DirtyRanges(0)
+        spans = [(offset, len(run)) for offset, run in changes.runs() if offset < file.status.size]
+        if spans and file.status.link_count:
+            for (offset, _), data in zip(spans, file.read_ranges(spans), strict=True):
+                old.write(offset, memoryview(data))
+            saved = self.store_in_trash(file.status.path, "overwritten", file.status, old, target.chunk_size)
+            log.warning("mount_bytes_overwritten", path=file.status.path, saved_as=saved)
 
     def _truncate_late(self, target: _Target, base: FileStatus, wanted: Changes) -> tuple[FileStatus, bool]:
         """Commit a truncation to size 0 of a file that another client has changed since.
@@ -250,10 +264,8 @@ class Committer:
             except errors.Conflict as error:
                 if "too_late" not in error.details:
                     raise
-                now = self._refreshed(target, base)
-                may_overwrite = wanted.ranges.written and now.size and now.link_count
-                if may_overwrite and not (emptied and has_only_grown(self._core, target.path, emptied)):
-                    self._copy_to_trash(now)  # its extents do not tell which bytes were appended
+                if not (emptied and has_only_grown(self._core, target.path, emptied)):
+                    self._save_overwritten(target, wanted.ranges)  # the extents do not tell which were appended
         if emptied is None:
             return now, False
         status, has_parts = self._truncate_by_extents(target, base, emptied, parts, new)
@@ -290,7 +302,9 @@ class Committer:
     ) -> Committed:
         """Replace the content of a file with contiguous parts, atomically. See `CommitFile.emptied_version`."""
         chunks, extents = self._store(target, parts, base)
-        message = m.CommitFile(NO_CALL, target.path, chunks, extents, base.replication, overwrite=True, attributes=new)
+        message = m.CommitFile(
+            NO_CALL, target.path, chunks, extents, base.replication, overwrite=base.version != 0, attributes=new
+        )
 
         def commit(base: FileStatus, accepts_later: bool) -> FileStatus:
             sent = replace(message, version=base.version, accepts_later=accepts_later, emptied_version=emptied_version)

@@ -19,14 +19,18 @@ _names = (f"file-{number}" for number in count())
 class FailedClose:
     """A mount with one file whose `close` has failed. The cause is gone."""
 
-    def __init__(self, cluster, other, monkeypatch, offsets=(0,)):
+    def __init__(self, cluster, other, monkeypatch, offsets=(0,), has_reader=False):
         monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
         self.server, self.other, self.monkeypatch, self.path = begin(cluster), other, monkeypatch, f"/{next(_names)}"
         self.node, handle = self.server.create(self.path[1:])
+        if has_reader:
+            self.open()
         for offset in offsets:
             self.server.write(handle, b"draft", offset)
         with monkeypatch.context() as patch:
             patch.setattr(self.server.client.committer, "apply", refuse)
+            with pytest.raises(errors.QuotaExceeded):
+                self.server.ask(k.Flush(handle))
             self.server.ask(k.Release(handle))
 
     def open(self, flags=os.O_RDONLY):
@@ -71,7 +75,7 @@ def test_the_next_fsync_fails_once(failed, cause, flags, is_restarted):
     sync = k.Fsync(failed.open(flags))
     with pytest.raises(errors.DfsError, match="not applied"):
         failed.server.ask(sync, failed.node)
-    if is_restarted:  # before the reply
+    if is_restarted and flags == os.O_RDONLY:  # before the reply
         request, failed.server = failed.server.unique, failed.server.successor()
         failed.server.unique = request
         with pytest.raises(errors.DfsError, match="not applied"):
@@ -85,7 +89,35 @@ def test_a_later_writer_gets_no_error_and_only_a_rewrite_ends_the_warning(failed
     failed.supersede()
     failed.server.write(handle := failed.open(os.O_WRONLY | flags), b"new")
     failed.server.ask(k.Fsync(handle))
+    failed.server = failed.server.successor()
+    failed.server.ask(k.Fsync(handle))
     assert failed.warning() == ("" if flags == os.O_TRUNC else repr(failed.path))
+
+
+@pytest.mark.parametrize("failed", [[(0,), True]], indirect=True)
+@pytest.mark.parametrize("cause", ["lose_lock", "lose_version"])
+def test_a_reader_does_not_prevent_the_report(failed, cause):
+    getattr(failed, cause)()
+    assert failed.warning() == repr(failed.path)
+
+
+@pytest.mark.parametrize("kind", ["symbolic link", "hard link", "earlier attempt"])
+def test_the_copy_for_the_trash_replaces_no_other_file(failed, other, kind):
+    status = other.stat(failed.path)
+    name = f"{failed.path[1:]}.superseded-{status.inode}-{status.version}"
+    node, handle = failed.server.create("kept")
+    failed.server.write(handle, b"kept")
+    failed.server.ask(k.Release(handle))
+    if kind == "earlier attempt":
+        other.copy("/kept", f"/{name}")
+    else:
+        failed.server.ask(k.Link(node=node, name=name) if kind == "hard link" else k.MakeSymlink(name, "kept"))
+    failed.supersede()
+    assert failed.warning()
+    (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{failed.path}.superseded-"))
+    other.undelete(saved)
+    assert (other.read_file("/kept")[1], other.read_file(saved)[1]) == (b"kept", b"draft")
+    assert (saved == f"/{name}") == (kind == "earlier attempt")
 
 
 def test_a_successful_retry_is_not_reported(failed):

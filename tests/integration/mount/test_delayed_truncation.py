@@ -64,7 +64,8 @@ def stored(client, path):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "30"))))
-def test_overlapping_truncations_keep_exactly_the_appends_that_follow_the_last_one(here, there, other, seed):
+@pytest.mark.parametrize("extends", [False, True])
+def test_overlapping_truncations_keep_exactly_the_appends_that_follow_the_last_one(here, there, other, seed, extends):
     rng, path = Random(seed), f"/{next(_names)}"
     other.put(rng.choice([b"", b"o", b"o" * 30]), path)
     handles, appended = {}, b""
@@ -76,8 +77,11 @@ def test_overlapping_truncations_keep_exactly_the_appends_that_follow_the_last_o
             machine.close(handles[machine])
         else:
             handles[machine], appended = machine.open(node_on(machine, path), os.O_RDWR | os.O_TRUNC), b""
-            machine.write(handles[machine], b"H" * rng.choice([1, 5, 50]))
-    assert re.fullmatch(b"H+" + appended, stored(other, path))
+            if extends and machine is here:
+                machine.ask(k.Allocate(handles[machine], 0, 2, 0))
+            else:
+                machine.write(handles[machine], b"H" * rng.choice([1, 5, 50]))
+    assert re.fullmatch((b"[H\0]*" if extends else b"H+") + appended, stored(other, path))
 
 
 @pytest.mark.parametrize("old", ["missing", "empty", "data", "flushed", "log", "fragmented"])
@@ -120,6 +124,7 @@ def test_a_write_replaces_appended_bytes_that_precede_it(here, other, monkeypatc
         here.filesystem._files.by_handle(handle).node.remote_change_s = time.monotonic()  # as the change feed does
         monkeypatch.setattr(here.filesystem._files._nodes.freshness, "is_tracked", lambda *_: True)
         monkeypatch.setattr("dfs.mount.data.content.FIRST_WRITE_WAIT_S", 60)
+        monkeypatch.setattr(here.filesystem._files._background, "submit", refuse)  # busy with other commits
     here.write(handle, b"head")
     here.close(handle)
     assert stored(other, path) == b"headbody"
@@ -466,19 +471,18 @@ def test_too_many_edits_do_not_matter_if_the_file_was_only_appended_to(here, oth
 
 @pytest.mark.usefixtures("too_many_edits")
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_too_many_edits_leave_the_other_version_in_the_trash(cluster, here, other, is_replaced):
+def test_too_many_edits_leave_the_overwritten_bytes_in_the_trash(cluster, here, other, is_replaced):
     other.put(b"older", path := f"/{next(_names)}")
-    other.set_attributes(path, NewAttributes(mode=0o600, uid=11))
+    other.set_attributes(path, NewAttributes(mode=0o644, uid=11))
     here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"new", 3)
     other.put(b"other", path, overwrite=True) if is_replaced else other.write_at(path, 1, b"x")
     other.append(b"<more>", path)
-    before = stored(other, path)
     load_checkpoints(cluster)
     here.close(handle)
     assert stored(other, path) == (b"oth" if is_replaced else b"\0x\0") + b"newmore>"
-    (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{path}.superseded-"))
+    (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{path}.overwritten-"))
     other.undelete(saved)
-    assert (stored(other, saved), other.stat(saved).mode, other.stat(saved).uid) == (before, 0o100600, 11)
+    assert (stored(other, saved), other.stat(saved).mode, other.stat(saved).uid) == (b"\0\0\0er<", 0o100600, 11)
 
 
 @pytest.mark.parametrize(

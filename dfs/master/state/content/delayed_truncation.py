@@ -71,12 +71,19 @@ class Survivors:
             self.end, self.appended_size = 0, self.size - first
         self._old_size = 0
 
-    def admit(self, written: Sequence[Span], size: int) -> None:
-        """Prepare for a new content of `size` bytes. Its final hole alone moves no appends: their client may have
-        truncated the file first, which leaves no edit if the size was the same."""
+    def admit(self, written: Sequence[Span], size: int) -> int:
+        """Make room for a new content of `size` bytes, and return how many of these precede the appends.
+
+        Its final hole alone moves no appends: their client may have truncated the file first, which leaves no edit if
+        the size was the same.
+        """
         start = self.size - self.appended_size
         if self.end == start < size and all(stop <= start for _, stop in written):
-            self.end, self.appended_size = self.size, 0
+            if size <= self.size:
+                return start
+            self.appended_size = 0  # as for any extension beyond them
+        self.end = max(self.end, size)
+        return size
 
 
 def survivors_of(edits: Edits, path: str, emptied_version: int, version: int, size: int) -> Survivors:
@@ -125,9 +132,8 @@ def data_spans(extents: Iterable[Packable]) -> Iterator[tuple[Span, Packable]]:
 
 
 def merged_content(path: str, root: Page, survivors: Survivors, extents: Sequence[Packable]) -> list[Piece]:
-    """Return the `survivors` of the content `root` with new `extents`. Written bytes show through their holes."""
+    """Return the `survivors` of the content `root` with admitted `extents`, whose holes keep written bytes."""
     appended_start, kept = root.size - survivors.appended_size, Spans(survivors.spans)
-    end = max(survivors.end, sum(length for _, _, length in extents))
     placed: dict[Span, Sequence[Piece]] = {span: [extent] for span, extent in data_spans(extents)}
     for span in (*placed, (appended_start, root.size)):
         kept.remove(*span)
@@ -136,7 +142,7 @@ def merged_content(path: str, root: Page, survivors: Survivors, extents: Sequenc
         placed[span] = extent_tree.cut(root, *span)
         if (count := count + len(placed[span])) > PIECES_MAX:
             raise _too_late(path)
-    placed[end, end + survivors.appended_size] = extent_tree.cut(root, appended_start, root.size)
+    placed[survivors.end, survivors.end + survivors.appended_size] = extent_tree.cut(root, appended_start, root.size)
     pieces: list[Piece] = []
     offset = 0
     for start, stop in sorted(placed):

@@ -153,10 +153,10 @@ def _commit_in_place(parts: StateParts, command: m.CommitFile) -> m.StatReply:
         raise Conflict(error_texts.VERSION_GONE(path=shown(command.path), version=command.emptied_version))
     kept = survivors_of(parts.edits, command.path, command.emptied_version, file.version, file.size)
     written = tuple(Spans(span for span, _ in data_spans(content.extents)))
-    kept.admit(written, content.size)
+    end = kept.admit(written, content.size)
     pieces = merged_content(command.path, parts.chunks.pages.root(file.extents, file.size), kept, content.extents)
-    edit = Edit(EditKind.DELAYED_TRUNCATION, file.version, file.size, written, content.size, kept.appended_size)
-    _replace_from(parts, command, resolved, 0, pieces, max(kept.end, content.size) + kept.appended_size)
+    edit = Edit(EditKind.DELAYED_TRUNCATION, file.version, file.size, written, end, kept.appended_size)
+    _replace_from(parts, command, resolved, 0, pieces, kept.end + kept.appended_size)
     parts.edits.record(file.version, edit)
     return stat_reply(resolved)
 
