@@ -18,7 +18,8 @@ class History(NamedTuple):
     applies only if the file is unchanged. `is_guarded` means that a failed attempt depended on a lock.
 
     `empty_version` is the version that the program has emptied if there is nothing left to remove. The changes still
-    precede what was appended since.
+    precede what was appended since. `may_be_stored` means that a version after the base may have data of a failed
+    attempt; otherwise it is another client's.
     """
 
     tried_size: int = 0
@@ -26,6 +27,7 @@ class History(NamedTuple):
     is_cut_refused: bool = False
     is_guarded: bool = False
     empty_version: int = 0
+    may_be_stored: bool = False
 
 
 NO_HISTORY: Final = History()

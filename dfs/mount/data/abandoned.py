@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from dfs import paths
@@ -39,13 +40,20 @@ class AbandonedFiles:
             if (file := self._files.pop(inode, None)) is not None:
                 self._records.drop([file.slot])
 
-    def report(self, inode: int, request: int) -> None:
+    def report(self, inodes: Iterable[int], request: int) -> None:
         """Raise in the first request that asks about an abandoned file, and again if the kernel resends it."""
+        path = None
         with self._lock:
-            if (file := self._files.get(inode)) is not None and file.request in (0, request):
-                self._records.set_extra(file.slot, request)
-                self._files[inode] = file._replace(request=request)
-                raise DfsError(f"earlier changes of {file.path!r} were not applied")
+            for inode in inodes:
+                if (file := self._files.get(inode)) is not None and file.request in (0, request):
+                    self._records.set_extra(file.slot, request)
+                    self._files[inode], path = file._replace(request=request), file.path
+        if path is not None:
+            raise DfsError(f"earlier changes of {path!r} were not applied")
+
+    def inodes_below(self, directory: str) -> list[int]:
+        with self._lock:
+            return [inode for inode, file in self._files.items() if paths.is_below(file.path, directory)]
 
     def unreported_paths(self) -> list[str]:
         with self._lock:

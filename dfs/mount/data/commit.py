@@ -129,15 +129,13 @@ class Commit:
 
     def record(self) -> FileState:
         """Return the file's record for the handover state."""
-        layers, (tried_size, emptied, is_cut_refused, is_guarded, empty_version) = self._layers, self.history
+        layers, history = self._layers, self.history
         mtime_us, rest_ns = divmod(layers.mtime_ns, 1000)
-        retry = layers.appended.record, tried_size, emptied, is_cut_refused
+        retry = layers.appended.record, history.tried_size, history.emptied, history.is_cut_refused
         pack = None if self._member is None else (self._member.pack.key, self._member.position)
-        guards = self.state is State.LATE, is_guarded, self.scope.sessions.ids
-        rest = self._tail_serial, self._uncertain, self.clears_set_ids
-        return FileState(
-            layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, *rest, empty_version
-        )
+        guards = self.state is State.LATE, history.is_guarded, self.scope.sessions.ids
+        rest = self._tail_serial, self._uncertain, self.clears_set_ids, history.empty_version, history.may_be_stored
+        return FileState(layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, *rest)
 
     def resume(self, record: FileState, packs: dict[int, Pack]) -> None:
         """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""
@@ -145,7 +143,12 @@ class Commit:
             key, index = record.pack
             self._member = packs.setdefault(key, Pack(self._client.committer.replay, self._calls, key)).join(index)
         self.history = History(
-            record.tried_size, record.emptied, record.is_cut_refused, record.is_guarded, record.empty_version
+            record.tried_size,
+            record.emptied,
+            record.is_cut_refused,
+            record.is_guarded,
+            record.empty_version,
+            record.may_be_stored,
         )
         self._enter(State.LATE if record.is_late else State.NORMAL)
         self._tail_serial, self._uncertain = record.tail_serial, record.uncertain
@@ -455,7 +458,8 @@ class Commit:
             except BaseException:  # keep the changes; the next use of the file finds the loss again
                 self._enter(before)
                 raise
-            self.record_abandoned(is_late=before is State.LATE)
+            if not self.is_rejected:  # which has its own report
+                self.record_abandoned(is_late=before is State.LATE)
             with layers.lock:
                 self.discard()
                 self._reader.file = None
@@ -518,7 +522,7 @@ class Commit:
                 if self._calls.is_unanswered:  # the next commit replays the same calls
                     self._journal.save_state()
                 else:
-                    self._thaw(frozen)
+                    self._thaw(frozen, is_certain=isinstance(error, DfsError) and not error.may_have_happened)
             raise
         if done.is_superseded:
             self.record_abandoned(is_late=True)
@@ -527,16 +531,19 @@ class Commit:
             self._node.acls = dict(done.status.xattrs)
             layers.show_stored_ctime()
 
-    def _thaw(self, frozen: DirtyRanges) -> None:
+    def _thaw(self, frozen: DirtyRanges, *, is_certain: bool) -> None:
         """Merge the ranges of a failed commit with the later ones. The caller holds both locks."""
         if not self.history.tried_size:
             frozen.min_size = math.inf  # only a truncation after the first attempt matters
-        self.history = self.history._replace(tried_size=max(self.history.tried_size, frozen.size))
+        before, own = self.history, self._calls.last_status
+        may_be_stored = before.may_be_stored or not is_certain or (own is not None and own.size > frozen.kept)
+        self.history = before._replace(tried_size=max(before.tried_size, frozen.size), may_be_stored=may_be_stored)
         self._journal.save_state()
         frozen.add(self._layers.dirty)
         self._layers.dirty, self._layers.frozen = frozen, None
         self._journal.abort_commit(frozen)
-        if (own := self._calls.last_status) is not None and not self.is_cut:  # so that the retry recognizes it
+        if own is not None and not self.is_cut:  # so that the retry recognizes it
+            self.history = self.history._replace(may_be_stored=not is_certain)
             self._set_base(own)
             self._journal.save_state()
 

@@ -512,6 +512,8 @@ class OpenFiles:
                 if file.is_flush_deferred and file.content.user_count > 1:  # the other descriptor was another handle's
                     file.content.commit_quietly()
                 self.release(file.content)
+                if file.is_writable and file.content.has_failed and not self._writers(file.content):
+                    file.content.keep_for_retry()  # also while a reader or an earlier retry uses it
                 self._handover.records.drop([file.slot])
             finally:
                 self._nodes.forget(file.node.id, 1)
@@ -550,7 +552,7 @@ class OpenFiles:
         file.commit(caller)
         self._client.write_back.flush()
         if not file.has_written:  # a writer would take the error for that of its own data
-            self.abandoned.report(file.node.inode, caller.unique & ~k.RESENT)
+            self.abandoned.report([file.node.inode], caller.unique & ~k.RESENT)
 
     def _fsync_directory(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
         """With close=async, make all changes durable. Otherwise those of the namespace already are."""
@@ -562,6 +564,9 @@ class OpenFiles:
                 if self._nodes[header.node] in content.node.lineage():  # other directories do not concern the caller
                     raise
         self._client.write_back.flush()
+        if self._is_async:
+            inodes = self.abandoned.inodes_below(self._nodes[header.node].shown_path)
+            self.abandoned.report(inodes, header.unique & ~k.RESENT)
         return ()
 
     def commit_all(self) -> None:

@@ -122,11 +122,11 @@ class Committer:
             raise errors.Conflict(text) from None
 
     def _apply(self, target: _Target, wanted: Changes) -> Committed:
-        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_version), yields = wanted
+        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_version, _), yields = wanted
         yields &= changes.written > 0
         pending = self._pending()  # if any, the previous daemon has checked
-        if not pending and tried_size > changes.min_size:
-            now = self._refreshed(target, base)
+        if not pending and wanted.history.may_be_stored and tried_size > changes.min_size:
+            now = self._refreshed(target._replace(yields=yields), base)
             base = now if now.size <= tried_size else base
         is_cut = changes.kept < base.size
         is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in pending)

@@ -95,7 +95,7 @@ def test_a_later_writer_gets_no_error_and_only_a_rewrite_ends_the_warning(failed
 
 
 @pytest.mark.parametrize("failed", [[(0,), True]], indirect=True)
-@pytest.mark.parametrize("cause", ["lose_lock", "lose_version"])
+@pytest.mark.parametrize("cause", ["supersede", "lose_lock", "lose_version"])
 def test_a_reader_does_not_prevent_the_report(failed, cause):
     getattr(failed, cause)()
     assert failed.warning() == repr(failed.path)
@@ -138,3 +138,43 @@ def test_changes_that_exceed_one_call_reach_the_trash(failed, other, monkeypatch
     (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{failed.path}.lost-"))
     other.undelete(saved)
     assert other.read_file(saved)[1] == bytes(69_995).join([b"draft"] * 60)
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+@pytest.mark.parametrize("is_closed", [False, True])
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("error", [errors.QuotaExceeded, errors.DiskFull])
+def test_a_retry_does_not_take_a_later_version_for_its_own(
+    cluster, other, monkeypatch, attempts, is_closed, is_restarted, error
+):
+    def fail(*_):
+        raise error("no room")
+
+    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
+    server = begin(cluster)
+    other.put(b"old", path := f"/{next(_names)}")
+    with monkeypatch.context() as patch:
+        patch.setattr(server.client.committer, "apply", fail)
+        for _ in range(attempts):
+            handle = int.from_bytes(server.ask(k.Open(os.O_WRONLY | os.O_TRUNC), server.node(path[1:]))[:8], "little")
+            server.write(handle, b"a long draft")
+            with pytest.raises(error):
+                server.ask(k.Flush(handle))
+            if is_closed:
+                server.ask(k.Release(handle))
+    other.append(b" later", path)
+    server = server.successor() if is_restarted else server
+    server.ask(k.GetXattr(STORED, 128))
+    server.end()
+    assert other.read_file(path)[1] == (b"old later" if is_closed else b"a long draft later")
+
+
+def test_with_write_back_the_fsync_of_a_directory_above_fails_once(failed):
+    failed.supersede()
+    failed.server.is_async = True
+    server = failed.server = failed.server.successor()
+    failed.other.make_directory("/unrelated")
+    server.ask(k.FsyncDirectory(0), server.node("unrelated"))
+    with pytest.raises(errors.DfsError, match="not applied"):
+        server.ask(k.FsyncDirectory(0))
+    server.ask(k.FsyncDirectory(0))

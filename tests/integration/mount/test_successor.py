@@ -181,7 +181,7 @@ def test_a_successor_truncates_the_data_of_an_unanswered_commit(first: Server, m
 
     def lose_reply(*arguments: Any, **named: Any) -> Any:
         apply(*arguments, **named)
-        raise errors.DeadlineExceeded("no answer came")
+        raise errors.DeadlineExceeded("no answer came", may_have_happened="yes")
 
     monkeypatch.setattr(first.client.committer, "apply", lose_reply)
     monkeypatch.setattr(first.client, "lookup", lambda _path: before)  # the truncation's `Stat` overtakes the commit

@@ -336,12 +336,14 @@ class _Checker:
         return False
 
     def _reports_lost_changes(self, one: Operation) -> bool:
-        """A restore rejects what the holders have left unsent. The next `fsync` of a directory reports that."""
+        """A restore rejects what the holders have left unsent. The next `fsync` of a directory reports that, and
+        also changes that a quota has delayed until they were superseded."""
         if (one.name, one.message) != ("fsync directory", "EIO"):
             return False
         earlier = [other for other in self._operations if other.ended_s < one.begun_s]
         last = [other for other in earlier if other.kind == one.kind or (other.via == EVENT and other.name in LOSSES)]
-        return bool(last) and last[-1].via == EVENT and "close=async" in self._configuration.mounts[one.via].options
+        has_cause = self._configuration.has_tight_quota or (bool(last) and last[-1].via == EVENT)
+        return has_cause and "close=async" in self._configuration.mounts[one.via].options
 
     def _is_changing(self, read: Operation) -> bool:
         """Return whether the name or the file may have changed during a read. A mount must keep an open file usable."""
