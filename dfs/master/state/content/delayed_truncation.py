@@ -62,7 +62,8 @@ class Survivors:
         for start, stop in moved:
             self.spans.add(start + shift, stop + shift)
         self.end = self.end + shift if self.end > source else min(self.end, target)
-        self.appended_size = min(self.appended_size, self.size - source)
+        if self.appended_size > self.size - source:  # those that have stayed in place now count as written
+            self.end, self.appended_size = target, self.size - source
 
     def settle(self) -> None:
         """Count writes that begin at the old end of the file as appends: their writer has probably sought that end."""
