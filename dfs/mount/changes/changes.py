@@ -18,8 +18,10 @@ class History(NamedTuple):
     applies only if the file is unchanged. `is_guarded` means that a failed attempt depended on a lock.
 
     `empty_version` is the version that the program has emptied if there is nothing left to remove. The changes still
-    precede what was appended since. `may_be_stored` means that a version after the base may have data of a failed
-    attempt; otherwise it is another client's.
+    precede what was appended since.
+
+    `partial` is the version that a failed attempt has made, unless it has become the base. `is_uncertain` means that an
+    attempt may have made an unknown version. Any other version is another client's.
     """
 
     tried_size: int = 0
@@ -27,7 +29,8 @@ class History(NamedTuple):
     is_cut_refused: bool = False
     is_guarded: bool = False
     empty_version: int = 0
-    may_be_stored: bool = False
+    partial: FileStatus | None = None
+    is_uncertain: bool = False
 
 
 NO_HISTORY: Final = History()

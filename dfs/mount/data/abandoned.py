@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from dfs import paths
 from dfs.errors import DfsError
+from dfs.mount.cache.nodes import Nodes
 from dfs.mount.handover.state import ABANDONED_FILE, HandoverState
 
 
@@ -20,8 +21,8 @@ class _File(NamedTuple):
 class AbandonedFiles:
     """Thread-safe. Files are identified by inode, so a report follows renames and outlasts the kernel's cache."""
 
-    def __init__(self, handover: HandoverState) -> None:
-        self._records, self._lock = handover.records, threading.Lock()
+    def __init__(self, handover: HandoverState, nodes: Nodes) -> None:
+        self._records, self._nodes, self._lock = handover.records, nodes, threading.Lock()
         self._files = {
             record.key: _File(record.slot, paths.decode_name(bytes(record.body)), record.extra)
             for record in handover.latest(ABANDONED_FILE)
@@ -53,7 +54,9 @@ class AbandonedFiles:
 
     def inodes_below(self, directory: str) -> list[int]:
         with self._lock:
-            return [inode for inode, file in self._files.items() if paths.is_below(file.path, directory)]
+            found = [(inode, file.path) for inode, file in self._files.items()]
+        found += [(inode, node.shown_path) for inode, _ in found for node in self._nodes.with_inode(inode)]  # if moved
+        return [inode for inode, path in found if paths.is_below(path, directory)]
 
     def unreported_paths(self) -> list[str]:
         with self._lock:

@@ -131,11 +131,27 @@ class Commit:
         """Return the file's record for the handover state."""
         layers, history = self._layers, self.history
         mtime_us, rest_ns = divmod(layers.mtime_ns, 1000)
-        retry = layers.appended.record, history.tried_size, history.emptied, history.is_cut_refused
-        pack = None if self._member is None else (self._member.pack.key, self._member.position)
-        guards = self.state is State.LATE, history.is_guarded, self.scope.sessions.ids
-        rest = self._tail_serial, self._uncertain, self.clears_set_ids, history.empty_version, history.may_be_stored
-        return FileState(layers.base, layers.new, mtime_us, False, b"", *retry, rest_ns, pack, *guards, *rest)
+        return FileState(
+            layers.base,
+            layers.new,
+            mtime_us,
+            record=layers.appended.record,
+            tried_size=history.tried_size,
+            emptied=history.emptied,
+            is_cut_refused=history.is_cut_refused,
+            mtime_rest_ns=rest_ns,
+            pack=None if self._member is None else (self._member.pack.key, self._member.position),
+            is_late=self.state is State.LATE,
+            is_guarded=history.is_guarded,
+            writers=self.scope.sessions.ids,
+            tail_serial=self._tail_serial,
+            uncertain=self._uncertain,
+            clears_set_ids=self.clears_set_ids,
+            empty_version=history.empty_version,
+            partial=history.partial,
+            is_uncertain=history.is_uncertain,
+            has_failed=self.state is State.FAILED and layers.has_ranges,
+        )
 
     def resume(self, record: FileState, packs: dict[int, Pack]) -> None:
         """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""
@@ -148,9 +164,10 @@ class Commit:
             record.is_cut_refused,
             record.is_guarded,
             record.empty_version,
-            record.may_be_stored,
+            record.partial,
+            record.is_uncertain,
         )
-        self._enter(State.LATE if record.is_late else State.NORMAL)
+        self._enter(State.LATE if record.is_late else State.FAILED if record.has_failed else State.NORMAL)
         self._tail_serial, self._uncertain = record.tail_serial, record.uncertain
         self.clears_set_ids = record.clears_set_ids
         self._is_outdated = self._services.handover.is_outdated
@@ -174,6 +191,12 @@ class Commit:
             self._enter(State.LATE)
             self._journal.save_state()
         return is_kept
+
+    def record_close(self) -> None:
+        """Treat a file as closed after its last writer, although a reader or an earlier retry may still use it."""
+        with self._layers.lock:
+            if self.state is State.FAILED and not self._services.has_writers(self._node):
+                self.keep_for_retry()
 
     def record_write(self) -> None:
         """Record that a program changes the file again. The caller holds the layers' lock."""
@@ -536,14 +559,17 @@ class Commit:
         if not self.history.tried_size:
             frozen.min_size = math.inf  # only a truncation after the first attempt matters
         before, own = self.history, self._calls.last_status
-        may_be_stored = before.may_be_stored or not is_certain or (own is not None and own.size > frozen.kept)
-        self.history = before._replace(tried_size=max(before.tried_size, frozen.size), may_be_stored=may_be_stored)
+        self.history = before._replace(
+            tried_size=max(before.tried_size, frozen.size),
+            partial=own if own is not None and frozen.kept < own.size <= frozen.size else before.partial,
+            is_uncertain=before.is_uncertain or not is_certain,
+        )
         self._journal.save_state()
         frozen.add(self._layers.dirty)
         self._layers.dirty, self._layers.frozen = frozen, None
         self._journal.abort_commit(frozen)
         if own is not None and not self.is_cut:  # so that the retry recognizes it
-            self.history = self.history._replace(may_be_stored=not is_certain)
+            self.history = self.history._replace(partial=None)
             self._set_base(own)
             self._journal.save_state()
 

@@ -685,6 +685,11 @@ class Content:
         with self._lock:
             return self._commit is not None and self._commit.keep_for_retry()
 
+    def record_close(self) -> None:
+        """Record that a writable handle is gone."""
+        if self._commit is not None and self._commit.state is State.FAILED:
+            self._commit.record_close()
+
     def await_commit(self) -> None:
         """Wait until no other thread holds the commit lock."""
         with self._prepare_changes().lock:

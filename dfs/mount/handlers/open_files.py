@@ -137,7 +137,7 @@ class OpenFiles:
         self._has_direct_writes = has_direct_writes
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
         self._appenders = Appenders(client, chunk_size)
-        self.abandoned = AbandonedFiles(handover)
+        self.abandoned = AbandonedFiles(handover, nodes)
         self._services = Services(
             client,
             nodes,
@@ -512,8 +512,8 @@ class OpenFiles:
                 if file.is_flush_deferred and file.content.user_count > 1:  # the other descriptor was another handle's
                     file.content.commit_quietly()
                 self.release(file.content)
-                if file.is_writable and file.content.has_failed and not self._writers(file.content):
-                    file.content.keep_for_retry()  # also while a reader or an earlier retry uses it
+                if file.is_writable:
+                    file.content.record_close()
                 self._handover.records.drop([file.slot])
             finally:
                 self._nodes.forget(file.node.id, 1)

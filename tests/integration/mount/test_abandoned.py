@@ -12,6 +12,7 @@ from dfs.mount.remote.fencing import Scope, Sessions
 from dfs.net import messages as m
 from tests.support.mount.daemon import begin
 from tests.support.mount.machine import refuse
+from tests.support.mount.requests import setattr_
 
 _names = (f"file-{number}" for number in count())
 
@@ -178,3 +179,39 @@ def test_with_write_back_the_fsync_of_a_directory_above_fails_once(failed):
     with pytest.raises(errors.DfsError, match="not applied"):
         server.ask(k.FsyncDirectory(0))
     server.ask(k.FsyncDirectory(0))
+
+
+@pytest.mark.parametrize("then", ["put", "rewrite"])
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_retry_tells_its_partial_commit_from_a_later_version(failed, other, monkeypatch, then, is_restarted):
+    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 1)
+    failed.warning()
+    server, handle = failed.server, failed.open(os.O_WRONLY | os.O_TRUNC)
+    for number in range(4):
+        server.write(handle, b"x", number * 100_000)
+    with monkeypatch.context() as patch:
+        patch.setattr(server.client.committer, "_write_ranges", refuse)
+        with pytest.raises(errors.QuotaExceeded):
+            server.ask(k.Fsync(handle))
+        patch.setattr(server.client.committer, "apply", refuse)
+        if then == "rewrite":
+            server.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=2), failed.node)
+            server.write(handle, b"x later")
+        server.ask(k.Release(handle))
+    if then == "put":
+        other.put(b"- later", failed.path, overwrite=True)
+    failed.server = server.successor() if is_restarted else server
+    assert (failed.warning(), other.read_file(failed.path)[1][:7]) == ("", b"x later")
+    assert other.stat(failed.path).size == (7 if then == "rewrite" else 300_001)
+
+
+def test_a_failed_close_yields_although_the_daemon_restarts_before_its_release(failed, monkeypatch):
+    failed.open()
+    failed.server.write(handle := failed.open(os.O_WRONLY), b"DRAFT")
+    monkeypatch.setattr(failed.server.client.committer, "apply", refuse)
+    with pytest.raises(errors.QuotaExceeded):
+        failed.server.ask(k.Flush(handle))
+    failed.server = failed.server.successor()
+    failed.server.ask(k.Release(handle))
+    failed.supersede()
+    assert (failed.warning(), failed.other.read_file(failed.path)[1]) == (repr(failed.path), b"later")
