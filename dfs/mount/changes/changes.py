@@ -18,10 +18,7 @@ class History(NamedTuple):
     applies only if the file is unchanged. `is_guarded` means that a failed attempt depended on a lock.
 
     `empty_version` is the version that the program has emptied if there is nothing left to remove. The changes still
-    precede what was appended since.
-
-    `partial` is the version that a failed attempt has made, unless it has become the base. `is_uncertain` means that an
-    attempt may have made an unknown version. Any other version is another client's.
+    precede what was appended since. `is_uncertain` means that a failed attempt may have made a version after the base.
     """
 
     tried_size: int = 0
@@ -29,7 +26,6 @@ class History(NamedTuple):
     is_cut_refused: bool = False
     is_guarded: bool = False
     empty_version: int = 0
-    partial: FileStatus | None = None
     is_uncertain: bool = False
 
 

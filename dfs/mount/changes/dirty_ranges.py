@@ -114,6 +114,10 @@ class DirtyRanges:
             self.write(start, run)
         self.is_dirty |= newer.is_dirty
 
+    def forget_truncation(self) -> None:
+        """Adapt to a base content to which the truncation has been applied."""
+        self.base_size, self.min_size = self.kept, math.inf
+
     def rebase(self, base_size: int) -> None:
         """Adapt to a base content whose size another client has changed."""
         if self.kept == self.base_size:  # no local truncation has shortened it

@@ -148,7 +148,6 @@ class Commit:
             uncertain=self._uncertain,
             clears_set_ids=self.clears_set_ids,
             empty_version=history.empty_version,
-            partial=history.partial,
             is_uncertain=history.is_uncertain,
             has_failed=self.state is State.FAILED and layers.has_ranges,
         )
@@ -164,7 +163,6 @@ class Commit:
             record.is_cut_refused,
             record.is_guarded,
             record.empty_version,
-            record.partial,
             record.is_uncertain,
         )
         self._enter(State.LATE if record.is_late else State.FAILED if record.has_failed else State.NORMAL)
@@ -559,17 +557,20 @@ class Commit:
         if not self.history.tried_size:
             frozen.min_size = math.inf  # only a truncation after the first attempt matters
         before, own = self.history, self._calls.last_status
+        if own is not None and self._layers.dirty.kept < frozen.size:  # a truncation that an earlier release has queued
+            own, is_certain = None, False
         self.history = before._replace(
-            tried_size=max(before.tried_size, frozen.size),
-            partial=own if own is not None and frozen.kept < own.size <= frozen.size else before.partial,
-            is_uncertain=before.is_uncertain or not is_certain,
+            tried_size=max(before.tried_size, frozen.size), is_uncertain=before.is_uncertain or not is_certain
         )
         self._journal.save_state()
         frozen.add(self._layers.dirty)
         self._layers.dirty, self._layers.frozen = frozen, None
         self._journal.abort_commit(frozen)
-        if own is not None and not self.is_cut:  # so that the retry recognizes it
-            self.history = self.history._replace(partial=None)
+        if own is not None:  # the retry continues from the calls that have succeeded
+            if self.is_cut:  # the first of them has committed the truncation
+                frozen.forget_truncation()
+                self._journal.replace(frozen)
+            self.history = self.history._replace(emptied=None, is_cut_refused=False, is_uncertain=not is_certain)
             self._set_base(own)
             self._journal.save_state()
 

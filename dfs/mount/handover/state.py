@@ -163,8 +163,7 @@ class FileState(msgspec.Struct, array_like=True):
     uncertain: tuple[int, int] | None = None  # the version before an append whose outcome the masters cannot tell
     clears_set_ids: bool = False  # the writes must not be stored while the file is setuid or setgid
     empty_version: int = 0
-    partial: FileStatus | None = None
-    is_uncertain: bool = True  # earlier releases did not record `partial`
+    is_uncertain: bool = True  # earlier releases did not record it
     has_failed: bool = False
 
 

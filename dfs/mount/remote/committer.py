@@ -18,7 +18,7 @@ from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.feature_level import LEVEL_EDITS
 from dfs.log import get_logger
-from dfs.mount.changes.changes import Changes, History
+from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.commit_plan import (
     CONFLICTS_MAX,
     Rules,
@@ -125,8 +125,9 @@ class Committer:
         base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_version, *_), yields = wanted
         yields &= changes.written > 0
         pending = self._pending()  # if any, the previous daemon has checked
-        if not pending and tried_size > changes.min_size:
-            base = self._own_version(target._replace(yields=yields), base, wanted.history)
+        if not pending and wanted.history.is_uncertain and tried_size > changes.min_size:
+            now = self._refreshed(target._replace(yields=yields), base)
+            base = now if now.size <= tried_size else base
         is_cut = changes.kept < base.size
         is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in pending)
         done, committed = Committed(base, is_alone=True), list[Range]()
@@ -161,16 +162,6 @@ class Committer:
             status = self._set_attributes(target.path, new, follow_symlinks=False, inode=base.inode)
             done = Committed(status, done.is_alone and status.version == done.status.version)
         return done
-
-    def _own_version(self, target: _Target, base: FileStatus, history: History) -> FileStatus:
-        """Return the current version if a failed attempt has made it, and otherwise `base`."""
-        if history.partial is not None:
-            outcome, now = self._judge(target.path, history.partial, yields=False)
-            if outcome is Outcome.APPLIED:
-                return now
-        if history.is_uncertain and (now := self._refreshed(target, base)).size <= history.tried_size:
-            return now
-        return base
 
     def check_room(self, path: str, base: FileStatus, size: int, appended_size: int, *, yields: bool) -> None:
         """Raise `QuotaExceeded` if a file cannot grow to `size` and then take an append. The commit checks again."""

@@ -181,28 +181,31 @@ def test_with_write_back_the_fsync_of_a_directory_above_fails_once(failed):
     server.ask(k.FsyncDirectory(0))
 
 
-@pytest.mark.parametrize("then", ["put", "rewrite"])
+@pytest.mark.parametrize("other_writes", ["never", "before", "after"])
+@pytest.mark.parametrize("size", [None, 50, 250_000])
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_a_retry_tells_its_partial_commit_from_a_later_version(failed, other, monkeypatch, then, is_restarted):
+def test_a_retry_continues_from_its_partial_commit(failed, other, monkeypatch, other_writes, size, is_restarted):
+    def write_other(when):
+        if when == other_writes:
+            other.write_at(failed.path, 20, b"other")
+            expected[20:25] = b"other"
+
     monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 1)
     failed.warning()
-    server, handle = failed.server, failed.open(os.O_WRONLY | os.O_TRUNC)
+    handle, expected = failed.open(os.O_WRONLY | os.O_TRUNC), bytearray(99_999).join([b"x"] * 4)
     for number in range(4):
-        server.write(handle, b"x", number * 100_000)
+        failed.server.write(handle, b"x", number * 100_000)
+    write_other("before")
     with monkeypatch.context() as patch:
-        patch.setattr(server.client.committer, "_write_ranges", refuse)
+        patch.setattr(failed.server.client.committer, "_write_ranges", refuse)
         with pytest.raises(errors.QuotaExceeded):
-            server.ask(k.Fsync(handle))
-        patch.setattr(server.client.committer, "apply", refuse)
-        if then == "rewrite":
-            server.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=2), failed.node)
-            server.write(handle, b"x later")
-        server.ask(k.Release(handle))
-    if then == "put":
-        other.put(b"- later", failed.path, overwrite=True)
-    failed.server = server.successor() if is_restarted else server
-    assert (failed.warning(), other.read_file(failed.path)[1][:7]) == ("", b"x later")
-    assert other.stat(failed.path).size == (7 if then == "rewrite" else 300_001)
+            failed.server.ask(k.Fsync(handle))
+    write_other("after")
+    failed.server = failed.server.successor() if is_restarted else failed.server
+    if size:
+        failed.server.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=size), failed.node)
+    failed.server.ask(k.Flush(handle))
+    assert other.read_file(failed.path)[1] == expected[:size]
 
 
 def test_a_failed_close_yields_although_the_daemon_restarts_before_its_release(failed, monkeypatch):
