@@ -565,14 +565,16 @@ class Commit:
         self._journal.save_state()
         frozen.add(self._layers.dirty)
         self._layers.dirty, self._layers.frozen = frozen, None
-        self._journal.abort_commit(frozen)
-        if own is not None:  # the retry continues from the calls that have succeeded
-            if self.is_cut:  # the first of them has committed the truncation
-                frozen.forget_truncation()
-                self._journal.replace(frozen)
-            self.history = self.history._replace(emptied=None, is_cut_refused=False, is_uncertain=not is_certain)
-            self._set_base(own)
-            self._journal.save_state()
+        if own is None:
+            self._journal.abort_commit(frozen)
+            return
+        # The retry continues from the calls that have succeeded.
+        if self.is_cut:  # the first of them has committed the truncation
+            frozen.forget_truncation()
+        self._journal.replace(frozen)
+        self.history = self.history._replace(emptied=None, is_cut_refused=False, is_uncertain=not is_certain)
+        self._set_base(own)
+        self._journal.end_commit()  # one record sets the base and ends the replay of the calls
 
     def _end(
         self, frozen: DirtyRanges, done: Committed, new: NewAttributes, asked_s: float, *, is_replay: bool

@@ -75,6 +75,7 @@ class _Target(NamedTuple):
     chunk_size: int = 0
     mtime_ns: int = 0
     rules: Rules = Rules(0, may_keep=False)
+    is_new: bool = False  # the commit fails if the file exists
     is_small: bool = False  # the commit replaces the whole content, which may be sent inline
     yields: bool = False  # see `Facts.yields`; not set while a replayed conflict could hide a success of this commit
 
@@ -209,7 +210,7 @@ class Committer:
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
         with self._unrecorded():
             saved, version = self._place_to_save(path, label, base)
-            target = _Target(saved, chunk_size, rules=rules)
+            target = _Target(saved, chunk_size, rules=rules, is_new=not version)
             done = self._replace(target, replace(base, version=version), _first_call(ranges, rules), new, tries=1)
             if self._adapter.has_inodes:
                 target = target._replace(path=paths.at_inode(done.status.inode))
@@ -303,7 +304,7 @@ class Committer:
         """Replace the content of a file with contiguous parts, atomically. See `CommitFile.emptied_version`."""
         chunks, extents = self._store(target, parts, base)
         message = m.CommitFile(
-            NO_CALL, target.path, chunks, extents, base.replication, overwrite=base.version != 0, attributes=new
+            NO_CALL, target.path, chunks, extents, base.replication, overwrite=not target.is_new, attributes=new
         )
 
         def commit(base: FileStatus, accepts_later: bool) -> FileStatus:

@@ -1,6 +1,7 @@
 """If the mount gives up the changes of a closed file, neither `sync FILE` nor `dfs umount` is silent about it."""
 
 import os
+from contextlib import suppress
 from itertools import count
 
 import pytest
@@ -206,6 +207,26 @@ def test_a_retry_continues_from_its_partial_commit(failed, other, monkeypatch, o
         failed.server.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=size), failed.node)
     failed.server.ask(k.Flush(handle))
     assert other.read_file(failed.path)[1] == expected[:size]
+
+
+def test_a_partial_commit_can_be_truncated_after_a_crash_at_any_step(cluster, other, monkeypatch):
+    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 1)
+    for step in count(1):
+        server, has_died = begin(cluster), False
+        other.put(b"old", path := f"/{next(_names)}")
+        handle = int.from_bytes(server.ask(k.Open(os.O_RDWR | os.O_TRUNC), node := server.node(path[1:]))[:8], "little")
+        for number in range(4):
+            server.write(handle, b"x", number * 100_000)
+        monkeypatch.setattr(server.client.committer, "_write_ranges", refuse)
+        with suppress(errors.QuotaExceeded):
+            has_died = server.dies(monkeypatch, step, k.Fsync(handle))
+        server = server.successor()
+        server.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=2), node)
+        server.ask(k.Flush(handle))
+        server.end()
+        assert other.read_file(path)[1] == b"x\0", step
+        if not has_died:
+            break
 
 
 def test_a_failed_close_yields_although_the_daemon_restarts_before_its_release(failed, monkeypatch):

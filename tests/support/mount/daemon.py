@@ -54,18 +54,18 @@ class Server:
         left = step
 
         def dying(change: Callable[..., Any]) -> Callable[..., Any]:
-            def changed(records: Records, *arguments: Any) -> Any:
+            def changed(records: Records, *arguments: Any, **options: Any) -> Any:
                 nonlocal left
                 left -= records is self.handover.records
                 if not left:
                     self.left = copy(records)
                     raise Killed
-                return change(records, *arguments)
+                return change(records, *arguments, **options)
 
             return changed
 
         with monkeypatch.context() as patch:
-            for name in ("put", "drop", "set_extra"):
+            for name in ("put", "drop", "set_extra", "set_kind"):
                 patch.setattr(Records, name, dying(getattr(Records, name)))
             try:
                 self.ask(body, node)
