@@ -13,13 +13,7 @@ from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.network import FromKey
 from tests.support.sim.cluster.scenarios import convert, simulated, wait_for_leader
 
-LABELS = (
-    "lost",
-    "overwritten",
-    "rejected",
-    "superseded",
-    "uncertain-3",
-)  # under which the data of failed writes is saved
+LABELS = ("lost", "rejected", "superseded", "uncertain-3")  # under which the data of failed writes is saved
 LONG_GRACE = {"garbage_grace_s": 600.0}
 
 

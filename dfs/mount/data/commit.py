@@ -309,7 +309,9 @@ class Commit:
             try:
                 return self._run(access)
             except DfsError as error:
-                if isinstance(error, GONE) or self.is_rejected:
+                if "too_late" in error.details:
+                    self._set_aside(AccessDenied, NotFound)
+                elif isinstance(error, GONE) or self.is_rejected:
                     with suppress(DfsError):  # the next attempt checks again
                         self.check_lost()
                     self.require_usable()

@@ -18,7 +18,7 @@ from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.net import messages as m
-from dfs.net.parts import NewAttributes, NewExtent, PackedFile
+from dfs.net.parts import NewExtent, PackedFile
 from tests.support.mount.daemon import begin
 from tests.support.mount.machine import Machine, node_on, refuse
 from tests.support.mount.requests import setattr_
@@ -470,19 +470,24 @@ def test_too_many_edits_do_not_matter_if_the_file_was_only_appended_to(here, oth
 
 
 @pytest.mark.usefixtures("too_many_edits")
-@pytest.mark.parametrize("is_replaced", [False, True])
-def test_too_many_edits_leave_the_overwritten_bytes_in_the_trash(cluster, here, other, is_replaced):
-    other.put(b"older", path := f"/{next(_names)}")
-    other.set_attributes(path, NewAttributes(mode=0o644, uid=11))
-    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"new", 3)
-    other.put(b"other", path, overwrite=True) if is_replaced else other.write_at(path, 1, b"x")
-    other.append(b"<more>", path)
+def test_too_many_edits_fail_the_truncation_and_lose_no_data(cluster, here, there, other, monkeypatch):
+    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 2)
+    monkeypatch.setattr(m, "COMMIT_CHUNKS_MAX", 100)  # the data does not fit in one call
+    path, handle, far = emptied_under_dense_writes(here, there, other, 400, 400)
+    there.close(far)
+    before = other.read_file(path)[1]
+    for number in range(60):
+        here.write(handle, b"x", number * 70_000)
     load_checkpoints(cluster)
-    here.close(handle)
-    assert stored(other, path) == (b"oth" if is_replaced else b"\0x\0") + b"newmore>"
-    (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{path}.overwritten-"))
+    with pytest.raises(errors.Conflict):
+        here.ask(k.Flush(handle))
+    here.ask(k.Release(handle))
+    assert other.read_file(path)[1] == before
+    (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{path}.lost-"))
     other.undelete(saved)
-    assert (stored(other, saved), other.stat(saved).mode, other.stat(saved).uid) == (b"\0\0\0er<", 0o100600, 11)
+    assert other.read_file(saved)[1] == bytes(69_999).join([b"x"] * 60)
+    here.close(here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC))
+    assert other.read_file(path)[1] == b""
 
 
 @pytest.mark.parametrize(

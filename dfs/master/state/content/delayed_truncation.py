@@ -117,7 +117,7 @@ def survivors_of(edits: Edits, path: str, emptied_version: int, version: int, si
 def _too_late(path: str) -> Conflict:
     return Conflict(
         f"{shown(path)} cannot be truncated, because there have been too many writes since to tell which of its bytes "
-        "are another client's",
+        "are another client's; open the file again",
         too_late="yes",
     )
 
