@@ -42,7 +42,7 @@ from dfs.master.state.cluster.schedules import SCHEDULES, ScheduleTable
 from dfs.master.state.cluster.server_registry import SERVER_MODES, SERVERS, ServerRegistry
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 from dfs.master.state.content.chunkmap import CHUNKS, FREE_STEP_MAX, GARBAGE, INLINE_CHUNKS, PAGES, ChunkMap
-from dfs.master.state.content.edits import EDIT_BOUNDS, EDITS, Edits
+from dfs.master.state.content.edits import DROPPED_EDITS, EDIT_BOUNDS, EDITS, Edits
 from dfs.master.state.content.extents import EXTENTS_MAX
 from dfs.master.state.content.group_rows import GROUPS
 from dfs.master.state.legacy.holds import HOLDS, HoldTable
@@ -130,6 +130,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("snapshots", MIRROR_REPAIRS),
     owned_by("edits", EDIT_BOUNDS),
     owned_by("edits", EDITS),
+    owned_by("edits", DROPPED_EDITS),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint

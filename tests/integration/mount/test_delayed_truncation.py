@@ -469,6 +469,30 @@ def test_too_many_edits_do_not_matter_if_the_file_was_only_appended_to(here, oth
     assert stored(other, path) == b"new\0more"
 
 
+def test_dropped_edits_of_other_files_do_not_matter_after_a_put(cluster, here, other, monkeypatch):
+    monkeypatch.setattr("dfs.master.state.content.edits.EDITS_SIZE_MAX", 0)
+    other.put(b"older", path := f"/{next(_names)}")
+    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"new")
+    other.put(b"another", path, overwrite=True)
+    other.put(b"busy", busy := f"/{next(_names)}")
+    other.append(b"more", busy)
+    load_checkpoints(cluster)
+    here.close(handle)
+    assert stored(other, path) == b"newther"
+
+
+@pytest.mark.usefixtures("too_many_edits")
+def test_too_many_edits_at_the_release_of_a_bare_truncation_are_reported(here, other):
+    other.put(b"older", path := f"/{next(_names)}")
+    handle = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC)
+    other.write_at(path, 1, b"x")
+    here.ask(k.Release(handle))
+    assert stored(other, path) == b"oxder"
+    with pytest.raises(errors.DfsError, match="were not applied"):
+        here.ask(k.Fsync(reader := here.open(node_on(here, path), os.O_RDONLY)))
+    here.close(reader)
+
+
 @pytest.mark.usefixtures("too_many_edits")
 def test_too_many_edits_fail_the_truncation_and_lose_no_data(cluster, here, there, other, monkeypatch):
     monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 2)

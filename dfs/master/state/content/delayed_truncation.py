@@ -101,7 +101,7 @@ def survivors_of(edits: Edits, path: str, emptied_version: int, version: int, si
     if version > emptied_version:
         if version < edits.first_version:
             raise Unsupported(f"{shown(path)} was changed before the upgrade to feature level 5")
-        if version <= edits.forgotten_version:
+        if edits.may_have_dropped(version):
             raise _too_late(path)
         later.append((Edit(EditKind.WRITE, emptied_version, 0, ((0, size),), size), size))  # it replaced everything
         size = 0

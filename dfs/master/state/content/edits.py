@@ -1,12 +1,14 @@
 """The most recent changes of parts of files, from which a delayed truncation learns what it must keep.
 
-Every command that gives a file a new version records an `Edit`, unless it replaces the whole content.
+Every command that gives a file a new version records an `Edit`, unless it replaces the whole content. Of a dropped
+edit one bit remains, so that its version is not taken for such a replacement.
 """
 
 from __future__ import annotations
 
 import enum
 from collections import OrderedDict
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
@@ -16,6 +18,9 @@ from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 
 EDITS_SIZE_MAX: Final = 4 * 1024 * 1024  # about 50,000 simple edits, which take 12 MB of memory
 _OVERHEAD: Final = 64  # what an edit counts towards that in addition to its encoded size
+BLOCK_VERSIONS: Final = 4096  # consecutive versions per block of the bitmap of dropped edits
+BLOCKS_MAX: Final = 2048  # 1 MiB
+_BLOCK_SIZE: Final = BLOCK_VERSIONS // 8
 
 
 class EditKind(enum.IntEnum):
@@ -44,7 +49,8 @@ class Edits:
     def __init__(self) -> None:
         self.encoded: OrderedDict[int, bytes] = OrderedDict()  # by the version that each has made, oldest first
         self.first_version = 0  # the next version when the cluster reached `LEVEL_EDITS`; 0 before that level
-        self.forgotten_version = 0  # the highest version whose edit was dropped
+        self.dropped: dict[int, int] = {}  # a bitmap of the versions whose edits were dropped, by block number
+        self.forgotten_version = 0  # the bitmap is complete only above this version
         self._size = 0
 
     def get(self, version: int) -> Edit | None:
@@ -58,7 +64,20 @@ class Edits:
         while self._size > EDITS_SIZE_MAX:
             oldest, encoded = self.encoded.popitem(last=False)
             self._size -= _OVERHEAD + len(encoded)
-            self.forgotten_version = max(self.forgotten_version, oldest)
+            self._mark_dropped(oldest)
+
+    def _mark_dropped(self, version: int) -> None:
+        if version <= self.forgotten_version:
+            return
+        block, bit = divmod(version, BLOCK_VERSIONS)
+        self.dropped[block] = self.dropped.get(block, 0) | 1 << bit
+        if len(self.dropped) > BLOCKS_MAX:
+            del self.dropped[lowest := min(self.dropped)]
+            self.forgotten_version = (lowest + 1) * BLOCK_VERSIONS - 1
+
+    def may_have_dropped(self, version: int) -> bool:
+        block, bit = divmod(version, BLOCK_VERSIONS)
+        return version <= self.forgotten_version or bool(self.dropped.get(block, 0) >> bit & 1)
 
     def restore(self, row: EditRow) -> None:
         require(self.first_version > 0 and row.version not in self.encoded, "an edit is misplaced or repeated")
@@ -66,6 +85,15 @@ class Edits:
 
     def restore_bounds(self, row: EditBoundsRow) -> None:
         self.first_version, self.forgotten_version = row.first_version, row.forgotten_version
+
+    def dropped_rows(self) -> Iterator[tuple[int, DroppedEditsRow]]:
+        for block, bits in sorted(self.dropped.items()):
+            yield 16 + _BLOCK_SIZE, DroppedEditsRow(block, bits.to_bytes(_BLOCK_SIZE, "little"))
+
+    def restore_dropped(self, row: DroppedEditsRow) -> None:
+        is_valid = row.block not in self.dropped and len(row.bits) == _BLOCK_SIZE
+        require(is_valid, "a block of dropped edits is repeated or has the wrong size")
+        self.dropped[row.block] = int.from_bytes(row.bits, "little")
 
     def check_invariants(self) -> None:
         size = _OVERHEAD * len(self.encoded) + sum(map(len, self.encoded.values()))
@@ -90,6 +118,15 @@ class EditRows(msgspec.Struct, frozen=True, array_like=True, tag=214):
     rows: list[EditRow]
 
 
+class DroppedEditsRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    block: int
+    bits: bytes  # little-endian
+
+
+class DroppedEditsRows(msgspec.Struct, frozen=True, array_like=True, tag=215):
+    rows: list[DroppedEditsRow]
+
+
 EDIT_BOUNDS: Final = Table[Edits, EditBoundsRow](
     piece=EditBoundsRows,
     export_name="edit_bounds",
@@ -108,6 +145,18 @@ EDITS: Final = Table[Edits, EditRow](
     export_fields={"edit": hex_field("edit")},
     rows=lambda it: ((16 + len(edit), EditRow(version, edit)) for version, edit in it.encoded.items()),
     restore=Edits.restore,
+    check_invariants=Edits.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
+)
+DROPPED_EDITS: Final = Table[Edits, DroppedEditsRow](
+    piece=DroppedEditsRows,
+    export_name="dropped_edits",
+    export_fields={"bits": hex_field("bits")},
+    rows=Edits.dropped_rows,
+    restore=Edits.restore_dropped,
     check_invariants=Edits.check_invariants,
     on_restore=UNCHANGED,
     on_rollback=UNCHANGED,
