@@ -149,11 +149,14 @@ def _show(found: list[Mount], *, as_json: bool) -> None:
 @pass_cli
 def umount_command(_cli: Cli, mount_point: Path, lazy: bool) -> None:
     """Unmount the file system, after committing all data that was written to it."""
+    from dfs.mount import earlier_mounts
     from dfs.mount.device import mounted_at, unmount
 
     resolved = mounted_at(mount_point.absolute())
     os.chdir("/")  # this process must not keep the mount busy
     unmount(resolved, is_lazy=lazy, warn=partial(_warn, name="umount"))
+    for warning in () if lazy else earlier_mounts.retry():
+        _warn(warning, "umount")
 
 
 def mount_helper() -> NoReturn:

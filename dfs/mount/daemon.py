@@ -32,7 +32,7 @@ from dfs.errors import (
     Overloaded,
 )
 from dfs.log import configure, get_logger
-from dfs.mount import unsent
+from dfs.mount import earlier_mounts, unsent
 from dfs.mount.access_key import options_for, pinned
 from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, UNSTORED, detach, detach_own, device_at, mount, mounts, set_readahead
 from dfs.mount.filesystem import Filesystem
@@ -122,7 +122,7 @@ def serve(
 
     def prepare(client: MountClient, task: Task) -> None:
         _wait_for_cluster(client, is_patient=task.options.is_patient, waiting=waiting)
-        for warning in unsent.resume(task):
+        for warning in earlier_mounts.resume(task):
             warn(warning)
 
     return _supervise(task, new_held(), ready, leave, prepare)

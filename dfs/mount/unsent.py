@@ -11,10 +11,9 @@ import logging
 import math
 import os
 import signal
-import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
@@ -22,19 +21,18 @@ from typing import Final, NoReturn
 from dfs.errors import DfsError
 from dfs.log import LineFormatter, configure, get_logger
 from dfs.mount.access_key import pinned
+from dfs.mount.earlier_mounts import sender_log
 from dfs.mount.filesystem import Filesystem
-from dfs.mount.handover.saved import SavedState, reports, saved_directories
+from dfs.mount.handover.saved import SavedState
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
-from dfs.mount.supervisor import SIGNALS, STOP_SIGNALS, UNSENT_STATUS, Held, python
+from dfs.mount.supervisor import SIGNALS, STOP_SIGNALS, UNSENT_STATUS, Held
 from dfs.mount.task import Task
 
 STOP_S: Final = 20.0  # how long an attempt may continue after a signal
 PAUSE_MAX_S: Final = 30.0  # between attempts; it starts at a second and doubles
 POLL_S: Final = 0.05
-RESUME_WAIT_S: Final = 5.0  # how long a new mount waits for the changes of earlier ones
 PATHS_LOGGED: Final = 5
-SENDING: Final = "they are still being sent"
 _REPORTED: Final = frozenset(  # the log events for a change that is not applied
     f"mount_{name}"
     for name in ("append_uncertain", "change_rejected", "changes_discarded", "changes_superseded", "version_lost")
@@ -100,7 +98,7 @@ class _Retries:
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
     def _pause(self, pause_s: float) -> None:
-        """Wait until the next attempt, which a new mount can request by touching the directory."""
+        """Wait until the next attempt, which another process can request by touching the directory."""
         saved, until_s = self._saved, time.monotonic() + pause_s
         touched_ns = saved and saved.touched_ns
         self._wait(
@@ -165,48 +163,6 @@ def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated
         os._exit(status)
 
 
-def resume(task: Task) -> Iterator[str]:
-    """Have the saved changes of earlier mounts sent, and wait briefly. Yield warnings about those not stored."""
-    reasons = {one: reason for one in saved_directories() if (reason := _continue(one, task)) is not None}
-    sending = {one for one, reason in reasons.items() if reason.startswith(SENDING)}
-    until_s = time.monotonic() + RESUME_WAIT_S
-    while sending.intersection(saved_directories()) and time.monotonic() < until_s:
-        time.sleep(POLL_S)
-    for directory in filter(reasons.__contains__, saved_directories()):
-        yield f"{str(directory)!r} has unsent changes of an earlier mount: {reasons[directory]}"
-    for report in reports():
-        yield (
-            f"some changes of an earlier mount were not applied; {str(report)!r} lists them. Check the trash for their "
-            "data, and then remove that file"
-        )
-
-
-def _continue(directory: Path, task: Task) -> str | None:
-    """Have the changes in a directory sent. Return why they are still there; None if their cluster has another name."""
-    try:
-        with SavedState(directory) as saved:
-            access = (earlier := Task.from_text(saved.task())[0]).access
-            if access.cluster != task.access.cluster:
-                return None
-            if set(access.masters).isdisjoint(task.access.masters):
-                return f"they are for the masters {', '.join(access.masters)}"
-            saved.touch()
-        command = [*python(__name__), str(directory), task.to_text(Held(-1))]
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)  # noqa: S603 - this program
-        if not done.returncode:
-            return f"{SENDING}; see {str(_log_file(earlier, directory))!r}"
-        reason = done.stderr.decode(errors="replace").strip()[-500:]
-    except (OSError, DfsError, ValueError, KeyError, TypeError) as error:
-        reason = str(error)
-    if directory.exists():
-        log.error("mount_changes_not_resumed", directory=directory, reason=reason)
-    return reason
-
-
-def _log_file(task: Task, directory: Path) -> Path:
-    return task.log_file or directory.parent / "sender.log"
-
-
 def main() -> int:
     """Load the state in a directory unless another process has it, and send its changes in the background.
 
@@ -229,7 +185,7 @@ def main() -> int:
         for number in range(3):
             os.dup2(nothing.fileno(), number)
     with suppress(OSError):
-        configure("mount", str(task.mount_point), "info", _log_file(task, saved.directory))
+        configure("mount", str(task.mount_point), "info", sender_log(task, saved.directory))
     return keep_sending(task, held, saved)
 
 

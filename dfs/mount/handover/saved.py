@@ -7,6 +7,7 @@ without compression: one line with the task of the mount, followed by the record
 from __future__ import annotations
 
 import fcntl
+import glob
 import gzip
 import io
 import os
@@ -32,11 +33,16 @@ OUTDATED: Final = "outdated"  # exists while some of the saved changes may have 
 
 def saved_directories() -> list[Path]:
     """Return the directories of this user that have a state, oldest first."""
-    return sorted(file.parent for file in _base().glob(f"*/{STATE}"))
+    return [file.parent for file in _find(STATE)]
 
 
 def reports() -> list[Path]:
-    return sorted(_base().glob(f"*/{REPORT}"))
+    return _find(REPORT)
+
+
+def _find(name: str) -> list[Path]:
+    """Unlike `Path.glob`, this does not raise if the home directory is inaccessible."""
+    return sorted(_base() / found for found in glob.glob(f"*/{name}", root_dir=_base()))  # noqa: PTH207
 
 
 def _base() -> Path:

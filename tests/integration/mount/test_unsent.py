@@ -75,6 +75,20 @@ def test_a_failed_commit_is_stored_once_after_the_unmount(pair, client, point, e
     assert client.read_file(f"/{point.name}/f")[1] == b"old more data\n"
 
 
+@pytest.mark.parametrize("outcome", ["stored", "refused"])
+def test_dfs_umount_waits_for_the_changes_of_an_earlier_mount_or_warns(pair, client, point, outcome):
+    supervisor = unmount_with_a_failed_commit(pair, client, point)
+    mount(pair, point)
+    if outcome == "stored":
+        client.quotas.clear(f"/{point.name}")
+    wait_s = TIMEOUT_S if outcome == "stored" else 0
+    script = f"from dfs.mount import earlier_mounts as e; e.WAIT_S = {wait_s}; from dfs.cli.main import main; main()"
+    output = pair.shell(f"{sys.executable} -P -c '{script}' umount {point} 2>&1")
+    assert ("unsent changes of an earlier mount" in " ".join(output.split())) == (outcome == "refused")
+    assert client.read_file(f"/{point.name}/f")[1] == (b"old more data\n" if outcome == "stored" else b"old ")
+    stop(supervisor)
+
+
 def stop(supervisor):
     supervisor.send(signal.SIGTERM)
     assert supervisor.wait_exited(TIMEOUT_S)
@@ -89,7 +103,8 @@ def test_saved_changes_that_may_have_been_stored_are_not_applied_again(pair, cli
     pair.dfs("umount", str(point))
     wait_until(lambda: not saved(point), TIMEOUT_S, "the saved changes are dealt with")
     assert client.read_file(f"/{point.name}/f")[1] == b"old more data\n"
-    assert "were not applied" in pair.shell(f"{sys.executable} -P -m dfs mount {point} 2>&1; umount {point}")
+    for command in "mount", "umount":
+        assert "were not applied" in pair.shell(f"{sys.executable} -P -m dfs {command} {point} 2>&1")
     assert any(entry.path.startswith(f"/{point.name}/f.lost-") for entry in client.list_trash())
 
 

@@ -7,6 +7,7 @@ import stat
 import pytest
 
 from dfs.errors import StorageCorrupt
+from dfs.mount import earlier_mounts
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.saved import STATE, SavedState, saved_directories
 from dfs.mount.handover.state import QUEUED, HandoverState
@@ -30,6 +31,11 @@ def test_another_process_finds_the_records_but_cannot_take_them_while_they_are_i
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
     saved.remove()
     assert (saved.is_removed, saved_directories()) == (True, [])
+
+
+def test_an_inaccessible_home_directory_has_no_saved_changes(monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", "/" + "x" * 300)
+    assert list(earlier_mounts.retry()) == []
 
 
 @pytest.mark.parametrize("damage", [lambda data: data[:-20], lambda data: data.replace(b"data", b"date", 1)])
