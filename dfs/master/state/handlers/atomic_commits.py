@@ -10,7 +10,6 @@ from dfs.errors import InvalidArgument, NotADirectory
 from dfs.feature_level import LEVEL_TRANSACTIONS
 from dfs.master.state.handlers.content_commands import (
     attributes_at,
-    check_content,
     check_replication,
     commit_many,
     costly_files,
@@ -18,6 +17,7 @@ from dfs.master.state.handlers.content_commands import (
     require_extents,
     resolve_file,
 )
+from dfs.master.state.handlers.new_content import check_content
 from dfs.master.state.handlers.tree_commands import modification_us
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow

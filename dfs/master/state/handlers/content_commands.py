@@ -1,4 +1,4 @@
-"""Command handlers for file content: commit of one or many files, append, setrep, truncate, overwrite and concat.
+"""Command handlers for whole files: commit of one or many files, and setrep.
 
 Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
 `commit_many` applies this rule per file: a file that fails is left unchanged, and the others are committed.
@@ -9,95 +9,49 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from copy import copy
 from functools import partial
-from typing import NamedTuple
 
-from dfs.errors import (
-    AlreadyExists,
-    ChunkExists,
-    Conflict,
-    DfsError,
-    InvalidArgument,
-    IsADirectory,
-    LimitExceeded,
-    NotFound,
-    Overloaded,
-)
+from dfs.errors import AlreadyExists, Conflict, DfsError, InvalidArgument, IsADirectory, LimitExceeded, Overloaded
 from dfs.feature_level import (
     LEVEL_ATTRIBUTES,
     LEVEL_EDITS,
     LEVEL_FIRST,
-    LEVEL_HOLES,
-    LEVEL_ID_SKIPS,
-    LEVEL_KEPT_RANGES,
     LEVEL_LATER_VERSIONS,
     LEVEL_OBJECT_LINKS,
     LEVEL_OBJECTS,
 )
-from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
+from dfs.ids import ID_SIZE
 from dfs.master.state import error_texts, file_extents
 from dfs.master.state.content import extent_tree
 from dfs.master.state.content import extents as packing
-from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.content.delayed_truncation import data_spans, merged_content, survivors_of
 from dfs.master.state.content.edits import Edit, EditKind
 from dfs.master.state.content.extent_tree import PAGE_MAX, Piece
 from dfs.master.state.content.extents import Packable
-from dfs.master.state.content.inline import MEMORY_MAX
-from dfs.master.state.content.spans import Span, Spans
+from dfs.master.state.content.spans import Spans
+from dfs.master.state.handlers.new_content import add_chunks, add_unreferenced, check_content, pack_new
 from dfs.master.state.handlers.preconditions import require_version
-from dfs.master.state.handlers.tree_commands import (
-    check_subtree,
-    existing,
-    modification_us,
-    require_expected,
-    rest_ns,
-    stat_reply,
-)
+from dfs.master.state.handlers.tree_commands import check_subtree, existing, modification_us, rest_ns, stat_reply
 from dfs.master.state.implicit_directories import mark_implicit, require_root
 from dfs.master.state.legacy.level1_errors import stored_text
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
-from dfs.master.state.operations.rights import APPEND, READ, WRITE, Need, Rights, need_to_put, on_path, write_or_append
-from dfs.master.state.parts import TIME_MAX_MS, StateParts
+from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights, need_to_put, on_path
+from dfs.master.state.parts import StateParts
 from dfs.master.state.queries import lineage
 from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath, files_below
-from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, node_below, stored_size_of
-from dfs.master.state.tree.quotas import Growth, growths
+from dfs.master.state.tree.nodes import Directory, File, Node, node_below, stored_size_of
+from dfs.master.state.tree.quotas import Growth
 from dfs.net import messages as m
 from dfs.net.attributes import Attributes, changed, new_file, with_replication, without_content_xattrs
-from dfs.net.parts import (
-    HOLE_NUMBER,
-    KEPT_EXTENTS_MAX,
-    KEPT_NUMBER,
-    SIZE_TOTAL_MAX,
-    FileFailure,
-    NewAttributes,
-    NewChunk,
-    NewExtent,
-    PackedFile,
-)
+from dfs.net.parts import FileFailure, NewAttributes, PackedFile
 from dfs.paths import is_below, shown
-from dfs.small_data import INLINE_ACCEPTED_SIZE_MAX
 
 LINKED_NAMES_MAX = 4_000  # hard links that one command updates, which takes about 0.2 s
 _EXTENTS_PER_NAME = 64  # referencing this many extents costs as much as updating a name
-CRC_MAX = 0xFFFFFFFF
 FAILURE_TEXT_MAX = 300  # characters; the session table stores the reply until the client acknowledges it
-
-
-class Content(NamedTuple):
-    """Validated new content: its extents, the number of extents that use each new chunk, and the chunk lengths."""
-
-    extents: list[Packable]
-    counts: list[int]
-    lengths: dict[ChunkHandle, int]
-
-    @property
-    def size(self) -> int:
-        return sum(length for _, _, length in self.extents)
 
 
 @mutation(
@@ -127,7 +81,7 @@ def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     attributes = attributes_at(parts, resolved, replication, command.attributes)
     _require_room_for(parts, resolved, content.size * replication)
     require_extents(parts, resolved, len(content.extents))
-    packed = _pack(content.extents, content.lengths)
+    packed = pack_new(content.extents, content.lengths)
     file = File(
         0, 0, mtime_us, parts.changed_us(mtime_us), attributes, content.size, packed, rest_ns(command.attributes)
     )
@@ -143,7 +97,7 @@ def _commit_in_place(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     """Replace the content of an existing file, or that of its `emptied_version`. The file keeps its replication."""
     if command.version <= 0 or command.emptied_version < 0 or command.root_depth is not None or command.mtime_ms:
         raise InvalidArgument("accepts_later and emptied_version need a version, and exclude root_depth and mtime_ms")
-    resolved, file = _existing_file(parts, command.path)
+    resolved, file = existing_file(parts, command.path)
     require_version(parts, command, file)
     content = check_content(parts, command.chunks, command.extents)
     if not command.emptied_version:
@@ -218,7 +172,7 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
             attributes = attributes_at(parts, resolved, goal, packed.attributes)
             if not isinstance(command, m.CommitTogether):  # checked as a group: one file may shrink to fit another
                 _require_room_for(parts, resolved, size * goal)
-            packed_extents = _pack(extents, content.lengths)
+            packed_extents = pack_new(extents, content.lengths)
             file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, size, packed_extents, mtime_rest_ns)
             file.hole_size = packing.holes_in(extents)
         except DfsError as error:
@@ -243,7 +197,7 @@ def _is_repack(parts: StateParts, command: m.CommitMany | m.CommitTogether, file
     return bool(is_move) and parts.level >= LEVEL_ATTRIBUTES
 
 
-def _beyond_link_budget(files: Iterable[tuple[Node | None, int]]) -> set[int]:
+def beyond_link_budget(files: Iterable[tuple[Node | None, int]]) -> set[int]:
     """Return the indexes of the (node, extent count) pairs that exceed one command's limit on hard link updates."""
     spent, beyond = 0, set()
     for index, (node, count) in enumerate(files):
@@ -254,7 +208,7 @@ def _beyond_link_budget(files: Iterable[tuple[Node | None, int]]) -> set[int]:
     return beyond
 
 
-def _too_many_links(path: str) -> LimitExceeded:
+def too_many_links(path: str) -> LimitExceeded:
     return LimitExceeded(
         f"{shown(path)}: the files of this command have more than {LINKED_NAMES_MAX} hard links in total; "
         "run it on fewer files at a time"
@@ -264,7 +218,7 @@ def _too_many_links(path: str) -> LimitExceeded:
 def costly_files(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> set[int]:
     """Return the indexes of the files in a multi-file commit that exceed its limit on hard link updates."""
     files = command.files if parts.namespace.has_hard_links else ()
-    return _beyond_link_budget((_live_node(parts, file.path), min(len(file.extents), PAGE_MAX)) for file in files)
+    return beyond_link_budget((live_node(parts, file.path), min(len(file.extents), PAGE_MAX)) for file in files)
 
 
 def _unshare_parents(parts: StateParts, command: m.CommitMany | m.CommitTogether, costly: set[int]) -> None:
@@ -301,11 +255,11 @@ def _reclaim_quotas(parts: StateParts, command: m.CommitMany | m.CommitTogether,
 
 def _has_links(parts: StateParts, path: str) -> bool:
     """Whether the file at a path has other hard links, whose directories need copy-on-write as well."""
-    node = _live_node(parts, path)
+    node = live_node(parts, path)
     return isinstance(node, File) and node.link_count > 1
 
 
-def _live_node(parts: StateParts, path: str) -> Node | None:
+def live_node(parts: StateParts, path: str) -> Node | None:
     return node_below(parts.namespace.root, path.split("/")[1:])
 
 
@@ -346,7 +300,7 @@ def resolve_file(
     is_linked = bool(resolved.aliases) or (is_costly and old is not None and old.link_count > 1)
     is_in_place = bool(version) and (root_depth is None or parts.level < LEVEL_OBJECT_LINKS)
     if is_linked and is_costly and is_in_place:
-        raise _too_many_links(path)
+        raise too_many_links(path)
     resolved.breaks_link = is_linked and not is_in_place and not is_detached(resolved.path)
     return resolved
 
@@ -364,7 +318,7 @@ def attributes_at(parts: StateParts, resolved: ResolvedPath, replication: int, n
 def _require_room_for(parts: StateParts, resolved: ResolvedPath, stored_size: int) -> None:
     """Check quotas and global limits for a file of `stored_size` bytes that replaces any existing file at the path.
 
-    Call this before `_pack`: holes can be arbitrarily large, and `_pack` cannot encode offsets beyond 64 bits.
+    Call this before `pack_new`: holes can be arbitrarily large, and `pack_new` cannot encode offsets beyond 64 bits.
     """
     replaced_size = 0 if resolved.node is None else stored_size_of(resolved.node)
     parts.require_room(len(resolved.missing) + (resolved.node is None), stored_size - replaced_size, resolved)
@@ -376,30 +330,9 @@ def require_extents(parts: StateParts, resolved: ResolvedPath, count: int) -> No
     file_extents.require_room(parts, resolved.path, file if isinstance(file, File) else None, count)
 
 
-def _write(
-    parts: StateParts,
-    resolved: ResolvedPath,
-    span: tuple[int, int],
-    pieces: Sequence[Piece],
-    edit: Edit,
-    mtime_ns: int = 0,
-    *,
-    keeps_times: bool = False,
-) -> None:
-    """Give a file a new version in which `pieces` replace the byte range `span`. An `mtime_ns` of 0 means now."""
-    assert isinstance(resolved.node, File), "cannot set the content of a directory"
-    content = copy(resolved.node)
-    file_extents.replace_range(parts, content, *span, pieces)
-    if not keeps_times:
-        content.mtime_us, rest = divmod(mtime_ns, 1000) if mtime_ns else (parts.now_us, 0)
-        content.mtime_rest_ns, content.ctime_us = NANOSECONDS[rest], parts.now_us
-    parts.namespace.set_content(resolved, content)  # `replace_range` has released what it removed
-    parts.edits.record(resolved.node.version, edit)
-
-
 def write_stored(parts: StateParts, command: m.CommitFile | m.AppendExtents, extents: Sequence[Packable]) -> m.Done:
     """Replace or extend the content of an existing file with extents whose chunks are already in the chunk map."""
-    resolved, file = _existing_file(parts, command.path)
+    resolved, file = existing_file(parts, command.path)
     if (parts.namespace.reserved_id or parts.namespace.next_id) <= file.version:
         raise InvalidArgument(f"the new version of {shown(command.path)} must be above {file.version}")
     append = Edit(EditKind.APPEND, file.version, file.size) if isinstance(command, m.AppendExtents) else None
@@ -429,63 +362,6 @@ def _replace_from(
     add_unreferenced(parts, command.chunks)
     file_extents.replace_range(parts, content, start, file.size, pieces)
     parts.namespace.set_content(resolved, content)
-
-
-def _check_time(command: m.AppendExtents | m.Truncate | m.WriteRange) -> None:
-    if not 0 <= command.mtime_ns <= TIME_MAX_MS * 1_000_000:
-        raise InvalidArgument(f"modification time {command.mtime_ns} ns is not between 1970 and the year 9999")
-
-
-@mutation(
-    m.AppendExtents,
-    since=Since(LEVEL_FIRST, refuses={"inode": LEVEL_ATTRIBUTES}, drops={"seen": LEVEL_ID_SKIPS}),
-    paths={"path": follow(on_deleted=True)},
-    rights=on_path(APPEND),
-    seals=True,
-    changes={"path": Change.CONTENT},
-    shares=(),
-    new_chunks="chunks",
-    is_user_change=True,
-)
-def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
-    """Append extents to a file. An empty append leaves an existing file unchanged."""
-    _check_time(command)
-    resolved = parts.namespace.locate(command.path)
-    file = resolved.node
-    if isinstance(file, Directory):
-        raise IsADirectory(f"{shown(command.path)} is a directory")
-    if file is None and not command.create:
-        raise NotFound(error_texts.NEEDS_CREATE(path=shown(command.path)))
-    if file is not None:
-        require_expected(command.path, file, command.inode, 0)
-        require_content(command.path, file)
-        seen = command.seen
-        if seen is not None and ((file.version, file.size) < seen or lineage.is_lost(parts, seen[0])):
-            raise Conflict(f"version {seen[0]} of {shown(command.path)} was lost when the metadata was restored")
-    content = check_content(parts, command.chunks, command.extents)
-    attributes = (
-        attributes_at(parts, resolved, parts.replication, command.attributes) if file is None else file.attributes
-    )
-    replication, size = attributes.replication, content.size
-    holes = packing.holes_in(content.extents)
-    held = 0 if file is None else packing.count(file.extents)
-    if file_extents.exceeds_file_limit(parts, held + len(content.extents)):
-        raise LimitExceeded(
-            error_texts.APPEND_TOO_FRAGMENTED(path=shown(command.path), held=held, limit=packing.EXTENTS_MAX)
-        )
-    require_extents(parts, resolved, held + len(content.extents))
-    parts.require_room(int(file is None), size * replication, resolved)
-    if file is None:
-        packed = _pack(content.extents, content.lengths)
-        file = File(0, 0, parts.now_us, parts.now_us, attributes, size, packed, hole_size=holes)
-        add_chunks(parts, command.chunks, content, replication)
-        file_extents.page_if_long(parts, file)
-        parts.namespace.create_file(resolved, file, parts.now_us)
-    elif content.extents:
-        add_unreferenced(parts, command.chunks)
-        edit = Edit(EditKind.APPEND, file.version, file.size)
-        _write(parts, resolved, (file.size, file.size), content.extents, edit, command.mtime_ns)
-    return stat_reply(resolved)
 
 
 @mutation(
@@ -533,8 +409,8 @@ def _locate_linked(parts: StateParts, directory: ResolvedPath) -> list[ResolvedP
     """Resolve one path for each hard-linked file below `directory`, so that each inode is handled once."""
     assert directory.node is not None, "the path does not exist"
     inodes = {file.inode: file for file in files_below(directory.node) if file.link_count > 1}
-    if _beyond_link_budget((file, packing.weight(file.extents)) for file in inodes.values()):
-        raise _too_many_links(directory.path)
+    if beyond_link_budget((file, packing.weight(file.extents)) for file in inodes.values()):
+        raise too_many_links(directory.path)
     names = (
         next(path for path in parts.namespace.paths_of(inode) if is_below(path, directory.path)) for inode in inodes
     )
@@ -546,313 +422,7 @@ def check_replication(replication: int) -> None:
         raise InvalidArgument(f"replication {replication} is not between 1 and {m.REPLICATION_MAX}")
 
 
-def check_content(parts: StateParts, chunks: Sequence[NewChunk], extents: Sequence[NewExtent]) -> Content:
-    """Validate a request's content: each chunk must be new, valid and used, and each extent a hole or within a chunk.
-
-    The largest possible request, with 65,536 chunks and extents, takes 70 ms.
-    """
-    for what, count in (("chunks", len(chunks)), ("extents", len(extents))):
-        if count > m.COMMIT_CHUNKS_MAX:
-            raise LimitExceeded(error_texts.REQUEST_TOO_LARGE(count=count, what=what, limit=m.COMMIT_CHUNKS_MAX))
-    validated: set[tuple[ServerId, ...]] = set()  # server lists already validated; most chunks repeat a few
-    inline: list[NewChunk] = []
-    for chunk in chunks:
-        _check_chunk(parts, chunk)
-        if chunk.content:
-            inline.append(chunk)
-        elif chunk.servers not in validated:
-            _check_servers(parts, chunk)
-            validated.add(chunk.servers)
-    if inline:
-        _check_inline(parts, inline)
-    lengths = {chunk.handle: chunk.length for chunk in chunks}
-    if len(lengths) != len(chunks):
-        raise InvalidArgument(error_texts.DUPLICATE_HANDLE())
-    found: list[Packable] = []
-    counts = [0] * len(chunks)
-    for extent in extents:
-        number, offset, length = extent.chunk, extent.offset, extent.length
-        if number == HOLE_NUMBER and not offset and 1 <= length <= SIZE_TOTAL_MAX and parts.level >= LEVEL_HOLES:
-            found.append((packing.HOLE, 0, length))
-            continue
-        if not 0 <= number < len(chunks):
-            raise InvalidArgument(error_texts.BAD_CHUNK_INDEX(number=number, count=len(chunks)))
-        chunk = chunks[number]
-        if offset < 0 or length < 1 or offset + length > chunk.length:
-            raise InvalidArgument(
-                error_texts.EXTENT_OUTSIDE_CHUNK(offset=offset, length=length, chunk_length=chunk.length)
-            )
-        counts[number] += 1
-        found.append((chunk.handle, offset, length))
-    if 0 in counts:
-        raise InvalidArgument(error_texts.UNUSED_CHUNK())
-    return Content(found, counts, lengths)
-
-
-def _check_chunk(parts: StateParts, chunk: NewChunk) -> None:
-    handle = chunk.handle
-    if len(handle) != ID_SIZE:
-        raise InvalidArgument(f"chunk handle {id_text(handle[: ID_SIZE + 1])} has {len(handle)} bytes, not {ID_SIZE}")
-    is_tail = parts.tails.of_handle(handle) is not None  # an open tail enters the chunk map when it is sealed
-    if is_tail or handle in parts.chunks or parts.chunks.is_garbage(handle):
-        text = id_text(handle)
-        raise ChunkExists(error_texts.CHUNK_EXISTS(handle=text), handle=text)
-    if parts.level >= LEVEL_ID_SKIPS and allocated_ms(handle) < parts.horizon_ms == parts.began_ms:
-        raise Conflict(
-            f"chunk {id_text(handle)} was allocated before the metadata was restored, and `dfs admin delete-strays` "
-            "may have deleted its replicas; write the data again",
-            given_up="yes",
-        )
-    if allocated_ms(handle) < parts.horizon_ms:
-        raise Conflict(error_texts.CHUNK_EXPIRED(handle=id_text(handle), seconds=parts.orphan_grace_ms / 1000))
-    if parts.is_abandoned(handle):
-        raise Conflict(error_texts.CHUNK_ABANDONED(handle=id_text(handle)), given_up="yes")
-    if not 1 <= chunk.length <= CHUNK_LENGTH_MAX:
-        raise InvalidArgument(
-            error_texts.BAD_CHUNK_LENGTH(handle=id_text(handle), limit=CHUNK_LENGTH_MAX, chunk_length=chunk.length)
-        )
-    if not 0 <= chunk.crc <= CRC_MAX:
-        raise InvalidArgument(f"chunk {id_text(handle)} has the checksum {chunk.crc}, which is not a CRC32C")
-
-
-def _check_inline(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
-    """Validate inline chunks and check that they fit within the memory limit.
-
-    Readers verify the CRC. Verifying it here would let a master with faulty memory diverge from the others.
-    """
-    for chunk in chunks:
-        text, size = id_text(chunk.handle), len(chunk.content)
-        if size != chunk.length or chunk.servers or size > INLINE_ACCEPTED_SIZE_MAX:
-            raise InvalidArgument(
-                error_texts.BAD_INLINE_CHUNK(
-                    handle=text,
-                    size=size,
-                    servers=len(chunk.servers),
-                    chunk_length=chunk.length,
-                    limit=INLINE_ACCEPTED_SIZE_MAX,
-                )
-            )
-    if not parts.chunks.inline.has_room(len(chunks), sum(chunk.length for chunk in chunks)):
-        raise LimitExceeded(
-            error_texts.INLINE_MEMORY_FULL(limit=MEMORY_MAX),
-            inline="full",
-        )
-
-
-def _check_servers(parts: StateParts, chunk: NewChunk) -> None:
-    text, servers = id_text(chunk.handle), chunk.servers
-    if not 1 <= len(servers) <= m.REPLICATION_MAX:
-        raise InvalidArgument(error_texts.BAD_SERVER_COUNT(handle=text, limit=m.REPLICATION_MAX, servers=len(servers)))
-    if len(set(servers)) != len(servers):
-        raise InvalidArgument(error_texts.DUPLICATE_SERVER(handle=text))
-    for server_id in servers:
-        if server_id not in parts.servers:
-            raise InvalidArgument(f"chunk {text} is on server {id_text(server_id)[:64]}, which is not registered")
-
-
-def _pack(extents: Sequence[Packable], lengths: dict[ChunkHandle, int]) -> bytes:
-    """Pack extents of new chunks into an extent list, using the single-chunk form where possible."""
-    if len(extents) == 1:
-        handle, _, length = extents[0]
-        if length == lengths.get(handle):
-            return handle
-    return packing.pack(extents)
-
-
-def add_chunks(parts: StateParts, chunks: Sequence[NewChunk], content: Content, replication: int) -> None:
-    add = parts.chunks.add
-    for chunk, count in zip(chunks, content.counts, strict=True):
-        add(chunk.handle, chunk.length, chunk.crc, chunk.servers, replication, count, chunk.content)
-
-
-def add_unreferenced(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
-    """Add validated chunks to the chunk map. The same command must go on to reference each of them."""
-    for chunk in chunks:
-        parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, content=chunk.content)
-
-
-@mutation(
-    m.Truncate,
-    since=Since(LEVEL_FIRST, refuses={"version": LEVEL_ATTRIBUTES}, drops={"accepts_later": LEVEL_LATER_VERSIONS}),
-    paths={"path": follow(on_deleted=True)},
-    rights=write_or_append(effects.extends),
-    seals=True,
-    changes={"path": Change.CONTENT},
-    shares=(),
-    new_chunks=None,
-    is_user_change=True,
-)
-def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
-    """Shorten a file, or extend it with a hole. Truncated content is released immediately."""
-    resolved, file = _existing_file(parts, command.path)
-    require_version(parts, command, file)
-    _check_time(command)
-    if command.size > file.size and parts.level >= LEVEL_HOLES:
-        return _extend_with_hole(parts, command, resolved, file)
-    if not 0 <= command.size <= file.size:
-        raise InvalidArgument(
-            error_texts.BAD_TRUNCATION(path=shown(command.path), size=file.size, new_size=command.size)
-        )
-    if command.size < file.size:
-        edit = Edit(EditKind.RESIZE, file.version, file.size)
-        _write(parts, resolved, (command.size, file.size), (), edit, command.mtime_ns)
-    return stat_reply(resolved)
-
-
-def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: ResolvedPath, file: File) -> m.StatReply:
-    file_extents.require_room(parts, command.path, file, packing.count(file.extents) + 1)
-    gap = command.size - file.size
-    parts.require_room(0, gap * file.replication, resolved)
-    edit = Edit(EditKind.RESIZE, file.version, file.size)
-    _write(parts, resolved, (file.size, file.size), [(packing.HOLE, 0, gap)], edit, command.mtime_ns)
-    return stat_reply(resolved)
-
-
-@mutation(
-    m.WriteRange,
-    since=Since(LEVEL_FIRST, drops={"filled": LEVEL_EDITS, "accepts_later": LEVEL_LATER_VERSIONS}),
-    paths={"path": follow(on_deleted=True)},
-    rights=write_or_append(effects.writes_past_end),
-    seals=True,
-    changes={"path": Change.CONTENT},
-    shares=(),
-    new_chunks="chunks",
-    is_user_change=True,
-)
-def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
-    """Overwrite a byte range with new extents. O(log extents + new extents) for a paged list."""
-    resolved, file = _existing_file(parts, command.path)
-    require_version(parts, command, file)
-    _check_time(command)
-    gap = max(0, command.offset - file.size) if parts.level >= LEVEL_HOLES else 0
-    if not 0 <= command.offset <= file.size + gap:
-        raise InvalidArgument(
-            error_texts.BAD_WRITE_OFFSET(path=shown(command.path), size=file.size, offset=command.offset)
-        )
-    pieces, length = _written_pieces(parts, command, file)
-    stop = min(command.offset + length, file.size)
-    size = max(command.offset + length, file.size)
-    if command.is_same_content and (not command.version or size > file.size):
-        raise InvalidArgument(error_texts.BAD_MERGE())
-    if not pieces:
-        return stat_reply(resolved)
-    span, new = (command.offset - gap, stop), [*([(packing.HOLE, 0, gap)] if gap else []), *pieces]
-    count = file_extents.count_after(parts.chunks, file, *span, extent_tree.count_of(new))
-    file_extents.require_room(parts, command.path, file, count)
-    parts.require_room(0, (size - file.size) * file.replication, resolved)
-    written = () if command.is_same_content else _written_spans(command)
-    end = command.offset + length if written or size > file.size else 0  # punching a hole extends no file
-    edit = Edit(EditKind.WRITE, file.version, file.size, written, end)
-    add_unreferenced(parts, command.chunks)
-    _write(parts, resolved, span, new, edit, command.mtime_ns, keeps_times=command.is_same_content)
-    return stat_reply(resolved)
-
-
-def _written_spans(command: m.WriteRange) -> tuple[Span, ...]:
-    """Return where a write with valid extents has new data. Validate `filled`."""
-    if len(command.filled) > m.COMMIT_CHUNKS_MAX:
-        raise LimitExceeded(f"request fills {len(command.filled)} ranges, the limit is {m.COMMIT_CHUNKS_MAX}; split it")
-    spans, end = Spans(), command.offset
-    for extent in command.extents:
-        if extent.chunk >= 0:
-            spans.add(end, end + extent.length)
-        end += extent.length
-    previous = command.offset
-    for start, length in command.filled:
-        if not previous <= start < start + length <= end:
-            raise InvalidArgument("the filled ranges of a write must be in order, and within its extents")
-        spans.remove(start, previous := start + length)
-    return tuple(spans)
-
-
-def _written_pieces(parts: StateParts, command: m.WriteRange, file: File) -> tuple[Sequence[Piece], int]:
-    """Validate the extents of a write, and return its pieces and its length.
-
-    A kept extent stands for the file's current bytes at that offset, and for a hole beyond the end of the file.
-    """
-    kept = [extent for extent in command.extents if extent.chunk == KEPT_NUMBER]
-    if not kept or parts.level < LEVEL_KEPT_RANGES:
-        content = check_content(parts, command.chunks, command.extents)
-        return content.extents, content.size
-    if len(kept) > KEPT_EXTENTS_MAX:
-        raise LimitExceeded(f"request keeps {len(kept)} ranges, the limit is {KEPT_EXTENTS_MAX}; split it")
-    as_holes = [NewExtent(HOLE_NUMBER, e.offset, e.length) if e.chunk == KEPT_NUMBER else e for e in command.extents]
-    content, root = check_content(parts, command.chunks, as_holes), parts.chunks.pages.root(file.extents, file.size)
-    pieces: list[Piece] = []
-    start = command.offset
-    for extent, checked in zip(command.extents, content.extents, strict=True):
-        stop = start + extent.length
-        if extent.chunk != KEPT_NUMBER:
-            pieces.append(checked)
-        else:
-            pieces += extent_tree.cut(root, start, stop)
-            pieces += [(packing.HOLE, 0, stop - max(start, file.size))] if stop > file.size else []
-        start = stop
-    return pieces, content.size
-
-
-def _needs_to_concat(request: m.Concat) -> Sequence[Need]:
-    rights = READ if request.keep_sources else READ | WRITE
-    return [*(Need(rights, source) for source in request.sources), Need(APPEND, request.target)]
-
-
-@mutation(
-    m.Concat,
-    since=LEVEL_FIRST,
-    paths={"target": follow(on_deleted=True), "sources": follow(on_deleted="keep_sources")},
-    rights=Rights(_needs_to_concat),
-    seals=True,
-    changes={"target": Change.CONTENT, "sources": Change.ENTRY},
-    shares=["sources"],
-    new_chunks=None,
-    is_user_change=True,
-)
-def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
-    """Append the sources' extents to the target. Removed sources bypass the trash, because no data is lost."""
-    resolved, file = _existing_file(parts, command.target)
-    sources = _concat_sources(parts, command)
-    held = packing.count(file.extents) + sum(packing.count(source.extents) for _, source in sources)
-    file_extents.require_room(parts, command.target, file, held)
-    if (flat := sum(packing.weight(source.extents) for _, source in sources)) > packing.EXTENTS_MAX:
-        raise LimitExceeded(
-            f"the sources have {flat} extents to convert from an earlier feature level, more than the limit of "
-            f"{packing.EXTENTS_MAX} per command; concatenate fewer files at a time"
-        )
-    inodes = {file.inode, *(source.inode for _, source in sources)}
-    if parts.is_indexed and not command.keep_sources and len(inodes) <= len(sources):
-        raise InvalidArgument("concat cannot remove sources that are hard links to each other or to the target")
-    added = sum(source.size for _, source in sources)
-    growth = growths(resolved, 0, added * file.replication)
-    parts.require_former_room(resolved, added * file.replication)
-    if not command.keep_sources:
-        growth += [Growth(found, -1, -stored_size_of(source)) for found, source in sources]
-    parts.quotas.check(growth)
-    parts.require_total(0, sum(item.stored_size for item in growth))
-    if added:
-        pieces = [piece for _, source in sources for piece in file_extents.pieces_of(parts.chunks, source)]
-        if command.keep_sources:  # as for a mount's `copy_file_range`, whose caller has chosen this offset
-            edit = Edit(EditKind.WRITE, file.version, file.size, ((file.size, file.size + added),), file.size + added)
-        else:
-            edit = Edit(EditKind.APPEND, file.version, file.size)
-        _write(parts, resolved, (file.size, file.size), pieces, edit)
-    if not command.keep_sources:
-        for found, _ in sources:
-            parts.namespace.discard(found, parts.now_us)
-    return stat_reply(resolved)
-
-
-def _concat_sources(parts: StateParts, command: m.Concat) -> list[tuple[ResolvedPath, File]]:
-    if not 1 <= len(command.sources) <= m.CONCAT_SOURCES_MAX:
-        raise InvalidArgument(error_texts.BAD_SOURCE_COUNT(limit=m.CONCAT_SOURCES_MAX, count=len(command.sources)))
-    if len(set(command.sources)) != len(command.sources) or command.target in command.sources:
-        raise InvalidArgument(error_texts.DUPLICATE_SOURCE())
-    removed = command.sources if parts.namespace.has_hard_links and not command.keep_sources else ()
-    if _beyond_link_budget((_live_node(parts, path), 0) for path in removed):
-        raise _too_many_links(command.target)
-    return [_existing_file(parts, path, with_aliases=not command.keep_sources) for path in command.sources]
-
-
-def _existing_file(parts: StateParts, path: str, *, with_aliases: bool = True) -> tuple[ResolvedPath, File]:
+def existing_file(parts: StateParts, path: str, *, with_aliases: bool = True) -> tuple[ResolvedPath, File]:
     resolved, node = existing(parts, path, with_aliases=with_aliases)
     if isinstance(node, Directory):
         raise IsADirectory(f"{shown(path)} is a directory; only files have content")

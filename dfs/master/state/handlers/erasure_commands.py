@@ -16,8 +16,8 @@ from dfs.ids import ChunkHandle, id_text
 from dfs.master.state.cluster.erasure_policies import POLICIES_MAX, Policy
 from dfs.master.state.cluster.topology import why_unplaceable
 from dfs.master.state.commands import ExpandMembers, FormGroups, MoveHomes, NewGroup
-from dfs.master.state.handlers.content_commands import add_unreferenced, check_content
 from dfs.master.state.handlers.history_commands import count_change
+from dfs.master.state.handlers.new_content import add_unreferenced, check_content
 from dfs.master.state.operations.declarations import leader_command, mutation
 from dfs.master.state.operations.lookups import LITERAL, follow
 from dfs.master.state.operations.rights import NODE_ONLY

@@ -11,8 +11,9 @@ from dfs import paths
 from dfs.errors import Conflict, DfsError, Fenced, InvalidArgument, LimitExceeded, NotFound
 from dfs.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES
 from dfs.master.state.content.extents import Packable
-from dfs.master.state.handlers.content_commands import check_content, check_replication
+from dfs.master.state.handlers.content_commands import check_replication
 from dfs.master.state.handlers.mirror_editor import Editor
+from dfs.master.state.handlers.new_content import check_content
 from dfs.master.state.handlers.snapshot_commands import add_snapshot, check_new_snapshot, drop_snapshot, live_directory
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow

@@ -21,8 +21,8 @@ from dfs.ids import ChunkHandle, id_text
 from dfs.master.state import file_extents
 from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.content.extents import HOLE, Packable
-from dfs.master.state.handlers.content_commands import add_unreferenced, check_content
 from dfs.master.state.handlers.history_commands import count_change
+from dfs.master.state.handlers.new_content import add_unreferenced, check_content
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import is_held

@@ -13,6 +13,7 @@ from dfs.master.state.handlers import (  # noqa: F401
     content_commands,
     delegations,
     directory_delegations,
+    edit_commands,
     erasure_commands,
     history_commands,
     key_commands,

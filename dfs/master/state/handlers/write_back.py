@@ -26,8 +26,9 @@ from dfs.master.state.clients.working_sets import WorkingSet
 from dfs.master.state.content import extents as packing
 from dfs.master.state.content.extents import Packable
 from dfs.master.state.handlers import late_changes
-from dfs.master.state.handlers.content_commands import check_content, check_replication, resolve_file, write_stored
+from dfs.master.state.handlers.content_commands import check_replication, resolve_file, write_stored
 from dfs.master.state.handlers.directory_delegations import replenish
+from dfs.master.state.handlers.new_content import check_content
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import COMMANDS, Handler, Since, mutation, select
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights
