@@ -13,7 +13,7 @@ from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.network import FromKey
 from tests.support.sim.cluster.scenarios import convert, simulated, wait_for_leader
 
-LABELS = ("lost", "rejected", "superseded", "uncertain-3")  # under which the data of failed writes is saved
+LABELS = ("lost", "overwritten", "rejected", "superseded", "uncertain-3")  # of the copies that a mount saves
 LONG_GRACE = {"garbage_grace_s": 600.0}
 
 

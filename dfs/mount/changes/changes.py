@@ -19,6 +19,7 @@ class History(NamedTuple):
 
     `empty_version` is the version that the program has emptied if there is nothing left to remove. The changes still
     precede what was appended since. `is_uncertain` means that a failed attempt may have made a version after the base.
+    `may_keep_old` allows a truncation without data to miss old bytes that another client's commit has copied.
     """
 
     tried_size: int = 0
@@ -27,6 +28,7 @@ class History(NamedTuple):
     is_guarded: bool = False
     empty_version: int = 0
     is_uncertain: bool = False
+    may_keep_old: bool = False
 
 
 NO_HISTORY: Final = History()

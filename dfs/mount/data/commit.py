@@ -310,12 +310,23 @@ class Commit:
                 return self._run(access)
             except DfsError as error:
                 if "too_late" in error.details:
+                    if self._allow_inexact_truncation():
+                        return self.run(access)
                     self._set_aside(AccessDenied, NotFound)
                 elif isinstance(error, GONE) or self.is_rejected:
                     with suppress(DfsError):  # the next attempt checks again
                         self.check_lost()
                     self.require_usable()
                 raise
+
+    def _allow_inexact_truncation(self) -> bool:
+        """Let a truncation remove what it can if no writer is left to get an error. Return whether to try again."""
+        with self._layers.lock:
+            if self._layers.size or self.history.may_keep_old or self._services.has_writers(self._node):
+                return False
+            self.record_abandoned(is_late=True)
+            self.history = self.history._replace(may_keep_old=True)
+            return True
 
     def _run(self, access: NewAttributes | None) -> bool:
         layers, self.is_first = self._layers, False

@@ -1,6 +1,6 @@
 """Commits a delayed truncation of a file that another client has changed, before feature level 5.
 
-From that level on, it only serves a file that was appended to, and whose edits the masters have dropped.
+From that level on, it only serves a file whose edits the masters have dropped, or that has too many.
 """
 
 from __future__ import annotations

@@ -231,6 +231,17 @@ class Committer:
                 return saved, found.version
             number += 1
 
+    def _save_overwritten(self, target: _Target, changes: DirtyRanges) -> None:
+        """Store the bytes that `changes` are about to replace in the trash, at their offsets, unless all are zeros."""
+        file, old = self._core.download.open(target.path), DirtyRanges(0)
+        spans = [(offset, len(run)) for offset, run in changes.runs() if offset < file.status.size]
+        for (offset, _), data in zip(spans, file.read_ranges(spans), strict=True):
+            if data.count(0) < len(data):
+                old.write(offset, memoryview(data))
+        if old.written and file.status.link_count:
+            saved = self.store_in_trash(file.status.path, "overwritten", file.status, old, target.chunk_size)
+            log.warning("mount_bytes_overwritten", path=file.status.path, saved_as=saved)
+
     def _truncate_late(self, target: _Target, base: FileStatus, wanted: Changes) -> tuple[FileStatus, bool]:
         """Commit a truncation to size 0 of a file that another client has changed since.
 
@@ -253,8 +264,12 @@ class Committer:
                 if emptied:  # otherwise an append-only key may still write beyond the end
                     raise
             except errors.Conflict as error:
-                is_too_late = "too_late" in error.details
-                if not is_too_late or (emptied and not has_only_grown(self._core, target.path, emptied)):
+                if "too_late" not in error.details:
+                    raise
+                may_keep_old = wanted.history.may_keep_old and not wanted.ranges.size
+                if emptied is None:
+                    self._save_overwritten(target, wanted.ranges)  # the file may have been appended to
+                elif not (may_keep_old or has_only_grown(self._core, target.path, emptied)):
                     raise
         if emptied is None:
             return now, False

@@ -458,6 +458,18 @@ def test_too_many_edits_do_not_matter_if_the_file_was_empty(here, there, other):
     here.write(handle, b"new")
     here.close(handle)
     assert stored(other, path) == b"newx\0\0\0x"
+    assert not [entry for entry in other.list_trash() if entry.path.startswith(f"{path}.")]
+
+
+def test_a_forgotten_append_to_an_empty_file_is_saved_before_it_is_overwritten(here, other, monkeypatch):
+    monkeypatch.setattr("dfs.master.state.content.edits.EDITS_SIZE_MAX", 0)
+    other.put(b"", path := f"/{next(_names)}")
+    here.write(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), b"new", 1)
+    other.append(b"<record>", path)
+    here.close(handle)
+    (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{path}.overwritten-"))
+    other.undelete(saved)
+    assert (stored(other, path), stored(other, saved)) == (b"<neword>", b"\0rec")
 
 
 @pytest.mark.usefixtures("too_many_edits")
@@ -486,8 +498,8 @@ def test_too_many_edits_at_the_release_of_a_bare_truncation_are_reported(here, o
     other.put(b"older", path := f"/{next(_names)}")
     handle = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC)
     other.write_at(path, 1, b"x")
-    here.ask(k.Release(handle))
-    assert stored(other, path) == b"oxder"
+    here.close(handle)  # this FLUSH is deferred, because /proc does not tell whether another will follow
+    assert stored(other, path) == b"\0x"
     with pytest.raises(errors.DfsError, match="were not applied"):
         here.ask(k.Fsync(reader := here.open(node_on(here, path), os.O_RDONLY)))
     here.close(reader)
@@ -503,6 +515,10 @@ def test_too_many_edits_fail_the_truncation_and_lose_no_data(cluster, here, ther
     for number in range(60):
         here.write(handle, b"x", number * 70_000)
     load_checkpoints(cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr("dfs.mount.remote.committer.Committer.store_in_trash", refuse)
+        with pytest.raises(errors.QuotaExceeded):
+            here.ask(k.Fsync(handle))
     with pytest.raises(errors.Conflict):
         here.ask(k.Flush(handle))
     here.ask(k.Release(handle))
