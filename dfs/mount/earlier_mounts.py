@@ -68,7 +68,8 @@ def _wake_sender(directory: Path) -> _Status:
             saved.touch()
     except _UNREADABLE as error:
         return _Status(str(error))
-    return _Status(f"see {str(sender_log(earlier, directory))!r}", is_awaited=True)
+    text = f"see {str(sender_log(earlier, directory))!r}. If the retries have stopped, `dfs mount` resumes them"
+    return _Status(text, is_awaited=True)
 
 
 def _start_sender(directory: Path, task: Task) -> _Status | None:

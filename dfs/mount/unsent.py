@@ -132,7 +132,7 @@ def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated
     """Take over the handover state, try to store its changes, and exit."""
     status, options = UNSENT_STATUS, task.options
     try:
-        handover = HandoverState(memory, is_outdated=is_outdated)
+        handover = HandoverState(memory, is_outdated=is_outdated, is_unmounted=True)
         identity = handover.cluster_identity()
         client = MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls, identity=identity)
         client.cluster_status()  # if the masters cannot be used, the saved state remains current

@@ -37,7 +37,7 @@ NO_HISTORY: Final = History()
 class Changes(NamedTuple):
     """Dirty `ranges` and queued `attributes` on top of the version `base`. `mtime_ns` is the time of the last write.
 
-    For `yields`, see `dfs.mount.changes.outcome.Facts`.
+    For `yields`, see `dfs.mount.changes.outcome.Facts`, and for `is_unmounted`, `HandoverState`.
     """
 
     base: FileStatus
@@ -46,3 +46,4 @@ class Changes(NamedTuple):
     mtime_ns: int
     history: History = NO_HISTORY
     yields: bool = False
+    is_unmounted: bool = False

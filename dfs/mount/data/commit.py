@@ -124,6 +124,7 @@ class Commit:
         self._tail_serial = 0  # of the tail that has received the last record
         self._uncertain: Version | None = None  # as in `FileState`
         self._is_outdated = False  # the inherited changes may be committed already; see `HandoverState`
+        self._is_unmounted = services.handover.is_unmounted
 
     # --- state ----------------------------------------------------------------------------------------------
 
@@ -253,6 +254,8 @@ class Commit:
     @property
     def yields(self) -> bool:
         """See `Facts.yields`. The caller holds the layers' lock."""
+        if self._is_unmounted:
+            return self.state is not State.NORMAL
         ranges = self._layers.frozen or self._layers.dirty
         is_whole = not ranges.kept and ranges.written == ranges.size
         return self.state is State.LATE and (self.history.is_guarded or is_whole)
@@ -543,7 +546,7 @@ class Commit:
     def _send_frozen(self, frozen: DirtyRanges, access: NewAttributes | None) -> None:
         layers, queued, asked_s = self._layers, self._layers.new, time.monotonic()
         new = queued if access is None else merged(queued, access)
-        changes = Changes(layers.base, frozen, new, layers.mtime_ns, self.history, self.yields)
+        changes = Changes(layers.base, frozen, new, layers.mtime_ns, self.history, self.yields, self._is_unmounted)
         is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
         is_guarded = False
         try:

@@ -317,12 +317,13 @@ class FileJournal:
 class HandoverState:
     """The handover state. Thread-safe. Recovered records are read during startup, and most kinds only once."""
 
-    def __init__(self, fd: int | None = None, *, is_outdated: bool = False) -> None:
+    def __init__(self, fd: int | None = None, *, is_outdated: bool = False, is_unmounted: bool = False) -> None:
         """`fd` is the shared memory that the supervisor holds. Without it, the state ends with this process.
 
         `is_outdated` means that it is a copy, and that a later daemon may have stored some of its changes.
+        `is_unmounted` means that this daemon only sends the changes that are left after an unmount.
         """
-        self.is_outdated = is_outdated
+        self.is_outdated, self.is_unmounted = is_outdated, is_unmounted
         memory = make_memory() if fd is None else fd
         self.records = Records(memory)
         if fd is None:

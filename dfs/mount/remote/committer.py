@@ -123,7 +123,7 @@ class Committer:
             raise errors.Conflict(text) from None
 
     def _apply(self, target: _Target, wanted: Changes) -> Committed:
-        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_version, *_), yields = wanted
+        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_version, *_), yields, _ = wanted
         yields &= changes.written > 0
         pending = self._pending()  # if any, the previous daemon has checked
         if not pending and wanted.history.is_uncertain and tried_size > changes.min_size:
@@ -195,9 +195,13 @@ class Committer:
     def _supersede(self, target: _Target, superseded: Changes, now: FileStatus) -> Committed:
         """Store changes as a deleted file next to the later version `now`. Bytes that were not written become holes."""
         base, ranges, path = superseded.base, superseded.ranges, now.path
+        if superseded.is_unmounted:  # a retry must not upload the data again in vain
+            self._core.upload.check_quota(path, ranges.size * base.replication)
         try:
             saved = self.store_in_trash(path, "superseded", base, ranges, target.chunk_size)
-        except errors.QuotaExceeded:  # keeping them would hide the later version on this mount
+        except errors.QuotaExceeded:
+            if superseded.is_unmounted:  # otherwise keeping them would hide the later version on this mount
+                raise
             log.error("mount_changes_discarded", path=path, reason="a later version exists, and the quota is full")
         else:
             log.error("mount_changes_superseded", path=path, saved_as=saved)

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import os
 import stat
+from pathlib import Path
 
 import pytest
 
+from dfs.client import ClusterAccess
 from dfs.errors import StorageCorrupt
 from dfs.mount import earlier_mounts
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.saved import STATE, SavedState, saved_directories
 from dfs.mount.handover.state import QUEUED, HandoverState
+from dfs.mount.options import MountOptions
+from dfs.mount.supervisor import Held
+from dfs.mount.task import Task
 
 
 @pytest.fixture
@@ -31,6 +37,16 @@ def test_another_process_finds_the_records_but_cannot_take_them_while_they_are_i
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
     saved.remove()
     assert (saved.is_removed, saved_directories()) == (True, [])
+
+
+def test_an_unmount_requests_a_retry_and_warns(saved, monkeypatch):
+    monkeypatch.setattr(earlier_mounts, "WAIT_S", 0)
+    access = ClusterAccess("cluster", ("127.0.0.1:1",), Path("/secret"))
+    saved.write(Task(access, "/", Path("/point"), MountOptions(), Path("/the.log")).to_text(Held(-1)), saved.memory())
+    os.utime(saved.directory, (0, 0))
+    (warning,) = earlier_mounts.retry()
+    assert saved.touched_ns
+    assert "/the.log" in warning
 
 
 def test_an_inaccessible_home_directory_has_no_saved_changes(monkeypatch):
