@@ -28,6 +28,13 @@ class _Status(NamedTuple):
     is_awaited: bool = False
 
 
+_UNSAVED: Final = _Status(
+    "they were not saved on this disk, and are lost if that mount's process ends. Read its log, and remove the "
+    "directory to give them up",
+    is_awaited=True,
+)
+
+
 def resume(task: Task) -> Iterator[str]:
     """Have the saved changes for a new mount's cluster sent, and wait briefly. Yield warnings about the rest."""
     return _wait_for({one: status for one in saved_directories() if (status := _start_sender(one, task))})
@@ -64,8 +71,10 @@ def _task_of(saved: SavedState) -> Task:
 def _wake_sender(directory: Path) -> _Status:
     try:
         with SavedState(directory) as saved:
-            earlier = _task_of(saved)
             saved.touch()
+            if not saved.has_state:
+                return _UNSAVED
+            earlier = _task_of(saved)
     except _UNREADABLE as error:
         return _Status(str(error))
     text = f"see {str(sender_log(earlier, directory))!r}. If the retries have stopped, `dfs mount` resumes them"
@@ -76,6 +85,8 @@ def _start_sender(directory: Path, task: Task) -> _Status | None:
     """Have the changes in a directory sent. Return None if their cluster has another name."""
     try:
         with SavedState(directory) as saved:
+            if not saved.has_state:
+                return _wake_sender(directory)
             access = (earlier := _task_of(saved)).access
             if access.cluster != task.access.cluster:
                 return None

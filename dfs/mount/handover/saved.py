@@ -26,14 +26,14 @@ from dfs.errors import StorageCorrupt
 from dfs.mount.handover.records import dump_memory, load_memory
 
 STATE: Final = "state"
-DRAFT: Final = "state.tmp"
+DRAFT: Final = "state.tmp"  # a failed write leaves it empty, to show that there are unsaved changes
 REPORT: Final = "not-applied.log"  # lists the changes that went to the trash; it stays until the user removes it
 OUTDATED: Final = "outdated"  # exists while some of the saved changes may have been stored already
 
 
 def saved_directories() -> list[Path]:
-    """Return the directories of this user that have a state, oldest first."""
-    return [file.parent for file in _find(STATE)]
+    """Return the directories of this user that have a state or its draft, oldest first."""
+    return sorted({file.parent for name in (DRAFT, STATE) for file in _find(name)})
 
 
 def reports() -> list[Path]:
@@ -120,7 +120,7 @@ class SavedState:
                 os.fsync(raw.fileno())
         except OSError:
             with suppress(OSError):
-                os.unlink(DRAFT, dir_fd=self._fd)
+                os.close(os.open(DRAFT, os.O_WRONLY | os.O_TRUNC, dir_fd=self._fd))
             raise
         os.rename(DRAFT, STATE, src_dir_fd=self._fd, dst_dir_fd=self._fd)
         os.fsync(self._fd)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -47,6 +48,19 @@ def test_an_unmount_requests_a_retry_and_warns(saved, monkeypatch):
     (warning,) = earlier_mounts.retry()
     assert saved.touched_ns
     assert "/the.log" in warning
+
+
+def test_an_unmount_warns_about_changes_that_could_not_be_saved(saved, monkeypatch):
+    monkeypatch.setattr(earlier_mounts, "WAIT_S", 0)
+    memory = saved.memory()
+    saved.clear()
+    monkeypatch.setattr("dfs.mount.handover.saved.dump_memory", Mock(side_effect=OSError("No space left")))
+    with pytest.raises(OSError, match="No space"):
+        saved.write("the task", memory)
+    (warning,) = earlier_mounts.retry()
+    assert "not saved" in warning
+    saved.remove()
+    assert list(earlier_mounts.retry()) == []
 
 
 def test_an_inaccessible_home_directory_has_no_saved_changes(monkeypatch):
