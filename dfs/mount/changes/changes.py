@@ -37,7 +37,8 @@ NO_HISTORY: Final = History()
 class Changes(NamedTuple):
     """Dirty `ranges` and queued `attributes` on top of the version `base`. `mtime_ns` is the time of the last write.
 
-    For `yields`, see `dfs.mount.changes.outcome.Facts`, and for `is_unmounted`, `HandoverState`.
+    For `yields`, see `dfs.mount.changes.outcome.Facts`. With `may_discard`, superseded changes do not wait for room in
+    the trash, because they would hide the later version on this mount.
     """
 
     base: FileStatus
@@ -46,4 +47,4 @@ class Changes(NamedTuple):
     mtime_ns: int
     history: History = NO_HISTORY
     yields: bool = False
-    is_unmounted: bool = False
+    may_discard: bool = False

@@ -25,7 +25,7 @@ class Facts(NamedTuple):
     """`now` is the current status of the file on which the changes were made as `base`; None if it is gone or unknown.
 
     `yields` means that a version by another client is probably the later one: the file was closed after a failed
-    commit, and the changes are its whole content, or were made under a lock that the other client may hold by now.
+    commit, and the changes are part of a rewrite, or were made under a lock that the other client may hold by now.
     After an unmount it holds for every failed commit, because the user may have repeated the work on a new mount.
     """
 

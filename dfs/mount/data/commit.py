@@ -121,6 +121,8 @@ class Commit:
         self._member: Member | None = None  # of the pack that commits the frozen ranges
         self.state = State.NORMAL
         self.history = NO_HISTORY
+        is_new = node.created_s is not None and not layers.base.size
+        self._own_version = layers.base.version if is_new else 0  # as in `FileState`
         self._tail_serial = 0  # of the tail that has received the last record
         self._uncertain: Version | None = None  # as in `FileState`
         self._is_outdated = False  # the inherited changes may be committed already; see `HandoverState`
@@ -151,6 +153,7 @@ class Commit:
             empty_version=history.empty_version,
             is_uncertain=history.is_uncertain,
             has_failed=self.state is State.FAILED and layers.has_ranges,
+            own_version=self._own_version,
         )
 
     def resume(self, record: FileState, packs: dict[int, Pack]) -> None:
@@ -168,7 +171,7 @@ class Commit:
         )
         self._enter(State.LATE if record.is_late else State.FAILED if record.has_failed else State.NORMAL)
         self._tail_serial, self._uncertain = record.tail_serial, record.uncertain
-        self.clears_set_ids = record.clears_set_ids
+        self.clears_set_ids, self._own_version = record.clears_set_ids, record.own_version
         self._is_outdated = self._services.handover.is_outdated
 
     def resume_stale(self) -> None:
@@ -196,6 +199,9 @@ class Commit:
         with self._layers.lock:
             if self.state is State.FAILED and not self._services.has_writers(self._node):
                 self.keep_for_retry()
+            elif self._own_version and not self._layers.has_ranges and not self._services.has_writers(self._node):
+                self._own_version = 0
+                self._journal.refresh_state()
 
     def record_write(self) -> None:
         """Record that a program changes the file again. The caller holds the layers' lock."""
@@ -228,6 +234,7 @@ class Commit:
         """Record that a program has emptied the file, if the base is empty. The caller holds the layers' lock."""
         if not self._layers.base.size and self._layers.frozen is None:
             self.history = self.history._replace(empty_version=self._layers.base.version)
+            self._own_version = self._layers.base.version
             self._journal.save_state()
 
     def record_base(self) -> None:
@@ -256,9 +263,15 @@ class Commit:
         """See `Facts.yields`. The caller holds the layers' lock."""
         if self._is_unmounted:
             return self.state is not State.NORMAL
-        ranges = self._layers.frozen or self._layers.dirty
-        is_whole = not ranges.kept and ranges.written == ranges.size
-        return self.state is State.LATE and (self.history.is_guarded or is_whole)
+        return self.state is State.LATE and (self.history.is_guarded or self._is_rewrite())
+
+    def _is_rewrite(self) -> bool:
+        """Whether these and earlier commits write the whole content. The caller holds the layers' lock."""
+        layers = self._layers
+        ranges = layers.frozen or layers.dirty
+        if not ranges.kept and (ranges.written == ranges.size or self.history.emptied is not None):
+            return True
+        return self._own_version == layers.base.version and not layers.appended.data
 
     def is_due(self, now_s: float) -> bool:
         """Return whether a background commit should start."""
@@ -546,7 +559,9 @@ class Commit:
     def _send_frozen(self, frozen: DirtyRanges, access: NewAttributes | None) -> None:
         layers, queued, asked_s = self._layers, self._layers.new, time.monotonic()
         new = queued if access is None else merged(queued, access)
-        changes = Changes(layers.base, frozen, new, layers.mtime_ns, self.history, self.yields, self._is_unmounted)
+        is_whole = not frozen.kept and frozen.written == frozen.size
+        may_discard = not self._is_unmounted and (is_whole or self.history.is_guarded)
+        changes = Changes(layers.base, frozen, new, layers.mtime_ns, self.history, self.yields, may_discard)
         is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
         is_guarded = False
         try:
@@ -585,6 +600,7 @@ class Commit:
             self._journal.abort_commit(frozen)
             return
         # The retry continues from the calls that have succeeded.
+        self._own_version = own.version if self._is_rewrite() else 0
         if self.is_cut:  # the first of them has committed the truncation
             frozen.forget_truncation()
         self._journal.replace(frozen)
@@ -601,6 +617,7 @@ class Commit:
             file = self._file_after(frozen, done)
             if done.is_alone:
                 layers.keep_ctime(done.status)
+            self._own_version = done.status.version if not done.is_superseded and self._is_rewrite() else 0
             layers.frozen, self._member = None, None
             self.history = NO_HISTORY if done.status.size else History(empty_version=done.status.version)
             self._mark_succeeded()

@@ -687,7 +687,7 @@ class Content:
 
     def record_close(self) -> None:
         """Record that a writable handle is gone."""
-        if self._commit is not None and self._commit.state is State.FAILED:
+        if self._commit is not None and self.user_count:
             self._commit.record_close()
 
     def await_commit(self) -> None:

@@ -127,7 +127,8 @@ class AttributeRequests:
             return _sized(b"yes", size)
         if name in (UNSTORED, ABANDONED) and header.uid in (0, os.getuid()):
             found = self._files.failed_paths() if name == UNSTORED else self._files.abandoned.unreported_paths()
-            return _sized(", ".join(map(repr, found[:UNSTORED_MAX])).encode(), size)
+            rest = f" and {len(found) - UNSTORED_MAX} more" if len(found) > UNSTORED_MAX else ""
+            return _sized((", ".join(map(repr, found[:UNSTORED_MAX])) + rest).encode(), size)
         if _is_hidden(name):
             raise os_error(errno.EOPNOTSUPP)
         node = self._names.with_attributes(header) if name in _ACLS else self._nodes[header.node]

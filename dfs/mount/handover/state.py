@@ -165,6 +165,7 @@ class FileState(msgspec.Struct, array_like=True):
     empty_version: int = 0
     is_uncertain: bool = True  # earlier releases did not record it
     has_failed: bool = False
+    own_version: int = 0  # the last version that the writers have made since they created or emptied the file
 
 
 class RecoveredFile(NamedTuple):

@@ -195,12 +195,12 @@ class Committer:
     def _supersede(self, target: _Target, superseded: Changes, now: FileStatus) -> Committed:
         """Store changes as a deleted file next to the later version `now`. Bytes that were not written become holes."""
         base, ranges, path = superseded.base, superseded.ranges, now.path
-        if superseded.is_unmounted:  # a retry must not upload the data again in vain
+        if not superseded.may_discard:  # a retry must not upload the data again in vain
             self._core.upload.check_quota(path, ranges.size * base.replication)
         try:
             saved = self.store_in_trash(path, "superseded", base, ranges, target.chunk_size)
         except errors.QuotaExceeded:
-            if superseded.is_unmounted:  # otherwise keeping them would hide the later version on this mount
+            if not superseded.may_discard:
                 raise
             log.error("mount_changes_discarded", path=path, reason="a later version exists, and the quota is full")
         else:

@@ -122,6 +122,12 @@ def test_the_copy_for_the_trash_replaces_no_other_file(failed, other, kind):
     assert (saved == f"/{name}") == (kind == "earlier attempt")
 
 
+def test_the_warning_counts_the_files_that_it_does_not_name(failed):
+    for number in range(7):
+        failed.server.filesystem._files.abandoned.add(number, f"/{number}")
+    assert failed.warning().endswith("'/4' and 2 more")
+
+
 def test_a_successful_retry_is_not_reported(failed):
     failed.server.ask(k.Fsync(failed.open()))
     assert (failed.warning(), failed.other.read_file(failed.path)[1]) == ("", b"draft")
@@ -169,6 +175,50 @@ def test_a_retry_does_not_take_a_later_version_for_its_own(
     server.ask(k.GetXattr(STORED, 128))
     server.end()
     assert other.read_file(path)[1] == (b"old later" if is_closed else b"a long draft later")
+
+
+@pytest.mark.parametrize("start", ["created", "emptied", "empty", "reopened"])
+@pytest.mark.parametrize("commits", [0, 1, 2])
+@pytest.mark.parametrize("hole_size", [0, 100_000])
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_rewrite_yields_to_a_later_version_after_any_number_of_commits(
+    cluster, other, monkeypatch, start, commits, hole_size, is_restarted
+):
+    def open_(flags):
+        return int.from_bytes(server.ask(k.Open(flags), server.node(name))[:8], "little")
+
+    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
+    server, name = begin(cluster), next(_names)
+    if start == "created":
+        _, handle = server.create(name)
+    else:
+        other.put(b"" if start == "empty" else b"old", f"/{name}")
+        handle = open_(os.O_WRONLY | os.O_TRUNC)
+    if start == "reopened":  # the next writer only changes a part
+        open_(os.O_RDONLY)
+        server.write(handle, b"first", 0)
+        server.ask(k.Flush(handle))
+        server.ask(k.Release(handle))
+        handle = open_(os.O_WRONLY)
+    for number in range(commits):
+        server.write(handle, b"draft", 5 * number)
+        server.ask(setattr_(k.SET_SIZE, size=5 * number + 5 + hole_size), server.node(name))
+        server.ask(k.Fsync(handle))
+    server.write(handle, b"tail", 5 * commits + hole_size)
+    with monkeypatch.context() as patch:
+        patch.setattr(server.client.committer, "apply", refuse)
+        server.ask(k.Release(handle))
+    other.put(b"the later version", f"/{name}", overwrite=True)
+    if start != "reopened" and (commits or hole_size):
+        with monkeypatch.context() as patch:
+            patch.setattr(server.client.committer, "store_in_trash", refuse)
+            with pytest.raises(errors.QuotaExceeded):
+                server.ask(k.GetXattr(STORED, 128))
+    server = server.successor() if is_restarted else server
+    server.ask(k.GetXattr(STORED, 128))
+    warning, content = server.ask(k.GetXattr(ABANDONED, 128)), other.read_file(f"/{name}")[1]
+    server.end()
+    assert (content == b"the later version") == bool(warning) == (start != "reopened")
 
 
 def test_with_write_back_the_fsync_of_a_directory_above_fails_once(failed):
