@@ -29,7 +29,7 @@ class _Status(NamedTuple):
 
 
 _UNSAVED: Final = _Status(
-    "they were not saved on this disk, and are lost if that mount's process ends. Read its log, and remove the "
+    "they were not saved on this disk, and last only as long as that mount's process. Read its log, and remove the "
     "directory to give them up",
     is_awaited=True,
 )

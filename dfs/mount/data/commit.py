@@ -237,6 +237,11 @@ class Commit:
             self._own_version = self._layers.base.version
             self._journal.save_state()
 
+    def record_own(self, status: FileStatus) -> None:
+        """Record a version that a writer has made from the base without a commit. The caller holds the layers' lock."""
+        if self._own_version == self._layers.base.version:
+            self._own_version = status.version
+
     def record_base(self) -> None:
         """Let later writes replace the data that a new base shows. The caller holds the layers' lock."""
         if self.history.empty_version and self._layers.base.size:
@@ -436,6 +441,13 @@ class Commit:
             with self._layers.lock:
                 yield
 
+    def settle(self) -> None:
+        """Commit late changes that a known version may supersede, or raise. A new change must not share their fate."""
+        with self._layers.lock:
+            is_due = self.yields and self._reader.newest_version > self._layers.base.version
+        if is_due:
+            self.run()
+
     def start_chunk(self) -> None:
         """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""
         with self.lock:
@@ -617,7 +629,8 @@ class Commit:
             file = self._file_after(frozen, done)
             if done.is_alone:
                 layers.keep_ctime(done.status)
-            self._own_version = done.status.version if not done.is_superseded and self._is_rewrite() else 0
+            is_own = not (done.is_superseded or done.is_merged) and self._is_rewrite()
+            self._own_version = done.status.version if is_own else 0
             layers.frozen, self._member = None, None
             self.history = NO_HISTORY if done.status.size else History(empty_version=done.status.version)
             self._mark_succeeded()

@@ -211,6 +211,13 @@ class Content:
             self._commit.merge()
         return self.take_in(status, asked_s, before, is_own=is_own)
 
+    def update_after_change(self, status: FileStatus) -> None:
+        """Do what `update` does, for a change of the content that a writer has sent directly to the masters."""
+        commit = self._prepare_changes()
+        with self._lock:
+            commit.record_own(status)
+        self.update(status)
+
     def _update_in_commit(self, status: FileStatus, asked_s: float = NEVER, *, is_own: bool = False) -> None:
         """Do what `update` does, but start no further commit."""
         self._check_status(status, asked_s)
@@ -424,6 +431,8 @@ class Content:
         self._check_size(offset + len(data))
         if layers.appended.data:
             self.commit()
+        if commit.state is State.LATE:
+            commit.settle()
         if commit.history.empty_version and not layers.has_ranges:
             self._follow_earlier_appends()
         self._make_room()
@@ -473,6 +482,8 @@ class Content:
         self._check_size(size)
         if layers.appended.data:
             self.commit()
+        if size:
+            commit.settle()
         if layout is not None and is_distant(layers.base, layout.status):
             self.check_lost()
         with commit.truncating(size):

@@ -195,7 +195,7 @@ class FileIo:
 
     def _changed(self, content: Content, status: FileStatus, asked_s: float) -> None:
         self._nodes.cache_change(content.node, status, asked_s)
-        content.update(status)
+        content.update_after_change(status)
 
     def _copy(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Append a whole file to another one by sharing its chunks, as `cp` requests. For any other range, EOPNOTSUPP

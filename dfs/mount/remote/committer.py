@@ -59,6 +59,7 @@ class Committed(NamedTuple):
     status: FileStatus
     is_alone: bool
     is_superseded: bool = False
+    is_merged: bool = False  # the commit has met another client's write; `is_alone` is also false if in doubt
 
 
 class _SupersededError(Exception):
@@ -78,6 +79,7 @@ class _Target(NamedTuple):
     is_new: bool = False  # the commit fails if the file exists
     is_small: bool = False  # the commit replaces the whole content, which may be sent inline
     yields: bool = False  # see `Facts.yields`; not set while a replayed conflict could hide a success of this commit
+    outcomes: set[Outcome] | None = None  # collects those that the commit meets
 
     def mtime_after(self, base: FileStatus) -> int:
         """Return the mtime for a change of `base`. It must not hide a later write by another client."""
@@ -112,10 +114,12 @@ class Committer:
         atomic, unless it has more holes than one call can take. Raise `Conflict` if the file no longer exists.
         """
         rules = rules_for(wanted.ranges, may_keep=self._adapter.has_inodes)  # which implies `LEVEL_KEPT_RANGES`
-        target = _Target(path, chunk_size, wanted.mtime_ns, rules)
+        outcomes: set[Outcome] = set()
+        target = _Target(path, chunk_size, wanted.mtime_ns, rules, outcomes=outcomes)
         try:
             try:
-                return self._apply(target, wanted)
+                done = self._apply(target, wanted)
+                return done._replace(is_merged=True) if outcomes and Outcome.MERGED in outcomes else done
             except _SupersededError as later:
                 return self._supersede(target, wanted, later.now)
         except errors.NotFound:
@@ -124,7 +128,7 @@ class Committer:
 
     def _apply(self, target: _Target, wanted: Changes) -> Committed:
         base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_version, *_), yields, _ = wanted
-        yields &= changes.written > 0
+        yields &= changes.written > 0 or changes.size > changes.kept
         pending = self._pending()  # if any, the previous daemon has checked
         if not pending and wanted.history.is_uncertain and tried_size > changes.min_size:
             now = self._refreshed(target._replace(yields=yields), base)
@@ -195,6 +199,9 @@ class Committer:
     def _supersede(self, target: _Target, superseded: Changes, now: FileStatus) -> Committed:
         """Store changes as a deleted file next to the later version `now`. Bytes that were not written become holes."""
         base, ranges, path = superseded.base, superseded.ranges, now.path
+        if not ranges.written:
+            log.error("mount_changes_superseded", path=path)
+            return Committed(now, is_alone=False, is_superseded=True)
         if not superseded.may_discard:  # a retry must not upload the data again in vain
             self._core.upload.check_quota(path, ranges.size * base.replication)
         try:
@@ -427,7 +434,7 @@ class Committer:
             )
             return self._core.upload.commit(message, message.chunks, m.StatReply).status
 
-        status, is_alone, _ = self._commit(target, done.status, commit, tries)
+        status, is_alone, *_ = self._commit(target, done.status, commit, tries)
         merged = self._core.merged(target.path, status)
         return Committed(merged, is_alone and done.is_alone and merged is status)
 
@@ -481,6 +488,8 @@ class Committer:
         outcome, now = self._judge(target.path, old, yields=target.yields)
         if outcome is Outcome.SUPERSEDED:
             raise _SupersededError(now)
+        if target.outcomes is not None:
+            target.outcomes.add(outcome)
         return now
 
     def _judge(self, path: str, base: FileStatus, *, yields: bool) -> tuple[Outcome, FileStatus]:

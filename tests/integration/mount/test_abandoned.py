@@ -221,6 +221,53 @@ def test_a_rewrite_yields_to_a_later_version_after_any_number_of_commits(
     assert (content == b"the later version") == bool(warning) == (start != "reopened")
 
 
+def fail_the_rest(failed, between=lambda _: None, *, is_hole=False):
+    """Rewrite the file, and close it after the second of its commits has failed."""
+    server, handle = failed.server, failed.open(os.O_WRONLY | os.O_TRUNC)
+    server.write(handle, b"first", 0)
+    server.ask(k.Fsync(handle))
+    between(handle)
+    server.ask(k.Allocate(handle, 5, 20, 0)) if is_hole else server.write(handle, b"rest", 5)
+    with failed.monkeypatch.context() as patch:
+        patch.setattr(server.client.committer, "apply", refuse)
+        with pytest.raises(errors.QuotaExceeded):
+            server.ask(k.Flush(handle))
+        server.ask(k.Release(handle))
+
+
+@pytest.mark.parametrize("is_punched", [False, True])
+def test_a_final_hole_does_not_extend_a_later_version(failed, other, is_punched):
+    fail_the_rest(failed, lambda handle: is_punched and failed.server.ask(k.Allocate(handle, 1, 1, 3)), is_hole=True)
+    other.put(b"the later one", failed.path, overwrite=True)
+    assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"the later one")
+
+
+@pytest.mark.parametrize("change", ["write", "truncate"])
+def test_a_new_change_is_kept_apart_from_superseded_ones(failed, other, monkeypatch, change):
+    fail_the_rest(failed)
+    other.put(b"later", failed.path, overwrite=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(failed.server.client.committer, "store_in_trash", refuse)
+        handle = failed.open(os.O_RDWR)
+    if change == "write":
+        failed.server.write(handle, b"L", 0)
+    else:
+        failed.server.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=7), failed.node)
+    failed.server.ask(k.Flush(handle))
+    assert other.read_file(failed.path)[1] == (b"Later" if change == "write" else b"later\0\0")
+
+
+def test_the_retry_for_a_file_that_was_already_shared_is_merged(failed, other):
+    def share(handle):
+        failed.server.write(handle, b"I", 1)
+        other.write_at(failed.path, 0, b"F")
+        failed.server.ask(k.Fsync(handle))
+
+    fail_the_rest(failed, share)
+    other.write_at(failed.path, 2, b"R")
+    assert (failed.warning(), other.read_file(failed.path)[1]) == ("", b"FIRstrest")
+
+
 def test_with_write_back_the_fsync_of_a_directory_above_fails_once(failed):
     failed.supersede()
     failed.server.is_async = True
