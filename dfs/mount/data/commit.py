@@ -442,10 +442,10 @@ class Commit:
                 yield
 
     def settle(self) -> None:
-        """Commit late changes that a known version may supersede, or raise. A new change must not share their fate."""
+        """Commit late changes that a known version supersedes, or raise. A new change must not share their fate."""
         with self._layers.lock:
-            is_due = self.yields and self._reader.newest_version > self._layers.base.version
-        if is_due:
+            facts = Facts(self._layers.base, self._layers.ahead, is_rejected=False, is_lost=False, yields=self.yields)
+        if outcome_of(facts) is Outcome.SUPERSEDED:
             self.run()
 
     def start_chunk(self) -> None:

@@ -6,7 +6,7 @@ invariants:
 
 1. The base follows the versions of other clients, also under dirty data, unless a commit is in flight or a truncation
    is waiting, or the first writes after one. It is read only while `dfs.mount.cache.freshness` allows that. Writes do
-   not depend on it, except in `_follow_earlier_appends`.
+   not depend on it, except in `_update_before_write`.
 2. Dirty ranges and appended data do not wait at the same time: a write of one kind first commits the other.
 3. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
    removes stored bytes is committed immediately, unless it empties the file and the removed version is known
@@ -318,6 +318,10 @@ class Content:
         if is_behind and self._commit is not None and status.size > self._commit.history.tried_size:
             self.commit()
 
+    def settle(self) -> None:
+        """See `Commit.settle`. It can change the size."""
+        self._prepare_changes().settle()
+
     def refresh(self) -> FileStatus:
         """Locate the current version for reading, and return its status."""
         return self._locate(0, 0).status
@@ -432,9 +436,10 @@ class Content:
         if layers.appended.data:
             self.commit()
         if commit.state is State.LATE:
+            self._update_before_write()
             commit.settle()
         if commit.history.empty_version and not layers.has_ranges:
-            self._follow_earlier_appends()
+            self._update_before_write()
         self._make_room()
         with self._lock:
             if commit.state is not State.NORMAL:
@@ -449,8 +454,9 @@ class Content:
         elif is_full:
             commit.start_chunk()
 
-    def _follow_earlier_appends(self) -> None:
-        """Take in the appends that precede the first write of an emptied file, which its commit must not move."""
+    def _update_before_write(self) -> None:
+        """Take in what precedes a first write: appends to an emptied file, which its commit must not move, or a version
+        that supersedes late changes."""
         if not self.is_current and self._nodes.freshness.is_tracked(time.monotonic()):  # not during an outage
             thread = ThreadPoolExecutor(1, "dfs-mount-lookup")  # those for commits may all be busy
             asked_s, reply = time.monotonic(), thread.submit(self._client.lookup, self.node.path)
@@ -495,6 +501,8 @@ class Content:
             if is_due:
                 commit.record_cut(is_refused=False)
             self.is_failure_reported &= size == layers.dirty.size
+            if self.is_late and size > layers.dirty.size and self._services.has_writers(self.node):
+                commit.record_write()
             layers.truncate(size)
         if is_due:
             self.commit_truncation()

@@ -159,8 +159,10 @@ class FileIo:
             content.add_writer(session_of(caller.pid))
             if is_killing:
                 self._files.drop_privileges(caller, node)
-            content.catch_up(status)
-            self._resize(content, size)
+            layout = self._files.layout(node) if content.is_late and not size else None  # it drops the failed changes
+            if layout is None:
+                content.catch_up(status)
+            self._resize(content, size, layout)
             content.commit_truncation()
         finally:
             self._files.release(content)
@@ -177,6 +179,7 @@ class FileIo:
             raise os_error(errno.EOPNOTSUPP)
         file = self._refreshed(handle)
         content = file.content
+        content.settle()
         self._files.drop_privileges(header, file.node, unless_capable=True)
         is_zeroed = mode & (PUNCH_HOLE | ZERO_RANGE) and offset < content.size
         if is_zeroed:

@@ -160,9 +160,10 @@ class Committer:
                 if is_complete:
                     return done
         done, replayed = self._replay_writes(target, done)
-        if yields:
+        committed += replayed
+        if yields and (new != NewAttributes() or any(plan_writes(uncommitted(changes, committed), target.rules))):
             self._refreshed(target := target._replace(yields=True), done.status)
-        done = self._write_ranges(target, done, changes, committed + replayed)
+        done = self._write_ranges(target, done, changes, committed)
         if new != NewAttributes():
             status = self._set_attributes(target.path, new, follow_symlinks=False, inode=base.inode)
             done = Committed(status, done.is_alone and status.version == done.status.version)

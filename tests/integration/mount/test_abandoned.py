@@ -242,19 +242,77 @@ def test_a_final_hole_does_not_extend_a_later_version(failed, other, is_punched)
     assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"the later one")
 
 
-@pytest.mark.parametrize("change", ["write", "truncate"])
-def test_a_new_change_is_kept_apart_from_superseded_ones(failed, other, monkeypatch, change):
-    fail_the_rest(failed)
+def open_without_room(failed):
+    with failed.monkeypatch.context() as patch:
+        patch.setattr(failed.server.client.committer, "apply", refuse)
+        return failed.open(os.O_RDWR)
+
+
+def resize(handle, size):
+    return setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=size)
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (lambda handle: k.Write(handle, 0, memoryview(b"L"), 0, 0), b"Later"),
+        (lambda handle: resize(handle, 7), b"later\0\0"),
+        (lambda handle: resize(handle, 2), b"la"),
+        (lambda handle: resize(handle, 0), b""),
+        (lambda handle: k.Allocate(handle, 0, 7, 0), b"later\0\0"),
+        (lambda _: setattr_(k.SET_SIZE, size=2), b"la"),
+        (lambda _: setattr_(k.SET_SIZE, size=0), b""),
+    ],
+)
+@pytest.mark.parametrize("is_partly_committed", [False, True])
+def test_a_new_change_is_kept_apart_from_superseded_ones(failed, other, change, expected, is_partly_committed):
+    if is_partly_committed:
+        fail_the_rest(failed)
     other.put(b"later", failed.path, overwrite=True)
-    with monkeypatch.context() as patch:
-        patch.setattr(failed.server.client.committer, "store_in_trash", refuse)
-        handle = failed.open(os.O_RDWR)
-    if change == "write":
-        failed.server.write(handle, b"L", 0)
-    else:
-        failed.server.ask(setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=7), failed.node)
+    failed.server.ask(change(handle := open_without_room(failed)), failed.node)
     failed.server.ask(k.Flush(handle))
-    assert other.read_file(failed.path)[1] == (b"Later" if change == "write" else b"later\0\0")
+    assert other.read_file(failed.path)[1] == expected
+
+
+def test_an_extension_by_a_new_writer_is_not_superseded(failed, other):
+    fail_the_rest(failed)
+    failed.server.ask(resize(handle := open_without_room(failed), 11), failed.node)
+    other.write_at(failed.path, 0, b"F")
+    failed.server.ask(k.Flush(handle))
+    assert other.read_file(failed.path)[1] == b"Firstrest\0\0"
+
+
+@pytest.mark.parametrize(("later", "size"), [(b"", 3), (b"a much longer version", 0), (b"x", 0)])
+@pytest.mark.parametrize("is_partly_committed", [False, True])
+def test_a_truncation_needs_no_room_for_what_it_removes(failed, other, monkeypatch, later, size, is_partly_committed):
+    def apply_if_small(path, changes, chunk_size):
+        return refuse() if changes.ranges.size > size else apply(path, changes, chunk_size)
+
+    if is_partly_committed:
+        fail_the_rest(failed)
+    other.put(later, failed.path, overwrite=True)
+    apply = failed.server.client.committer.apply
+    monkeypatch.setattr(failed.server.client.committer, "apply", apply_if_small)
+    failed.server.ask(setattr_(k.SET_SIZE, size=size), failed.node)
+    assert other.stat(failed.path).size == size
+
+
+def test_a_commit_whose_reply_was_lost_is_not_superseded(failed, other, monkeypatch):
+    def lose_reply(_journal, send, _operation, call, deadline, **_):
+        send(call.message, deadline)
+        raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+
+    server = failed.server
+    server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), b"first", 0)
+    server.ask(k.Fsync(handle))
+    server.write(handle, b"rest", 5)
+    with monkeypatch.context() as patch:
+        patch.setattr("dfs.mount.handover.calls.CallJournal._send", lose_reply)
+        with pytest.raises(errors.DeadlineExceeded):
+            server.ask(k.Flush(handle))
+        server.ask(k.Release(handle))
+    other.write_at(failed.path, 5, b"R")
+    assert (failed.warning(), other.read_file(failed.path)[1]) == ("", b"firstRest")
 
 
 def test_the_retry_for_a_file_that_was_already_shared_is_merged(failed, other):
