@@ -35,8 +35,9 @@ def compare_directory(actor: Actor, directory: str) -> None:
     with contextlib.suppress(Skip):
         steps.list_directory(actor, actor.admin, "list", directory)
     paths = [f"{directory}/{name}" for name in sorted(_names(actor.admin, directory)) if "resident" not in name]
+    mounts = [one for one in actor.interfaces if isinstance(one, Mounted) and one.rights & {"write", "append"}]
     for path in paths:
-        for mount in writable_mounts(actor) if actor.configuration.has_tight_quota else ():
+        for mount in mounts if actor.configuration.has_tight_quota else ():
             with contextlib.suppress(FileNotFoundError):
                 if steps.error_of(mount.sync, path, errno.EIO):  # retries a commit that the quota has refused
                     mount.sync(path)  # it was superseded, which is reported once

@@ -455,19 +455,27 @@ def sync_after_failed_close(actor: Actor) -> None:
     mount = actor.pick([one for one in mounts if "close=async" not in actor.configuration.mounts[one.name].options])
     client, directory = actor.admin.client, f"{BURSTS}/refused-{next(actor.numbers)}"
     path, draft, later = f"{directory}/file", b"draft" * 200, actor.rng.choice((b"", b"later"))
+    head = draft[: actor.rng.choice((0, 10))]
+
+    def write(file) -> None:
+        with file.open("wb", buffering=0) as opened:
+            if opened.write(head):
+                os.fsync(opened)
+            opened.write(draft[len(head) :])
+
     with actor.record("sync after failed close", mount, "", path):
         (mount.point / directory).mkdir()
         try:
             client.quotas.set(f"{ROOT}/{directory}", stored_size=100)
-            _require_equal(error_of((mount.point / path).write_bytes, draft, errno.EDQUOT), errno.EDQUOT)
+            _require_equal(error_of(write, mount.point / path, errno.EDQUOT), errno.EDQUOT)
             if later:
-                client.append(later, f"{ROOT}/{path}")
+                client.put(later, f"{ROOT}/{path}", overwrite=True)
             client.quotas.set(f"{ROOT}/{directory}", stored_size=1 << 20)
             # RELEASE is asynchronous, and the changes of a file that is still open are not superseded.
             is_superseded = later and error_of(mount.sync, path, errno.EIO)
             mount.sync(path)
             found = bytes(client.read_file(f"{ROOT}/{path}")[1])
-            _require_equal(found[: len(draft)], later if is_superseded else draft)
+            _require_equal(*((found, later) if is_superseded else (found[len(head) :], draft[len(head) :])))
         finally:
             shutil.rmtree(mount.point / directory)
 
