@@ -442,11 +442,13 @@ class Commit:
                 yield
 
     def settle(self) -> None:
-        """Commit late changes that a known version supersedes, or raise. A new change must not share their fate."""
+        """Commit failed changes that are superseded or hide a later version, or raise. A new change applies to that."""
         with self._layers.lock:
             facts = Facts(self._layers.base, self._layers.ahead, is_rejected=False, is_lost=False, yields=self.yields)
-        if outcome_of(facts) is Outcome.SUPERSEDED:
+            hides_version = self.state is not State.NORMAL and self.is_in_flight and facts.now is not None
+        if hides_version or outcome_of(facts) is Outcome.SUPERSEDED:
             self.run()
+            self._update(facts.now)  # a replayed commit returns an earlier version
 
     def start_chunk(self) -> None:
         """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""

@@ -317,6 +317,7 @@ class Content:
         is_behind = version_of(status) > version_of(self._layers.base)
         if is_behind and self._commit is not None and status.size > self._commit.history.tried_size:
             self.commit()
+            self.take_in(status)  # a replayed commit returns an earlier version
 
     def settle(self) -> None:
         """See `Commit.settle`. It can change the size."""
@@ -501,7 +502,8 @@ class Content:
             if is_due:
                 commit.record_cut(is_refused=False)
             self.is_failure_reported &= size == layers.dirty.size
-            if self.is_late and size > layers.dirty.size and self._services.has_writers(self.node):
+            may_merge = self.is_late and not (commit.is_in_flight or commit.history.is_guarded)
+            if may_merge and size > layers.dirty.size and self._services.has_writers(self.node):
                 commit.record_write()
             layers.truncate(size)
         if is_due:

@@ -159,7 +159,8 @@ class FileIo:
             content.add_writer(session_of(caller.pid))
             if is_killing:
                 self._files.drop_privileges(caller, node)
-            layout = self._files.layout(node) if content.is_late and not size else None  # it drops the failed changes
+            is_behind = content.is_late and version_of(status) > version_of(content.status)
+            layout = self._files.layout(node) if is_behind and not size else None  # it drops the failed changes
             if layout is None:
                 content.catch_up(status)
             self._resize(content, size, layout)

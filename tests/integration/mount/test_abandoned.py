@@ -297,20 +297,47 @@ def test_a_truncation_needs_no_room_for_what_it_removes(failed, other, monkeypat
     assert other.stat(failed.path).size == size
 
 
-def test_a_commit_whose_reply_was_lost_is_not_superseded(failed, other, monkeypatch):
+def close_without_reply(failed, *, is_applied=True, is_released=True):
+    """Return a handle that is open after the `close`."""
+
     def lose_reply(_journal, send, _operation, call, deadline, **_):
-        send(call.message, deadline)
+        if is_applied:
+            send(call.message, deadline)
         raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
 
     server = failed.server
     server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), b"first", 0)
     server.ask(k.Fsync(handle))
     server.write(handle, b"rest", 5)
-    with monkeypatch.context() as patch:
+    with failed.monkeypatch.context() as patch:
         patch.setattr("dfs.mount.handover.calls.CallJournal._send", lose_reply)
         with pytest.raises(errors.DeadlineExceeded):
             server.ask(k.Flush(handle))
+        if not is_released:
+            return handle
         server.ask(k.Release(handle))
+        return failed.open(os.O_RDWR)
+
+
+@pytest.mark.parametrize("later", [b"", b"new", b"a longer version"])
+@pytest.mark.parametrize("size", [2, 9, 11])
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_truncation_after_a_lost_reply_applies_to_the_later_version(failed, other, later, size, is_released):
+    handle = close_without_reply(failed, is_released=is_released)
+    other.put(later, failed.path, overwrite=True)
+    failed.server.ask(resize(handle, size), failed.node)
+    failed.server.ask(k.Flush(handle))
+    assert other.read_file(failed.path)[1] == later[:size].ljust(size, b"\0")
+
+
+def test_an_extension_does_not_revive_an_unanswered_commit(failed, other):
+    failed.server.ask(resize(close_without_reply(failed, is_applied=False), 11), failed.node)
+    other.put(b"a longer version", failed.path, overwrite=True)
+    assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"a longer version")
+
+
+def test_a_commit_whose_reply_was_lost_is_not_superseded(failed, other):
+    close_without_reply(failed)
     other.write_at(failed.path, 5, b"R")
     assert (failed.warning(), other.read_file(failed.path)[1]) == ("", b"firstRest")
 
