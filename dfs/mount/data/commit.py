@@ -446,8 +446,13 @@ class Commit:
         with self._layers.lock:
             facts = Facts(self._layers.base, self._layers.ahead, is_rejected=False, is_lost=False, yields=self.yields)
             hides_version = self.state is not State.NORMAL and self.is_in_flight and facts.now is not None
-        if hides_version or outcome_of(facts) is Outcome.SUPERSEDED:
-            self.run()
+        is_superseded = outcome_of(facts) is Outcome.SUPERSEDED
+        if hides_version or is_superseded:
+            try:
+                self.run()
+            except QuotaExceeded:  # a program must be able to truncate what exceeds its quota
+                if is_superseded and self.state is State.LATE:
+                    raise
             self._update(facts.now)  # a replayed commit returns an earlier version
 
     def start_chunk(self) -> None:

@@ -330,6 +330,19 @@ def test_a_truncation_after_a_lost_reply_applies_to_the_later_version(failed, ot
     assert other.read_file(failed.path)[1] == later[:size].ljust(size, b"\0")
 
 
+def test_a_truncation_after_a_lost_reply_needs_no_room_for_later_writes(failed, other, monkeypatch):
+    def apply_if_small(path, changes, chunk_size):
+        return refuse() if changes.ranges.size > 9 else apply(path, changes, chunk_size)
+
+    handle, apply = close_without_reply(failed, is_released=False), failed.server.client.committer.apply
+    monkeypatch.setattr(failed.server.client.committer, "apply", apply_if_small)
+    failed.server.write(handle, b"too much", 9)
+    other.put(b"", failed.path, overwrite=True)
+    failed.server.ask(resize(handle, 2), failed.node)
+    failed.server.ask(k.Flush(handle))
+    assert other.read_file(failed.path)[1] == bytes(2)
+
+
 def test_an_extension_does_not_revive_an_unanswered_commit(failed, other):
     failed.server.ask(resize(close_without_reply(failed, is_applied=False), 11), failed.node)
     other.put(b"a longer version", failed.path, overwrite=True)

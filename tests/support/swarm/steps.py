@@ -475,7 +475,8 @@ def sync_after_failed_close(actor: Actor) -> None:
             is_superseded = later and error_of(mount.sync, path, errno.EIO)
             mount.sync(path)
             found = bytes(client.read_file(f"{ROOT}/{path}")[1])
-            _require_equal(*((found, later) if is_superseded else (found[len(head) :], draft[len(head) :])))
+            start = len(head) if later else 0  # the later version has replaced the head
+            _require_equal(*((found, later) if is_superseded else (found[start:], draft[start:])))
         finally:
             shutil.rmtree(mount.point / directory)
 
