@@ -16,6 +16,7 @@ from dfs.clock import random_fraction
 from dfs.errors import AuthenticationFailed, ProtocolError
 from dfs.feature_level import LEVEL
 from dfs.log import get_logger
+from dfs.net.aio.listening import stop_listening
 from dfs.net.resolver import NAMES
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.port import REVIEW_S
@@ -141,7 +142,7 @@ class RaftTransport:
         for dialer in self._dialers.values():
             dialer.cancel()
         if self._server is not None:
-            self._server.close()
+            stop_listening(self._server)
         self.drop_all()
 
     def drop_all(self) -> None:

@@ -20,6 +20,7 @@ from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, FrameTooLarge, Overloaded, ProtocolError
 from dfs.log import get_logger
 from dfs.net.aio.channel import STALL_TIMEOUT_S, FrameConnection
+from dfs.net.aio.listening import ACCEPT_TURNS, stop_listening
 from dfs.net.frames import PREFIX_SIZE, TYPE_CODE, FrameHead, encode_frame, whole_frame
 from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
 from dfs.net.messages.transport import GetTransportStatus
@@ -210,7 +211,9 @@ class AioServer:
     async def close(self) -> None:
         """Stop listening, wait up to `limits.drain_s` for requests in progress, and close all connections."""
         if self._server is not None:
-            self._server.close()
+            stop_listening(self._server)
+            for _ in range(ACCEPT_TURNS):
+                await asyncio.sleep(0)
         if self._review is not None:
             self._review.cancel()
         for unauthenticated in list(self._unauthenticated):
