@@ -18,14 +18,9 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Executor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from typing import Final
 
-from msgspec import structs
-
-from dfs import paths
 from dfs.client.read.open_file import DfsFile
 from dfs.errors import (
     AccessDenied,
@@ -43,24 +38,22 @@ from dfs.mount.changes.changes import NO_HISTORY, Changes, History
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.changes.truncation import Layout
-from dfs.mount.data.abandoned import AbandonedFiles
-from dfs.mount.data.appenders import Appenders, LogFile
+from dfs.mount.data.append_sender import AppendSender
+from dfs.mount.data.base_version import BaseVersion
 from dfs.mount.data.layers import NOTHING_NEW, Layers, merged
-from dfs.mount.data.memory import Memory
 from dfs.mount.data.reader import Reader
-from dfs.mount.handover.calls import COMMIT
-from dfs.mount.handover.state import FileState, HandoverState
+from dfs.mount.data.services import Services
+from dfs.mount.handover.state import FileState
 from dfs.mount.legacy.packs import Member, Pack
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.committer import Committed
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
-from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
-from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes
+from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, version_of
+from dfs.net.parts import FileStatus, NewAttributes
 
 COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
 BACKOFF_MAX: Final = 12  # times that age, while the cluster refuses the commit
-TOUCH_INTERVAL_S: Final = 1.0  # between mtime updates of a file that receives records
 
 log = get_logger(__name__)
 
@@ -72,24 +65,6 @@ class State(enum.Enum):
     FAILED = enum.auto()  # the last commit has failed; the next close or fsync retries, and reports the error
     LATE = enum.auto()  # the file was closed with uncommitted changes and not written since; they may be superseded
     STALE = enum.auto()  # its base cannot be built on. This is final: the changes go to the trash, and all calls fail
-
-
-@dataclass(frozen=True, slots=True)
-class Services:
-    """What all open files of a mount share. `failed` holds the commits that are `FAILED` or `LATE`."""
-
-    client: MountClient
-    nodes: Nodes
-    handover: HandoverState
-    memory: Memory
-    appenders: Appenders
-    abandoned: AbandonedFiles
-    background: Executor
-    chunk_size: int
-    on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
-    on_new_mode: Callable[[Node], object]  # a commit has changed the mode without the kernel's knowledge
-    has_writers: Callable[[Node], bool]
-    failed: set[Commit] = field(default_factory=set)
 
 
 class Commit:
@@ -111,6 +86,17 @@ class Commit:
         self._node, self._layers, self._reader, self.scope = node, layers, reader, scope
         self._journal = services.handover.file(node.id, self.record)
         layers.prepare_changes(self._journal)
+        self.base = BaseVersion(services, node, layers, scope)
+        self._appends = AppendSender(
+            services,
+            node,
+            layers,
+            self.base,
+            scope=scope,
+            on_success=self._set_base,
+            on_failure=self._mark_failed,
+            on_loss=self.record_loss,
+        )
         self.lock = threading.RLock()
         self.count = 0  # successful commits of all earlier changes
         self.is_first = True  # no commit has started
@@ -123,8 +109,6 @@ class Commit:
         self.history = NO_HISTORY
         is_new = node.created_s is not None and not layers.base.size
         self._own_version = layers.base.version if is_new else 0  # as in `FileState`
-        self._tail_serial = 0  # of the tail that has received the last record
-        self._uncertain: Version | None = None  # as in `FileState`
         self._is_outdated = False  # the inherited changes may be committed already; see `HandoverState`
         self._is_unmounted = services.handover.is_unmounted
 
@@ -147,8 +131,8 @@ class Commit:
             is_late=self.state is State.LATE,
             is_guarded=history.is_guarded,
             writers=self.scope.sessions.ids,
-            tail_serial=self._tail_serial,
-            uncertain=self._uncertain,
+            tail_serial=self.base.tail_serial,
+            uncertain=self._appends.uncertain,
             clears_set_ids=self.clears_set_ids,
             empty_version=history.empty_version,
             is_uncertain=history.is_uncertain,
@@ -170,7 +154,7 @@ class Commit:
             record.is_uncertain,
         )
         self._enter(State.LATE if record.is_late else State.FAILED if record.has_failed else State.NORMAL)
-        self._tail_serial, self._uncertain = record.tail_serial, record.uncertain
+        self.base.tail_serial, self._appends.uncertain = record.tail_serial, record.uncertain
         self.clears_set_ids, self._own_version = record.clears_set_ids, record.own_version
         self._is_outdated = self._services.handover.is_outdated
 
@@ -307,6 +291,10 @@ class Commit:
         if is_late or (self._layers.has_writes and not self._services.has_writers(self._node)):
             self._services.abandoned.add(self._node.inode, self._node.shown_path)
 
+    def record_loss(self, error: DfsError) -> None:
+        """Make each open handle report an error once. The caller holds the layers' lock."""
+        self.losses = (*self.losses, error)
+
     def discard(self) -> None:
         """Drop all uncommitted changes, with their records and calls. The caller holds the layers' lock."""
         self._calls.forget([self._journal.commit_key])
@@ -314,7 +302,7 @@ class Commit:
         if (member := self._member) is not None:
             self._member = None
             member.pack.leave(member.position)
-        self.history, self._uncertain = NO_HISTORY, None
+        self.history, self._appends.uncertain = NO_HISTORY, None
         self._layers.clear()
         self._mark_succeeded()
 
@@ -334,7 +322,7 @@ class Commit:
                     if self._allow_inexact_truncation():
                         return self.run(access)
                     self._set_aside(AccessDenied, NotFound)
-                elif isinstance(error, GONE) or self.is_rejected:
+                elif isinstance(error, GONE) or self.base.is_rejected:
                     with suppress(DfsError):  # the next attempt checks again
                         self.check_lost()
                     self.require_usable()
@@ -351,7 +339,7 @@ class Commit:
 
     def _run(self, access: NewAttributes | None) -> bool:
         layers, self.is_first = self._layers, False
-        if self._is_outdated and layers.is_dirty and not self._has_version(version_of(layers.base)):
+        if self._is_outdated and layers.is_dirty and not self.base.has_version(version_of(layers.base)):
             self._set_aside()
             return False
         self._is_outdated = False
@@ -366,9 +354,9 @@ class Commit:
                 access = None
         self._commit_frozen(access)
         if layers.appended.sending_size:  # a replay
-            self._send_appended()
+            self._appends.send()
         if layers.appended.data:
-            self._send_appended()
+            self._appends.send()
         self._send_queued()
         self._mark_succeeded()
         self.count += 1
@@ -471,46 +459,10 @@ class Commit:
         if self.state is State.STALE:
             raise lost_error(self._node.shown_path)
 
-    def are_records_lost(self) -> bool:
-        """Return whether the tail with the last records is lost. Other clients' records can hide that in the size.
-
-        A base whose version is later than the tail was checked against it, and is lost whenever the tail is.
-        """
-        serial = self._tail_serial
-        return serial > self._layers.base.version and self._client.committer.is_tail_lost(serial)
-
-    @property
-    def is_rejected(self) -> bool:
-        """Whether the base was rejected at its write-back, or the uncommitted changes may depend on one that was."""
-        write_back, layers = self._client.write_back, self._layers
-        if write_back.is_rejected(layers.base.version):
-            return True
-        return write_back.has_unreported_rejection(self._node.inode, self.scope.sessions.ids) and layers.is_dirty
-
-    def _outcome(self) -> Outcome:
-        """Return the outcome that the changes would have now. Ask the masters unless it is certain."""
-        base, is_rejected = self._layers.base, self.is_rejected
-        if is_rejected or self.are_records_lost():
-            return outcome_of(Facts(base, None, is_rejected=is_rejected, is_lost=not is_rejected, yields=False))
-        return outcome_of(self._client.committer.facts(self._node.path, base))
-
-    def _require_kept(self) -> None:
-        if self._outcome().is_stale:
-            raise lost_error(self._node.shown_path)
-
-    def _require_records(self) -> None:
-        """Raise `Conflict` before a new commit if records are lost, which its condition on the version would miss."""
-        if not self._calls.pending and self.are_records_lost():
-            raise lost_error(self._node.shown_path)
-
     def check_lost(self) -> None:
         """Make the file stale if its base is lost. Its changes would otherwise mix with the restored content."""
-        if not self._node.is_in_snapshot and self._outcome().is_stale:
+        if not self._node.is_in_snapshot and self.base.outcome().is_stale:
             self._set_aside(QuotaExceeded, LimitExceeded, AccessDenied, NotFound)
-
-    def _has_version(self, version: Version) -> bool:
-        now = self._client.committer.facts(self._node.path, self._layers.base).now
-        return now is not None and version_of(now) == version
 
     def _set_aside(self, *final: type[DfsError]) -> None:
         """Move the changes to the trash, and become stale. They are discarded if that fails with a `final` error."""
@@ -521,39 +473,18 @@ class Commit:
                     return
                 self._enter(State.STALE)
             try:
-                log.error("mount_version_lost", path=node.shown_path, saved_as=self._save_changes())
+                log.error("mount_version_lost", path=node.shown_path, saved_as=self.base.save_changes())
             except final as error:
                 log.error("mount_changes_discarded", path=node.shown_path, reason=error.message)
             except BaseException:  # keep the changes; the next use of the file finds the loss again
                 self._enter(before)
                 raise
-            if not self.is_rejected:  # which has its own report
+            if not self.base.is_rejected:  # which has its own report
                 self.record_abandoned(is_late=before is State.LATE)
             with layers.lock:
                 self.discard()
                 self._reader.file = None
             self._services.on_stale(node)
-
-    def _save_changes(self) -> str | None:
-        """Store the uncommitted data of a stale file in the trash, and return its path there."""
-        layers, ranges = self._layers, DirtyRanges(0)
-        with layers.lock:
-            for layer in (layers.frozen or DirtyRanges(0), layers.dirty):
-                for offset, run in layer.runs():
-                    ranges.write(offset, memoryview(run))
-            if layers.appended.data:
-                ranges.write(ranges.size, memoryview(bytes(layers.appended.data)))
-        return self._store_in_trash("lost", ranges) if ranges.written else None
-
-    def _store_in_trash(self, label: str, ranges: DirtyRanges) -> str:
-        directories = (one for one in self._node.lineage() if one.kind is Kind.DIRECTORY)
-        for directory in (*directories, self._services.nodes.root):
-            with suppress(*GONE), changing(None):  # the directory and the writer's locks may be lost too
-                path = paths.join(self._client.lookup(directory.path).path, self._node.name or "unnamed")
-                return self._client.committer.store_in_trash(
-                    path, label, self._layers.base, ranges, self._services.chunk_size
-                )
-        raise NotFound("the mounted directory no longer exists")
 
     # --- ranges ---------------------------------------------------------------------------------------------
 
@@ -585,7 +516,7 @@ class Commit:
         is_guarded = False
         try:
             is_guarded = bool(self._client.delegations.fence())
-            self._require_records()
+            self.base.require_records()
             done = self._client.committer.apply(self._node.path, changes, self._services.chunk_size)
         except BaseException as error:
             with layers.lock:
@@ -689,137 +620,6 @@ class Commit:
             self._end(layers.frozen, Committed(status, is_alone=True), layers.new, 0.0, is_replay=True)
         member.pack.leave(member.position)
 
-    # --- appends --------------------------------------------------------------------------------------------
-
-    def _send_appended(self) -> None:
-        """Commit the appended data exactly once. If the outcome cannot be determined, put a copy in the trash."""
-        appended = self._layers.appended
-        with self._layers.lock:
-            if not appended.sending_size:
-                appended.await_whole()
-                if not appended.data:
-                    return
-                self._journal.begin_commit()
-                appended.sending_size = len(appended.data)
-            data = bytes(appended.data[: appended.sending_size])
-        if self._uncertain is not None:
-            self._settle_append(data, self._uncertain)
-            self._send_appended()
-            return
-        with self._calls.recording(self._journal.commit_key), changing(self.scope):
-            self._append_once(data)
-
-    def _append_once(self, data: bytes) -> None:
-        layers, node, asked_s = self._layers, self._node, time.monotonic()
-        is_record = layers.appended.record is not None or (  # an unanswered call must be sent again as it was
-            not self._calls.is_unanswered and self._services.appenders.is_log_append(layers.base, len(data))
-        )
-        try:
-            if is_record:
-                status = self._append_record(data)
-            else:
-                self._require_records()
-                status = self._client.committer.append_to(node.path, layers.base, data, layers.mtime_ns)
-        except DfsError as error:
-            with layers.lock:
-                self._append_failed(error)
-            raise
-        with layers.lock:
-            if is_record:
-                node.appended_ns = layers.mtime_ns
-            elif status.size == layers.base.size + len(data):
-                layers.keep_ctime(status)
-            layers.appended.drop_sent()
-            layers.dirty_since_s = time.monotonic() if layers.is_dirty else 0.0
-            node.kernel_version = NO_VERSION  # other clients may have appended too
-            self._set_base(status)
-            self._journal.end_commit(keeps_appends=True)
-        if is_record:
-            self._touch()
-        else:
-            self._services.nodes.cache_change(node, status, asked_s)
-
-    def _append_failed(self, error: DfsError) -> None:
-        layers = self._layers
-        self._mark_failed(error)
-        if self._calls.is_unanswered or layers.appended.record is not None:  # the next commit replays it
-            return
-        if error.may_have_happened:
-            self._uncertain = version_of(layers.base)
-            self._journal.save_state()
-        else:
-            layers.appended.sending_size = 0
-            self._journal.abort_commit()
-
-    def _settle_append(self, data: bytes, before: Version) -> None:
-        """Let an uncertain append be sent again if the file is unchanged. Otherwise put its data in the trash.
-
-        The masters have refused the call's session or key, so they cannot apply the earlier attempt any more.
-        """
-        layers, path = self._layers, self._node.shown_path
-        label = f"uncertain-{self._journal.commit_key & ~COMMIT}"  # a key that cannot delete leaves earlier copies
-        try:
-            saved_as = None if self._has_version(before) else self._store_in_trash(label, _ranges_of(data))
-        except DfsError as error:
-            with layers.lock:
-                self._mark_failed(error)
-            raise
-        with layers.lock:
-            self._uncertain = None
-            self._calls.forget([self._journal.commit_key])
-            if saved_as is None:
-                layers.appended.sending_size = 0
-                self._journal.abort_commit()
-                self._journal.save_state()
-                return
-            layers.appended.drop_sent()
-            self._journal.end_commit(keeps_appends=True)
-            layers.account()
-            text = f"an append to {path!r} may be missing; its data is in the trash as {saved_as!r}"
-            self.losses = (*self.losses, DfsError(text))
-        log.error("mount_append_uncertain", path=path, saved_as=saved_as)
-
-    def _append_record(self, data: bytes) -> FileStatus:
-        """Append a record to the open tail, unless an earlier attempt has done so."""
-        layers, appenders = self._layers, self._services.appenders
-
-        def save(identity: bytes, sequence: int) -> None:
-            with layers.lock:
-                layers.appended.record = identity, sequence
-                self._journal.save_state()
-
-        file = LogFile(self._node.path, layers.base.inode, max(layers.base.version, self._tail_serial))
-        self._client.write_back.flush()  # records bypass the masters, and must not overtake earlier changes
-        if self.is_rejected:
-            raise lost_error(self._node.shown_path)
-        if layers.appended.record is not None:
-            self._require_kept()
-            offset, serial = appenders.append_again(file, data, *layers.appended.record)
-        else:
-            try:
-                offset, serial = appenders.append(file, data, save, self._require_kept)
-            except DfsError as error:
-                if not error.may_have_happened:
-                    layers.appended.record = None
-                raise
-        layers.appended.record, self._tail_serial = None, serial or self._tail_serial
-        if offset is None:
-            with suppress(DfsError):  # the record is stored, so this must not cause a retry
-                return self._client.lookup(file.path)
-        return structs.replace(layers.base, size=(layers.base.size if offset is None else offset) + len(data))
-
-    def _touch(self) -> None:
-        """Update the mtime of a file with an open tail, whose records the masters do not see. Rate-limited.
-
-        An explicit time would seal the tail, so the masters use their own clock.
-        """
-        node, now_s = self._node, time.monotonic()
-        if now_s - node.touched_s >= TOUCH_INTERVAL_S and self._layers.new.mtime_us is None:
-            node.touched_s = now_s
-            with suppress(DfsError), self._calls.unrecorded():  # the record is stored; sealing sets the mtime, too
-                new = NewAttributes(mtime_us=TIME_NOW)
-                self._client.set_attributes(node.path, new, follow_symlinks=False, inode=self._layers.base.inode)
-
     # --- attributes -----------------------------------------------------------------------------------------
 
     def _clear_set_ids(self) -> None:
@@ -855,12 +655,6 @@ class Commit:
                 layers.mtime_ns, layers.dirty_since_s = 0, 0.0
             self._journal.end_commit()
         self._update(status)
-
-
-def _ranges_of(data: bytes) -> DirtyRanges:
-    ranges = DirtyRanges(0)
-    ranges.write(0, memoryview(data))
-    return ranges
 
 
 def send_attributes(client: MountClient, nodes: Nodes, node: Node, new: NewAttributes, version: int = 0) -> FileStatus:

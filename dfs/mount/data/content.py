@@ -36,9 +36,10 @@ from dfs.mount.changes.access import exposes_nothing, is_redundant, may_join_com
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.append_buffer import ANY_THREAD
-from dfs.mount.data.commit import Commit, Services, State, send_attributes
+from dfs.mount.data.commit import Commit, State, send_attributes
 from dfs.mount.data.layers import Layers
 from dfs.mount.data.reader import Reader
+from dfs.mount.data.services import Services
 from dfs.mount.handover.state import APPENDED, Orphan, RecoveredFile
 from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import status_of
@@ -231,7 +232,7 @@ class Content:
         base, commit = self._layers.base, self._commit
         is_older = version_of(status) < version_of(base) and asked_s >= self.node.changed_s
         is_newer = version_of(status) > version_of(base)
-        if is_older or is_distant(base, status) or (is_newer and commit is not None and commit.are_records_lost()):
+        if is_older or is_distant(base, status) or (is_newer and commit is not None and commit.base.are_records_lost()):
             self.check_lost()
         return is_newer
 
@@ -279,7 +280,7 @@ class Content:
         if self._commit is None:  # nothing was changed
             is_rejected = self._client.write_back.is_rejected(self._layers.base.version)
         else:
-            is_rejected = self._commit.is_rejected
+            is_rejected = self._commit.base.is_rejected
         if is_rejected:
             self.check_lost()
 
@@ -734,7 +735,7 @@ class Content:
             log.error("mount_changes_discarded", path=self.node.shown_path, reason=error.message)
             commit.record_abandoned(is_late=self.is_late)
             commit.discard()
-            commit.losses = (*commit.losses, error)
+            commit.record_loss(error)
             self._reader.file = None
             self.node.cached_version = self.node.kernel_version = NO_VERSION
             self.node.pages_s = NEVER

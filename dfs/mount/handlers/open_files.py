@@ -24,12 +24,13 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.abandoned import AbandonedFiles
 from dfs.mount.data.appenders import Appenders
-from dfs.mount.data.commit import Services, send_attributes
+from dfs.mount.data.commit import send_attributes
 from dfs.mount.data.content import Content
 from dfs.mount.data.memory import Memory
 from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.data.page_cache import PageFollower
 from dfs.mount.data.prefetch import Prefetcher
+from dfs.mount.data.services import Services
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import CAP_FSETID, SET_IDS, has_capability, is_kernel_thread, without_privileges
 from dfs.mount.handlers.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Handler, Names, check_new_name, os_error

@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 
-import dfs.mount.data.commit
 import dfs.mount.handlers.open_files
 from dfs import acl, errors
 from dfs.client import DfsClient
@@ -121,7 +120,7 @@ def test_a_late_commit_keeps_the_time_of_the_write(here: Machine, name: str, fla
 def test_the_mtime_of_a_log_follows_its_last_line(
     here: Machine, other: DfsClient, name: str, interval_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dfs.mount.data.commit, "TOUCH_INTERVAL_S", interval_s)
+    monkeypatch.setattr("dfs.mount.data.append_sender.TOUCH_INTERVAL_S", interval_s)
     node = here.put(name, b"")
     for _ in range(EXTENTS_MIN + 4):
         before_us, stored_us = time.time_ns() // 1000, other.stat(f"/{name}").mtime_us

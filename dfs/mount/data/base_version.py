@@ -1,0 +1,85 @@
+"""Tells whether a restore or a rejection has lost the base version of an open file, and saves what depends on it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from dfs import paths
+from dfs.errors import (
+    NotFound,
+)
+from dfs.mount.cache.nodes import Node
+from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
+from dfs.mount.data.layers import Layers
+from dfs.mount.data.services import Services
+from dfs.mount.remote.fencing import Scope, changing
+from dfs.mount.remote.lost_versions import lost_error
+from dfs.mount.status import GONE, Version, version_of
+from dfs.net.parts import Kind
+
+
+class BaseVersion:
+    """The methods may ask the masters, so their caller must not hold the layers' lock."""
+
+    def __init__(self, services: Services, node: Node, layers: Layers, scope: Scope) -> None:
+        self._services, self._client = services, services.client
+        self._node, self._layers, self._scope = node, layers, scope
+        self.tail_serial = 0  # of the tail that has received the last record
+
+    def are_records_lost(self) -> bool:
+        """Return whether the tail with the last records is lost. Other clients' records can hide that in the size.
+
+        A base whose version is later than the tail was checked against it, and is lost whenever the tail is.
+        """
+        serial = self.tail_serial
+        return serial > self._layers.base.version and self._client.committer.is_tail_lost(serial)
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether the base was rejected at its write-back, or the uncommitted changes may depend on one that was."""
+        write_back, layers = self._client.write_back, self._layers
+        if write_back.is_rejected(layers.base.version):
+            return True
+        return write_back.has_unreported_rejection(self._node.inode, self._scope.sessions.ids) and layers.is_dirty
+
+    def outcome(self) -> Outcome:
+        """Return the outcome that the changes would have now. Ask the masters unless it is certain."""
+        base, is_rejected = self._layers.base, self.is_rejected
+        if is_rejected or self.are_records_lost():
+            return outcome_of(Facts(base, None, is_rejected=is_rejected, is_lost=not is_rejected, yields=False))
+        return outcome_of(self._client.committer.facts(self._node.path, base))
+
+    def require_kept(self) -> None:
+        if self.outcome().is_stale:
+            raise lost_error(self._node.shown_path)
+
+    def require_records(self) -> None:
+        """Raise `Conflict` before a new commit if records are lost, which its condition on the version would miss."""
+        if not self._services.handover.calls.pending and self.are_records_lost():
+            raise lost_error(self._node.shown_path)
+
+    def has_version(self, version: Version) -> bool:
+        now = self._client.committer.facts(self._node.path, self._layers.base).now
+        return now is not None and version_of(now) == version
+
+    def save_changes(self) -> str | None:
+        """Store the uncommitted data of a stale file in the trash, and return its path there."""
+        layers, ranges = self._layers, DirtyRanges(0)
+        with layers.lock:
+            for layer in (layers.frozen or DirtyRanges(0), layers.dirty):
+                for offset, run in layer.runs():
+                    ranges.write(offset, memoryview(run))
+            if layers.appended.data:
+                ranges.write(ranges.size, memoryview(bytes(layers.appended.data)))
+        return self.store_in_trash("lost", ranges) if ranges.written else None
+
+    def store_in_trash(self, label: str, ranges: DirtyRanges) -> str:
+        directories = (one for one in self._node.lineage() if one.kind is Kind.DIRECTORY)
+        for directory in (*directories, self._services.nodes.root):
+            with suppress(*GONE), changing(None):  # the directory and the writer's locks may be lost too
+                path = paths.join(self._client.lookup(directory.path).path, self._node.name or "unnamed")
+                return self._client.committer.store_in_trash(
+                    path, label, self._layers.base, ranges, self._services.chunk_size
+                )
+        raise NotFound("the mounted directory no longer exists")

@@ -1,0 +1,38 @@
+"""What all open files of a mount share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Executor
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.data.abandoned import AbandonedFiles
+from dfs.mount.data.appenders import Appenders
+from dfs.mount.data.memory import Memory
+from dfs.mount.handover.state import HandoverState
+from dfs.mount.remote.client import MountClient
+from dfs.mount.remote.fencing import Scope
+
+
+class Scoped(Protocol):
+    scope: Scope
+
+
+@dataclass(frozen=True, slots=True)
+class Services:
+    """`failed` holds each `Commit` that is `FAILED` or `LATE`."""
+
+    client: MountClient
+    nodes: Nodes
+    handover: HandoverState
+    memory: Memory
+    appenders: Appenders
+    abandoned: AbandonedFiles
+    background: Executor
+    chunk_size: int
+    on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
+    on_new_mode: Callable[[Node], object]  # a commit has changed the mode without the kernel's knowledge
+    has_writers: Callable[[Node], bool]
+    failed: set[Scoped] = field(default_factory=set)
