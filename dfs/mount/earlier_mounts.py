@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dfs.errors import DfsError
 from dfs.log import get_logger
-from dfs.mount.handover.saved import SavedState, reports, saved_directories
+from dfs.mount.handover.saved import SavedState, copies_directory, has_copies, reports, saved_directories
 from dfs.mount.supervisor import Held, python
 
 if TYPE_CHECKING:
@@ -57,8 +57,13 @@ def _wait_for(statuses: dict[Path, _Status]) -> Iterator[str]:
         yield f"{str(directory)!r} has unsent changes of an earlier mount: {statuses[directory].text}"
     for report in reports():
         yield (
-            f"some changes of an earlier mount were not applied; {str(report)!r} lists them. Check the trash for their "
-            "data, and then remove that file"
+            f"some changes of an earlier mount were not applied; {str(report)!r} lists them and the location of their "
+            "data. Recover what you need, and then remove that file"
+        )
+    if has_copies():
+        yield (
+            f"{str(copies_directory())!r} has data of failed writes that could not be stored in the trash. Recover "
+            "what you need, and then remove that directory"
         )
 
 

@@ -35,7 +35,14 @@ POLL_S: Final = 0.05
 PATHS_LOGGED: Final = 5
 _REPORTED: Final = frozenset(  # the log events for a change that is not applied
     f"mount_{name}"
-    for name in ("append_uncertain", "change_rejected", "changes_discarded", "changes_superseded", "version_lost")
+    for name in (
+        "append_uncertain",
+        "change_rejected",
+        "changes_copied",
+        "changes_discarded",
+        "changes_superseded",
+        "version_lost",
+    )
 )
 
 log = get_logger(__name__)

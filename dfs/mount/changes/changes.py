@@ -37,8 +37,7 @@ NO_HISTORY: Final = History()
 class Changes(NamedTuple):
     """Dirty `ranges` and queued `attributes` on top of the version `base`. `mtime_ns` is the time of the last write.
 
-    For `yields`, see `dfs.mount.changes.outcome.Facts`. With `may_discard`, superseded changes do not wait for room in
-    the trash, because they would hide the later version on this mount.
+    For `yields`, see `dfs.mount.changes.outcome.Facts`.
     """
 
     base: FileStatus
@@ -47,4 +46,3 @@ class Changes(NamedTuple):
     mtime_ns: int
     history: History = NO_HISTORY
     yields: bool = False
-    may_discard: bool = False

@@ -9,9 +9,7 @@ from typing import Final
 
 from msgspec import structs
 
-from dfs.errors import (
-    DfsError,
-)
+from dfs.errors import DfsError
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.dirty_ranges import DirtyRanges

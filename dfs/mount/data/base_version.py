@@ -5,18 +5,20 @@ from __future__ import annotations
 from contextlib import suppress
 
 from dfs import paths
-from dfs.errors import (
-    NotFound,
-)
+from dfs.errors import DfsError, NotFound
+from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.data.layers import Layers
 from dfs.mount.data.services import Services
+from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import GONE, Version, version_of
 from dfs.net.parts import Kind
+
+log = get_logger(__name__)
 
 
 class BaseVersion:
@@ -63,8 +65,8 @@ class BaseVersion:
         now = self._client.committer.facts(self._node.path, self._layers.base).now
         return now is not None and version_of(now) == version
 
-    def save_changes(self) -> str | None:
-        """Store the uncommitted data of a stale file in the trash, and return its path there."""
+    def save_changes(self, final: tuple[type[DfsError], ...]) -> None:
+        """Store the uncommitted data of a stale file in the trash, or after a `final` error on the local disk."""
         layers, ranges = self._layers, DirtyRanges(0)
         with layers.lock:
             for layer in (layers.frozen or DirtyRanges(0), layers.dirty):
@@ -72,7 +74,13 @@ class BaseVersion:
                     ranges.write(offset, memoryview(run))
             if layers.appended.data:
                 ranges.write(ranges.size, memoryview(bytes(layers.appended.data)))
-        return self.store_in_trash("lost", ranges) if ranges.written else None
+        path, base, saved = self._node.shown_path, layers.base, None
+        try:
+            saved = self.store_in_trash("lost", ranges) if ranges.written else None
+        except final as error:
+            if not save_local_copy(paths.saved_path(path, "lost", base.inode, base.version), ranges):
+                log.error("mount_changes_discarded", path=path, reason=error.message)
+        log.error("mount_version_lost", path=path, saved_as=saved)
 
     def store_in_trash(self, label: str, ranges: DirtyRanges) -> str:
         directories = (one for one in self._node.lineage() if one.kind is Kind.DIRECTORY)

@@ -26,7 +26,6 @@ from dfs.errors import (
     AccessDenied,
     DeadlineExceeded,
     DfsError,
-    LimitExceeded,
     NotFound,
     QuotaExceeded,
     Retry,
@@ -46,7 +45,7 @@ from dfs.mount.data.services import Services
 from dfs.mount.handover.state import FileState
 from dfs.mount.legacy.packs import Member, Pack
 from dfs.mount.remote.client import MountClient
-from dfs.mount.remote.committer import Committed
+from dfs.mount.remote.committer import TRASH_REFUSALS, Committed
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, version_of
@@ -462,10 +461,10 @@ class Commit:
     def check_lost(self) -> None:
         """Make the file stale if its base is lost. Its changes would otherwise mix with the restored content."""
         if not self._node.is_in_snapshot and self.base.outcome().is_stale:
-            self._set_aside(QuotaExceeded, LimitExceeded, AccessDenied, NotFound)
+            self._set_aside(*TRASH_REFUSALS)
 
     def _set_aside(self, *final: type[DfsError]) -> None:
-        """Move the changes to the trash, and become stale. They are discarded if that fails with a `final` error."""
+        """Move the changes to the trash, and become stale. After a `final` error they go to the local disk."""
         node, layers = self._node, self._layers
         with self.lock:
             with layers.lock:
@@ -473,9 +472,7 @@ class Commit:
                     return
                 self._enter(State.STALE)
             try:
-                log.error("mount_version_lost", path=node.shown_path, saved_as=self.base.save_changes())
-            except final as error:
-                log.error("mount_changes_discarded", path=node.shown_path, reason=error.message)
+                self.base.save_changes(final)
             except BaseException:  # keep the changes; the next use of the file finds the loss again
                 self._enter(before)
                 raise
@@ -509,9 +506,7 @@ class Commit:
     def _send_frozen(self, frozen: DirtyRanges, access: NewAttributes | None) -> None:
         layers, queued, asked_s = self._layers, self._layers.new, time.monotonic()
         new = queued if access is None else merged(queued, access)
-        is_whole = not frozen.kept and frozen.written == frozen.size
-        may_discard = not self._is_unmounted and (is_whole or self.history.is_guarded)
-        changes = Changes(layers.base, frozen, new, layers.mtime_ns, self.history, self.yields, may_discard)
+        changes = Changes(layers.base, frozen, new, layers.mtime_ns, self.history, self.yields)
         is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
         is_guarded = False
         try:

@@ -24,6 +24,7 @@ import platformdirs
 
 from dfs.errors import StorageCorrupt
 from dfs.mount.handover.records import dump_memory, load_memory
+from dfs.system.files import sync_directory
 
 STATE: Final = "state"
 DRAFT: Final = "state.tmp"  # a failed write leaves it empty, to show that there are unsaved changes
@@ -38,6 +39,22 @@ def saved_directories() -> list[Path]:
 
 def reports() -> list[Path]:
     return _find(REPORT)
+
+
+def copies_directory() -> Path:
+    """Return the directory of dfs.mount.handover.local_copies."""
+    return _base() / "copies"
+
+
+def has_copies() -> bool:
+    return bool(glob.glob("*", root_dir=copies_directory()))  # noqa: PTH207 - as in `_find`
+
+
+def sync_parents(path: Path) -> None:
+    """Make the name of a new file or directory durable."""
+    for directory in path.parents:
+        with suppress(OSError):
+            sync_directory(directory)
 
 
 def _find(name: str) -> list[Path]:
@@ -62,9 +79,7 @@ class SavedState:
         _base().mkdir(parents=True, exist_ok=True)
         saved = cls(Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime()), dir=_base())))
         saved.lock()
-        for directory in saved.directory.parents:
-            with suppress(OSError), cls(directory) as parent:
-                os.fsync(parent._fd)
+        sync_parents(saved.directory)
         return saved
 
     def __enter__(self) -> SavedState:

@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -34,6 +34,7 @@ from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.changes.shared_chunks import store_parts
 from dfs.mount.changes.truncation import Erase, Layout, resolve
 from dfs.mount.handover.calls import CallJournal
+from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.legacy.late_truncation import has_only_grown, punch_holes, read_parts, traced_layout
 from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.lost_versions import is_lost, is_number_lost, lost_error
@@ -48,6 +49,7 @@ from dfs.net.parts import (
     NewExtent,
 )
 
+TRASH_REFUSALS: Final = (errors.QuotaExceeded, errors.LimitExceeded, errors.AccessDenied, errors.NotFound)
 T = TypeVar("T", bound=m.Message)
 
 log = get_logger(__name__)
@@ -127,7 +129,7 @@ class Committer:
             raise errors.Conflict(text) from None
 
     def _apply(self, target: _Target, wanted: Changes) -> Committed:
-        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_version, *_), yields, _ = wanted
+        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_version, *_), yields = wanted
         yields &= changes.written > 0 or changes.size > changes.kept
         pending = self._pending()  # if any, the previous daemon has checked
         if not pending and wanted.history.is_uncertain and tried_size > changes.min_size:
@@ -199,20 +201,15 @@ class Committer:
 
     def _supersede(self, target: _Target, superseded: Changes, now: FileStatus) -> Committed:
         """Store changes as a deleted file next to the later version `now`. Bytes that were not written become holes."""
-        base, ranges, path = superseded.base, superseded.ranges, now.path
-        if not ranges.written:
-            log.error("mount_changes_superseded", path=path)
-            return Committed(now, is_alone=False, is_superseded=True)
-        if not superseded.may_discard:  # a retry must not upload the data again in vain
-            self._core.upload.check_quota(path, ranges.size * base.replication)
-        try:
-            saved = self.store_in_trash(path, "superseded", base, ranges, target.chunk_size)
-        except errors.QuotaExceeded:
-            if not superseded.may_discard:
-                raise
-            log.error("mount_changes_discarded", path=path, reason="a later version exists, and the quota is full")
-        else:
-            log.error("mount_changes_superseded", path=path, saved_as=saved)
+        base, ranges, path, saved = superseded.base, superseded.ranges, now.path, {}
+        if ranges.written:
+            try:
+                self._core.upload.check_quota(path, ranges.size * base.replication)  # before any upload
+                saved["saved_as"] = self.store_in_trash(path, "superseded", base, ranges, target.chunk_size)
+            except TRASH_REFUSALS:
+                if not save_local_copy(paths.saved_path(path, "superseded", base.inode, base.version), ranges):
+                    raise
+        log.error("mount_changes_superseded", path=path, **saved)
         return Committed(now, is_alone=False, is_superseded=True)
 
     def store_in_trash(self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int) -> str:
@@ -228,7 +225,8 @@ class Committer:
                 target = target._replace(path=paths.at_inode(done.status.inode))
             self._write_ranges(target, done, ranges, [(0, done.status.size)])
             with contextlib.suppress(errors.DfsError):  # then the file stays visible
-                self._core.change(lambda call: m.Delete(call, saved), m.DeleteReply)
+                if not self._core.change(lambda call: m.Delete(call, saved), m.DeleteReply).trash_id:
+                    save_local_copy(saved, ranges)  # the trash is disabled
         return saved
 
     def _place_to_save(self, path: str, label: str, base: FileStatus) -> tuple[str, int]:

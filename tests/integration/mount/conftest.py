@@ -9,6 +9,7 @@ import pytest
 from dfs.client import DfsClient
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.counting import FEED_TIMEOUT_S, CountedMachine
+from tests.support.mount.failed_close import FailedClose
 from tests.support.mount.fuse_mounts import MountPair, mounted_pair
 from tests.support.mount.machine import CHUNK, Machine
 
@@ -57,3 +58,9 @@ def other(cluster: MemoryCluster) -> Iterator[DfsClient]:
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MountPair]:
     with mounted_pair(tmp_path_factory.mktemp("mount").resolve()) as found:
         yield found
+
+
+@pytest.fixture
+def failed(cluster, other, monkeypatch, request):
+    yield (failed := FailedClose(cluster, other, monkeypatch, *getattr(request, "param", ())))
+    failed.server.end()

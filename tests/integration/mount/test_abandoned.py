@@ -9,61 +9,13 @@ import pytest
 from dfs import errors
 from dfs.mount.device import ABANDONED, STORED
 from dfs.mount.fuse import protocol as k
-from dfs.mount.remote.fencing import Scope, Sessions
 from dfs.net import messages as m
 from tests.support.mount.daemon import begin
+from tests.support.mount.failed_close import fail_the_rest, open_without_room, resize
 from tests.support.mount.machine import refuse
 from tests.support.mount.requests import setattr_
 
 _names = (f"file-{number}" for number in count())
-
-
-class FailedClose:
-    """A mount with one file whose `close` has failed. The cause is gone."""
-
-    def __init__(self, cluster, other, monkeypatch, offsets=(0,), has_reader=False):
-        monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
-        self.server, self.other, self.monkeypatch, self.path = begin(cluster), other, monkeypatch, f"/{next(_names)}"
-        self.node, handle = self.server.create(self.path[1:])
-        if has_reader:
-            self.open()
-        for offset in offsets:
-            self.server.write(handle, b"draft", offset)
-        with monkeypatch.context() as patch:
-            patch.setattr(self.server.client.committer, "apply", refuse)
-            with pytest.raises(errors.QuotaExceeded):
-                self.server.ask(k.Flush(handle))
-            self.server.ask(k.Release(handle))
-
-    def open(self, flags=os.O_RDONLY):
-        return int.from_bytes(self.server.ask(k.Open(flags), self.node)[:8], "little")
-
-    def warning(self):
-        self.server.ask(k.GetXattr(STORED, 128))
-        return self.server.ask(k.GetXattr(ABANDONED, 128)).decode()
-
-    def supersede(self):
-        self.other.append(b"later", self.path)
-
-    def supersede_without_room(self):
-        self.monkeypatch.setattr(self.server.client.committer, "store_in_trash", refuse)
-        self.supersede()
-
-    def lose_lock(self):
-        lost = Scope(self.other.stat(self.path).inode, Sessions())
-        self.server.filesystem._files.discard_dirty([lost], errors.Fenced("the lock is lost"))
-
-    def lose_version(self):
-        with self.monkeypatch.context() as patch:
-            patch.setattr("dfs.mount.remote.committer.is_lost", lambda *_: True)
-            (content,) = self.server.filesystem._contents.values()
-            content.check_lost()
-
-
-@pytest.fixture
-def failed(cluster, other, monkeypatch, request):
-    yield (failed := FailedClose(cluster, other, monkeypatch, *getattr(request, "param", ())))
-    failed.server.end()
 
 
 @pytest.mark.parametrize("cause", ["supersede", "supersede_without_room", "lose_lock", "lose_version"])
@@ -209,11 +161,6 @@ def test_a_rewrite_yields_to_a_later_version_after_any_number_of_commits(
         patch.setattr(server.client.committer, "apply", refuse)
         server.ask(k.Release(handle))
     other.put(b"the later version", f"/{name}", overwrite=True)
-    if start != "reopened" and (commits or hole_size):
-        with monkeypatch.context() as patch:
-            patch.setattr(server.client.committer, "store_in_trash", refuse)
-            with pytest.raises(errors.QuotaExceeded):
-                server.ask(k.GetXattr(STORED, 128))
     server = server.successor() if is_restarted else server
     server.ask(k.GetXattr(STORED, 128))
     warning, content = server.ask(k.GetXattr(ABANDONED, 128)), other.read_file(f"/{name}")[1]
@@ -221,35 +168,11 @@ def test_a_rewrite_yields_to_a_later_version_after_any_number_of_commits(
     assert (content == b"the later version") == bool(warning) == (start != "reopened")
 
 
-def fail_the_rest(failed, between=lambda _: None, *, is_hole=False):
-    """Rewrite the file, and close it after the second of its commits has failed."""
-    server, handle = failed.server, failed.open(os.O_WRONLY | os.O_TRUNC)
-    server.write(handle, b"first", 0)
-    server.ask(k.Fsync(handle))
-    between(handle)
-    server.ask(k.Allocate(handle, 5, 20, 0)) if is_hole else server.write(handle, b"rest", 5)
-    with failed.monkeypatch.context() as patch:
-        patch.setattr(server.client.committer, "apply", refuse)
-        with pytest.raises(errors.QuotaExceeded):
-            server.ask(k.Flush(handle))
-        server.ask(k.Release(handle))
-
-
 @pytest.mark.parametrize("is_punched", [False, True])
 def test_a_final_hole_does_not_extend_a_later_version(failed, other, is_punched):
     fail_the_rest(failed, lambda handle: is_punched and failed.server.ask(k.Allocate(handle, 1, 1, 3)), is_hole=True)
     other.put(b"the later one", failed.path, overwrite=True)
     assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"the later one")
-
-
-def open_without_room(failed):
-    with failed.monkeypatch.context() as patch:
-        patch.setattr(failed.server.client.committer, "apply", refuse)
-        return failed.open(os.O_RDWR)
-
-
-def resize(handle, size):
-    return setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=size)
 
 
 @pytest.mark.parametrize(

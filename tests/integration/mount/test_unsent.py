@@ -90,27 +90,20 @@ def test_dfs_umount_waits_for_the_changes_of_an_earlier_mount_or_warns(pair, cli
 
 
 @pytest.mark.parametrize("offset", [0, 5])
-def test_a_saved_write_does_not_overwrite_a_later_version_and_waits_for_room_in_the_trash(pair, client, point, offset):
+@pytest.mark.parametrize("is_read", [False, True])
+def test_a_saved_write_does_not_overwrite_a_later_version(pair, client, point, offset, is_read):
     client.put(b"old  ", path := f"/{point.name}/f", parents=True)
     client.quotas.set(f"/{point.name}", stored_size=25)
     mount(pair, point)
-    pair.shell(f"printf %030d 1 | dd of={point}/f bs=5 seek={offset // 5} conv=notrunc || true; umount {point}")
-    wait_until(lambda: saved(point), TIMEOUT_S, "the changes are saved")
+    supervisor = ProcessIdentity.of(servers(point)[0])
+    pair.shell(f"printf %030d 1 | dd of={point}/f bs=5 seek={offset // 5} conv=notrunc || true")
     client.put(b"the new", path, overwrite=True)
-
-    def attempts():
-        saved(point)[0].parent.touch()
-        return point.with_suffix(".log").read_text().count("mount_changes_waiting")
-
-    before = attempts()
-    wait_until(lambda: attempts() > before + 1, TIMEOUT_S, "it has retried")
-    client.quotas.clear(f"/{point.name}")
-    wait_until(lambda: not saved(point), TIMEOUT_S, "the saved changes are dealt with")
+    pair.shell(f"cat {point}/f; umount {point}" if is_read else f"umount {point}")
+    assert supervisor.wait_exited(TIMEOUT_S)
     assert client.read_file(path)[1] == b"the new"
-    (copy,) = (entry.path for entry in client.list_trash() if entry.path.startswith(f"{path}.superseded-"))
-    client.undelete(copy)
-    assert client.read_file(copy)[1] == bytes(offset) + b"%030d" % 1
-    assert copy in next(point.with_suffix(".state").glob("dfs/unsent/*/not-applied.log")).read_text()
+    (copy,) = point.with_suffix(".state").glob("dfs/unsent/copies/*f.superseded-*")
+    assert copy.read_bytes() == bytes(offset) + b"%030d" % 1
+    assert str(copy) in next(point.with_suffix(".state").glob("dfs/unsent/*/not-applied.log")).read_text()
 
 
 def stop(supervisor):
