@@ -194,6 +194,7 @@ REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Messag
     m.TracedExtents: _unchanged,
     m.TreeStepReply: _unchanged,
     m.VersionCheck: _unchanged,
+    m.EditSummary: _unchanged,
     m.WriteBackReply: _unchanged,
     # These contain nothing about files.
     m.Done: _unchanged,

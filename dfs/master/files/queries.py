@@ -28,7 +28,7 @@ from dfs.master.state.queries.listings import (
 )
 from dfs.master.state.queries.mirrors import list_mirrors, list_origins
 from dfs.master.state.queries.object_listing import list_objects
-from dfs.master.state.queries.open_files import check_version, find_files
+from dfs.master.state.queries.open_files import check_version, find_files, summarize_edits
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 
@@ -58,6 +58,7 @@ class NamespaceQueries:
                 m.FindFiles: self._find_files,
                 m.CheckPut: self._check_put,
                 m.CheckVersion: self._check_version,
+                m.SummarizeEdits: self._summarize_edits,
             },
             key_reads={
                 m.ListTrash: lambda key, query: Subtree(self._state.parts, key.root).list_trash(query),
@@ -184,3 +185,7 @@ class NamespaceQueries:
     @read(m.CheckVersion, paths={}, rights=on_root(READ), is_counted=True)
     def _check_version(self, query: m.CheckVersion) -> m.Message:
         return check_version(self._state.parts, query)
+
+    @read(m.SummarizeEdits, paths={"path": follow(on_deleted=True)}, rights=on_path(READ), is_counted=True)
+    def _summarize_edits(self, query: m.SummarizeEdits) -> m.Message:
+        return summarize_edits(self._state.parts, query)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.changes.outcome import Yielding
 from dfs.mount.changes.truncation import Layout
 from dfs.net.parts import FileStatus, NewAttributes
 
@@ -20,6 +21,7 @@ class History(NamedTuple):
     `empty_version` is the version that the program has emptied if there is nothing left to remove. The changes still
     precede what was appended since. `is_uncertain` means that a failed attempt may have made a version after the base.
     `may_keep_old` allows a truncation without data to miss old bytes that another client's commit has copied.
+    `is_overtaken` means that the base has moved to another client's version since an attempt failed.
     """
 
     tried_size: int = 0
@@ -29,20 +31,18 @@ class History(NamedTuple):
     empty_version: int = 0
     is_uncertain: bool = False
     may_keep_old: bool = False
+    is_overtaken: bool = False
 
 
 NO_HISTORY: Final = History()
 
 
 class Changes(NamedTuple):
-    """Dirty `ranges` and queued `attributes` on top of the version `base`. `mtime_ns` is the time of the last write.
-
-    For `yields`, see `dfs.mount.changes.outcome.Facts`.
-    """
+    """Dirty `ranges` and queued `attributes` on top of the version `base`. `mtime_ns` is that of the last write."""
 
     base: FileStatus
     ranges: DirtyRanges
     attributes: NewAttributes
     mtime_ns: int
     history: History = NO_HISTORY
-    yields: bool = False
+    yields: Yielding | None = None

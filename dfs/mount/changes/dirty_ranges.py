@@ -53,6 +53,11 @@ class DirtyRanges:
         """The memory that the changes occupy. With tiny writes, most of it is not data."""
         return self.written + RUN_OVERHEAD * len(self._runs)
 
+    @property
+    def is_whole(self) -> bool:
+        """Whether the changes write every byte of a file that was new, empty or emptied."""
+        return not self.kept and self.written == self.size
+
     # --- changing -----------------------------------------------------------------------------------------
 
     def write(self, offset: int, data: Buffer) -> None:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import enum
+from bisect import bisect_left
 from typing import NamedTuple
 
+from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.net.messages import EditSummary
 from dfs.net.parts import FileStatus
 
 
@@ -21,12 +24,43 @@ class Outcome(enum.Enum):
         return self in (Outcome.LOST, Outcome.REJECTED)
 
 
+class Footprint(NamedTuple):
+    """The start and stop of each range that changes write, and the size to which they extend any file."""
+
+    written: list[tuple[int, int]]
+    end: int
+
+    @classmethod
+    def of(cls, ranges: DirtyRanges) -> Footprint:
+        written = [(offset, offset + len(run)) for offset, run in ranges.runs()]
+        return cls(written, written[-1][1] if written and ranges.size == ranges.kept else ranges.size)
+
+    def conflicts_with(self, edits: EditSummary) -> bool:
+        if edits.min_size is not None and edits.min_size < max(1, self.end):
+            return True
+        for start, stop in edits.written:
+            count = bisect_left(self.written, (stop, 0))  # of the ranges that start before `stop`
+            if count and self.written[count - 1][1] > start:
+                return True
+        return False
+
+
+class Yielding(NamedTuple):
+    """Marks failed changes of a closed file, against which another client's version is probably the later one.
+
+    They yield to any version if they are the whole content, were made under a lock that the other client may hold by
+    now, or are sent after an unmount, when the user may have repeated the work on a new mount. If they are a part of a
+    rewrite, they yield only to edits that conflict with their `footprint`.
+    """
+
+    footprint: Footprint | None = None
+    is_overtaken: bool = False  # their base is such a version already
+
+
 class Facts(NamedTuple):
     """`now` is the current status of the file on which the changes were made as `base`; None if it is gone or unknown.
 
-    `yields` means that a version by another client is probably the later one: the file was closed after a failed
-    commit, and the changes are part of a rewrite, or were made under a lock that the other client may hold by now.
-    After an unmount it holds for every failed commit, because the user may have repeated the work on a new mount.
+    For `yields` and `is_overtaken`, see `Yielding`.
     """
 
     base: FileStatus
@@ -34,6 +68,12 @@ class Facts(NamedTuple):
     is_rejected: bool
     is_lost: bool
     yields: bool
+    is_overtaken: bool = False
+
+
+def is_changed(base: FileStatus, now: FileStatus) -> bool:
+    """Return whether the content may differ. Compaction changes only the version, and chmod only the ctime."""
+    return now.version != base.version and now.ctime_us != base.ctime_us
 
 
 def outcome_of(facts: Facts) -> Outcome:
@@ -42,8 +82,7 @@ def outcome_of(facts: Facts) -> Outcome:
         return Outcome.REJECTED
     if facts.is_lost:
         return Outcome.LOST
-    # Compaction changes only the version, and chmod only the ctime.
-    if now is None or now.version == base.version or now.ctime_us == base.ctime_us:
+    if now is None or not (facts.is_overtaken or is_changed(base, now)):
         return Outcome.APPLIED
     has_content = bool(now.size and now.link_count)  # otherwise a merge damages nothing
     return Outcome.SUPERSEDED if facts.yields and has_content else Outcome.MERGED

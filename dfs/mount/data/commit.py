@@ -35,7 +35,7 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.access import may_join_commit, without_set_ids
 from dfs.mount.changes.changes import NO_HISTORY, Changes, History
 from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
+from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, is_changed, outcome_of
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.append_sender import AppendSender
 from dfs.mount.data.base_version import BaseVersion
@@ -108,6 +108,7 @@ class Commit:
         self.history = NO_HISTORY
         is_new = node.created_s is not None and not layers.base.size
         self._own_version = layers.base.version if is_new else 0  # as in `FileState`
+        self._mergeable = NO_VERSION  # the latest version that is known not to conflict with the failed changes
         self._is_outdated = False  # the inherited changes may be committed already; see `HandoverState`
         self._is_unmounted = services.handover.is_unmounted
 
@@ -137,6 +138,7 @@ class Commit:
             is_uncertain=history.is_uncertain,
             has_failed=self.state is State.FAILED and layers.has_ranges,
             own_version=self._own_version,
+            is_overtaken=history.is_overtaken,
         )
 
     def resume(self, record: FileState, packs: dict[int, Pack]) -> None:
@@ -151,6 +153,7 @@ class Commit:
             record.is_guarded,
             record.empty_version,
             record.is_uncertain,
+            is_overtaken=record.is_overtaken,
         )
         self._enter(State.LATE if record.is_late else State.FAILED if record.has_failed else State.NORMAL)
         self.base.tail_serial, self._appends.uncertain = record.tail_serial, record.uncertain
@@ -225,6 +228,14 @@ class Commit:
         if self._own_version == self._layers.base.version:
             self._own_version = status.version
 
+    def record_following(self, status: FileStatus) -> None:
+        """Record that another client's version is about to become the base. The caller holds the layers' lock."""
+        if self.state is not State.NORMAL and self._layers.has_ranges:
+            if is_changed(self._layers.base, status) and status.size:
+                self.history = self.history._replace(is_overtaken=True)
+            if self.state is State.LATE:  # a rewrite still yields to a later conflict
+                self.record_own(status)
+
     def record_base(self) -> None:
         """Let later writes replace the data that a new base shows. The caller holds the layers' lock."""
         if self.history.empty_version and self._layers.base.size:
@@ -246,18 +257,26 @@ class Commit:
         """Whether the commit of an empty file will move the appends of others. The caller holds the layers' lock."""
         return bool(self.history.empty_version) and self._layers.has_ranges
 
-    @property
-    def yields(self) -> bool:
-        """See `Facts.yields`. The caller holds the layers' lock."""
-        if self._is_unmounted:
-            return self.state is not State.NORMAL
-        return self.state is State.LATE and (self.history.is_guarded or self._is_rewrite())
+    def yields_to(self, status: FileStatus) -> bool:
+        """Return whether a later version may supersede the changes. The caller holds the layers' lock."""
+        return version_of(status) > self._mergeable and self._yielding() is not None
+
+    def _yielding(self) -> Yielding | None:
+        """The caller holds the layers' lock, unless the ranges are frozen."""
+        if self._is_unmounted and self.state is not State.NORMAL:
+            return Yielding(is_overtaken=self.history.is_overtaken)
+        if self.state is not State.LATE:
+            return None
+        ranges = self._layers.frozen or self._layers.dirty
+        if self.history.is_guarded or ranges.is_whole:
+            return Yielding()
+        return Yielding(Footprint.of(ranges)) if self._is_rewrite() else None
 
     def _is_rewrite(self) -> bool:
         """Whether these and earlier commits write the whole content. The caller holds the layers' lock."""
         layers = self._layers
         ranges = layers.frozen or layers.dirty
-        if not ranges.kept and (ranges.written == ranges.size or self.history.emptied is not None):
+        if ranges.is_whole or (not ranges.kept and self.history.emptied is not None):
             return True
         return self._own_version == layers.base.version and not layers.appended.data
 
@@ -366,7 +385,7 @@ class Commit:
         layers = self._layers
         with layers.lock:
             sizes = layers.dirty.size if layers.has_ranges else 0, len(layers.appended.data)
-            base, yields = layers.base, self.yields and layers.has_ranges
+            base, yields = layers.base, self._yielding() if layers.has_ranges else None
         with self._preparing():
             self._client.committer.check_room(self._node.path, base, *sizes, yields=yields)
 
@@ -394,21 +413,31 @@ class Commit:
             log.exception("mount_commit_crashed", path=self._node.shown_path)
         return False
 
-    def merge(self) -> None:
+    def check_conflicts(self, later: FileStatus) -> None:
+        """Let the base follow a later version if the failed part of a rewrite does not conflict with it."""
+        with self._layers.lock:
+            base, yields = self._layers.base, self._yielding()
+        if yields and yields.footprint and version_of(later) > self._mergeable:
+            with suppress(DfsError):  # the next status or commit checks again
+                if not self._client.committer.has_conflict(self._node.path, base, yields.footprint):
+                    with self._layers.lock:
+                        self._mergeable = max(self._mergeable, version_of(later))
+
+    def merge(self, later: FileStatus) -> None:
         """Commit if `precedes_appends` hides a later version. Bytes must not move once a program has seen them, so
         after a failure the changes are ordinary writes."""
-        if not self._needs_merge():
+        if not self._needs_merge(later):
             return
         with self.lock:
-            if self._needs_merge() and not self.run_quietly():
+            if self._needs_merge(later) and not self.run_quietly():
                 with self._layers.lock:
                     if not self.is_in_flight:
                         self.history = self.history._replace(empty_version=0)
                         self._journal.refresh_state()
 
-    def _needs_merge(self) -> bool:
+    def _needs_merge(self, later: FileStatus) -> bool:
         with self._layers.lock:
-            return self.precedes_appends and not self.yields
+            return self.precedes_appends and not self.yields_to(later)
 
     @contextmanager
     def truncating(self, size: int) -> Iterator[None]:
@@ -431,7 +460,8 @@ class Commit:
     def settle(self) -> None:
         """Commit failed changes that are superseded or hide a later version, or raise. A new change applies to that."""
         with self._layers.lock:
-            facts = Facts(self._layers.base, self._layers.ahead, is_rejected=False, is_lost=False, yields=self.yields)
+            yields = (ahead := self._layers.ahead) is not None and self.yields_to(ahead)
+            facts = Facts(self._layers.base, ahead, is_rejected=False, is_lost=False, yields=yields)
             hides_version = self.state is not State.NORMAL and self.is_in_flight and facts.now is not None
         is_superseded = outcome_of(facts) is Outcome.SUPERSEDED
         if hides_version or is_superseded:
@@ -506,7 +536,7 @@ class Commit:
     def _send_frozen(self, frozen: DirtyRanges, access: NewAttributes | None) -> None:
         layers, queued, asked_s = self._layers, self._layers.new, time.monotonic()
         new = queued if access is None else merged(queued, access)
-        changes = Changes(layers.base, frozen, new, layers.mtime_ns, self.history, self.yields)
+        changes = Changes(layers.base, frozen, new, layers.mtime_ns, self.history, self._yielding())
         is_replay = bool(self._calls.pending)  # the recorded calls may predate some of the queued attributes
         is_guarded = False
         try:

@@ -209,7 +209,8 @@ class Content:
         the status is of another file.
         """
         if self._check_status(status, asked_s) and self._commit is not None:
-            self._commit.merge()
+            self._commit.check_conflicts(status)
+            self._commit.merge(status)
         return self.take_in(status, asked_s, before, is_own=is_own)
 
     def update_after_change(self, status: FileStatus) -> None:
@@ -257,7 +258,7 @@ class Content:
             elif status.link_count != base.link_count and (is_later or status.ctime_us == base.ctime_us):
                 layers.base = structs.replace(base, link_count=status.link_count)
             is_restored = before is base and version < version_of(base) and not has_changes
-            if is_restored or (version > version_of(base) and self._may_follow()):
+            if is_restored or (version > version_of(base) and self._may_follow(status)):
                 self._follow(status)
             elif version > version_of(base) or layers.ahead is not None:
                 layers.follow_access(status)
@@ -293,17 +294,19 @@ class Content:
         """Become stale, for a handle that was so under the previous daemon."""
         self._prepare_changes().resume_stale()
 
-    def _may_follow(self) -> bool:
-        """Return whether the uncommitted changes mean the same on any base. The caller holds the lock."""
+    def _may_follow(self, status: FileStatus) -> bool:
+        """Return whether the uncommitted changes mean the same on that base. The caller holds the lock."""
         if (commit := self._commit) is None:
             return True
         is_pinned = commit.is_cut or commit.precedes_appends or commit.is_in_flight
-        return not (is_pinned or (commit.yields and self._layers.has_writes))
+        return not (is_pinned or (commit.yields_to(status) and self._layers.has_writes))
 
     def _follow(self, status: FileStatus) -> None:
         """Continue from a version that another client has committed. The caller holds the lock."""
         if self._layers.is_dirty:
             self.node.kernel_version = NO_VERSION  # the kernel has the size of the old base with the changes
+        if self._commit is not None:
+            self._commit.record_following(status)
         self._layers.set_base(status)
         if self._commit is not None:
             self._commit.record_base()

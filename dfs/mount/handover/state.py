@@ -165,7 +165,8 @@ class FileState(msgspec.Struct, array_like=True):
     empty_version: int = 0
     is_uncertain: bool = True  # earlier releases did not record it
     has_failed: bool = False
-    own_version: int = 0  # the last version that the writers have made since they created or emptied the file
+    own_version: int = 0  # the last version of a rewrite, which began when the writers created or emptied the file
+    is_overtaken: bool = False
 
 
 class RecoveredFile(NamedTuple):

@@ -30,7 +30,7 @@ from dfs.mount.changes.commit_plan import (
     uncommitted,
 )
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
-from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
+from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, outcome_of
 from dfs.mount.changes.shared_chunks import store_parts
 from dfs.mount.changes.truncation import Erase, Layout, resolve
 from dfs.mount.handover.calls import CallJournal
@@ -80,7 +80,7 @@ class _Target(NamedTuple):
     rules: Rules = Rules(0, may_keep=False)
     is_new: bool = False  # the commit fails if the file exists
     is_small: bool = False  # the commit replaces the whole content, which may be sent inline
-    yields: bool = False  # see `Facts.yields`; not set while a replayed conflict could hide a success of this commit
+    yields: Yielding | None = None  # not set while a replayed conflict could hide a success of this commit
     outcomes: set[Outcome] | None = None  # collects those that the commit meets
 
     def mtime_after(self, base: FileStatus) -> int:
@@ -130,8 +130,12 @@ class Committer:
 
     def _apply(self, target: _Target, wanted: Changes) -> Committed:
         base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_version, *_), yields = wanted
-        yields &= changes.written > 0 or changes.size > changes.kept
+        yields = yields if changes.written or changes.size > changes.kept else None
         pending = self._pending()  # if any, the previous daemon has checked
+        if yields and yields.is_overtaken:
+            if not pending:  # no conflict would reveal it
+                self._refreshed(target._replace(yields=yields), base)
+            yields = yields._replace(is_overtaken=False)
         if not pending and wanted.history.is_uncertain and tried_size > changes.min_size:
             now = self._refreshed(target._replace(yields=yields), base)
             base = now if now.size <= tried_size else base
@@ -164,14 +168,16 @@ class Committer:
         done, replayed = self._replay_writes(target, done)
         committed += replayed
         if yields and (new != NewAttributes() or any(plan_writes(uncommitted(changes, committed), target.rules))):
-            self._refreshed(target := target._replace(yields=True), done.status)
+            self._refreshed(target := target._replace(yields=yields), done.status)
         done = self._write_ranges(target, done, changes, committed)
         if new != NewAttributes():
             status = self._set_attributes(target.path, new, follow_symlinks=False, inode=base.inode)
             done = Committed(status, done.is_alone and status.version == done.status.version)
         return done
 
-    def check_room(self, path: str, base: FileStatus, size: int, appended_size: int, *, yields: bool) -> None:
+    def check_room(
+        self, path: str, base: FileStatus, size: int, appended_size: int, *, yields: Yielding | None
+    ) -> None:
         """Raise `QuotaExceeded` if a file cannot grow to `size` and then take an append. The commit checks again."""
         outcome, now = self._judge(path, base, yields=yields)
         if outcome is Outcome.SUPERSEDED:
@@ -491,26 +497,33 @@ class Committer:
             target.outcomes.add(outcome)
         return now
 
-    def _judge(self, path: str, base: FileStatus, *, yields: bool) -> tuple[Outcome, FileStatus]:
+    def _judge(self, path: str, base: FileStatus, *, yields: Yielding | None) -> tuple[Outcome, FileStatus]:
         """Return the outcome of changes of `base`, and the current status. Raise `Conflict` if the file is unusable."""
         now = self._lookup(path)
         if now.inode != base.inode:
             raise errors.Conflict(f"{now.path!r} has been replaced by another file")
         if (outcome := outcome_of(self._facts(base, now, yields=yields))).is_stale:
             raise lost_error(now.path)
-        return outcome, now
+        footprint = yields.footprint if yields and outcome is Outcome.SUPERSEDED else None
+        return Outcome.MERGED if footprint and not self.has_conflict(path, base, footprint) else outcome, now
+
+    def has_conflict(self, path: str, base: FileStatus, footprint: Footprint) -> bool:
+        """Return whether the changes of a file since `base` may conflict with uncommitted ones."""
+        if not self._core.has_feature_level(LEVEL_EDITS):
+            return True
+        return footprint.conflicts_with(self._core.ask(m.SummarizeEdits(path, base.version), m.EditSummary))
 
     def facts(self, path: str, base: FileStatus) -> Facts:
         """Ask the masters what has become of a version. The file may be gone."""
         now = None
         with contextlib.suppress(*GONE):
             now = self._lookup(path) if self._adapter.has_inodes else None
-        return self._facts(base, now, yields=False)
+        return self._facts(base, now, yields=None)
 
-    def _facts(self, base: FileStatus, now: FileStatus | None, *, yields: bool) -> Facts:
+    def _facts(self, base: FileStatus, now: FileStatus | None, *, yields: Yielding | None) -> Facts:
         is_rejected = self._write_back.is_rejected(base.version)
         was_lost = not is_rejected and self._adapter.has_inodes and is_lost(self._core, base, now)
-        return Facts(base, now, is_rejected=is_rejected, is_lost=was_lost, yields=yields)
+        return Facts(base, now, is_rejected, was_lost, bool(yields), bool(yields and yields.is_overtaken))
 
     def is_tail_lost(self, serial: int) -> bool:
         """Return whether a restore of the masters has lost the tail with this serial number."""

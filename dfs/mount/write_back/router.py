@@ -41,7 +41,8 @@ LOADS_MAX: Final = 8  # requests to the masters for one local answer
 DIRECT_WAIT_S: Final = 0.05  # how long a change waits for direct mutations, before it becomes one itself
 ADVISORY_WAIT_S: Final = 1.0  # how long a request waits for a queue on which its correctness does not depend
 _UNORDERED: Final = frozenset({m.KeepLocks, m.UnlockFile, m.ReturnDelegation, m.ReturnDirectories})
-_READS: Final = frozenset({m.Stat, m.ListDirectory, m.Locate, m.LocateFiles, m.ListQuotas})  # have the field `under`
+# These have the field `under`.
+_READS: Final = frozenset({m.Stat, m.ListDirectory, m.Locate, m.LocateFiles, m.ListQuotas, m.SummarizeEdits})
 
 T = TypeVar("T", bound=m.Message)
 
@@ -309,7 +310,7 @@ class Router(Interceptor):
     def _flush_for(self, message: m.Message, deadline: Deadline) -> None:
         """Send the changes on which the reply to a request depends."""
         match message:
-            case m.Stat() | m.ListDirectory() | m.Locate():
+            case m.Stat() | m.ListDirectory() | m.Locate() | m.SummarizeEdits():
                 inode = split_request_path(message.path)[0]
             case m.LockFile() | m.GetLock():
                 inode = message.lock.inode

@@ -133,6 +133,24 @@ class FindFilesReply(Message, frozen=True, array_like=True):
     as_of_us: int = 0
 
 
+@message(0x019C)
+class SummarizeEdits(Message, frozen=True, array_like=True):
+    """Ask which bytes of a file have changed since it had `version`. Requires feature level 5. Reply: EditSummary."""
+
+    path: str
+    version: int
+    under: bytes = b""  # as in CallId
+
+
+@message(0x019D)
+class EditSummary(Message, frozen=True, array_like=True):
+    """`written` has the start and stop of each written or appended range, in order. `min_size` is the smallest size to
+    which the file was shortened, if any. It is 0 if the content was replaced, or the masters no longer know."""
+
+    written: tuple[tuple[int, int], ...] = ()
+    min_size: int | None = None
+
+
 OPEN_INODES_MAX = 1000  # in one KeepOpen
 KEEP_OPEN_EVERY_MS = 10_000
 

@@ -470,6 +470,8 @@ def sync_after_failed_close(actor: Actor) -> None:
             _require_equal(error_of(write, mount.point / path, errno.EDQUOT), errno.EDQUOT)
             if later:
                 client.put(later, f"{ROOT}/{path}", overwrite=True)
+            elif head:  # this does not conflict with the rest
+                client.write_at(f"{ROOT}/{path}", 0, head[:1])
             client.quotas.set(f"{ROOT}/{directory}", stored_size=1 << 20)
             # RELEASE is asynchronous, and the changes of a file that is still open are not superseded.
             is_superseded = later and error_of(mount.sync, path, errno.EIO)

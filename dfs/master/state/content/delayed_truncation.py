@@ -89,13 +89,9 @@ class Survivors:
 
 def survivors_of(edits: Edits, path: str, emptied_version: int, version: int, size: int) -> Survivors:
     """Return what was stored between `emptied_version` and `version`, which has `size` bytes."""
-    later: list[tuple[Edit, int]] = []
-    steps = 0
-    while version > emptied_version and (edit := edits.get(version)) is not None:
-        later.append((edit, size))
-        version, size, steps = edit.old_version, edit.old_size, steps + max(1, len(edit.written))
-        if steps > STEPS_MAX:
-            raise _too_late(path)
+    later, version, size, steps = edits.trace(emptied_version, version, size, STEPS_MAX)
+    if steps > STEPS_MAX:
+        raise _too_late(path)
     if version < emptied_version:
         raise Conflict(f"{shown(path)} has never had version {emptied_version}")
     if version > emptied_version:

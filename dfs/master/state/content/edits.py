@@ -1,4 +1,4 @@
-"""The most recent changes of parts of files, from which a delayed truncation learns what it must keep.
+"""The most recent changes of parts of files, from which a delayed truncation or a retry learns what it must keep.
 
 Every command that gives a file a new version records an `Edit`, unless it replaces the whole content. Of a dropped
 edit one bit remains, so that its version is not taken for such a replacement.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 from collections import OrderedDict
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -41,6 +41,15 @@ class Edit(msgspec.Struct, frozen=True, array_like=True, gc=False):
     moved_size: int = 0  # appended bytes that a delayed truncation has moved to the new end of the file
 
 
+class Trace(NamedTuple):
+    """The edits since `version`, which had `size` bytes. They are newest first, each with the size after it."""
+
+    edits: list[tuple[Edit, int]]
+    version: int
+    size: int
+    steps: int  # the edits, or their spans
+
+
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(Edit).decode
 
@@ -55,6 +64,15 @@ class Edits:
 
     def get(self, version: int) -> Edit | None:
         return None if (encoded := self.encoded.get(version)) is None else _decode(encoded)
+
+    def trace(self, old_version: int, version: int, size: int, steps_max: int) -> Trace:
+        """Go back from `version`, which has `size` bytes, until `old_version`, a missing edit or too many steps."""
+        found: list[tuple[Edit, int]] = []
+        steps = 0
+        while version > old_version and steps <= steps_max and (edit := self.get(version)) is not None:
+            found.append((edit, size))
+            version, size, steps = edit.old_version, edit.old_size, steps + max(1, len(edit.written))
+        return Trace(found, version, size, steps)
 
     def record(self, version: int, edit: Edit) -> None:
         if not self.first_version:

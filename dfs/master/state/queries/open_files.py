@@ -1,4 +1,4 @@
-"""Queries by which mounts follow their open files through renames, deletions and restores."""
+"""Queries by which mounts follow their open files through edits, renames, deletions and restores."""
 
 from __future__ import annotations
 
@@ -7,8 +7,12 @@ from contextlib import suppress
 
 from dfs import errors
 from dfs.master.state import commands
+from dfs.master.state.content.delayed_truncation import STEPS_MAX
+from dfs.master.state.content.edits import EditKind
+from dfs.master.state.content.spans import Spans
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries import lineage
+from dfs.master.state.queries.files import regular_file
 from dfs.master.state.queries.symlinks import follow
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.inodes import RETIRED
@@ -20,6 +24,18 @@ def check_version(parts: StateParts, message: m.CheckVersion) -> m.VersionCheck:
     if parts.is_untouched:  # a mount would give up the file, and save its data in this namespace
         raise errors.StorageCorrupt("the masters have no files, so their disks may be missing; see `dfs status`")
     return m.VersionCheck(lineage.is_lost(parts, message.version))
+
+
+def summarize_edits(parts: StateParts, query: m.SummarizeEdits) -> m.EditSummary:
+    file = regular_file(parts, query.path)
+    edits, version, _, steps = parts.edits.trace(query.version, file.version, file.size, STEPS_MAX)
+    is_emptied = any(edit.kind is EditKind.DELAYED_TRUNCATION for edit, _ in edits)
+    if is_emptied or version != query.version or steps > STEPS_MAX:
+        return m.EditSummary(min_size=0)
+    written = [span for edit, _ in edits for span in edit.written]
+    written += [(edit.old_size, size) for edit, size in edits if edit.kind is EditKind.APPEND]
+    min_size = min((size for edit, size in edits if size < edit.old_size), default=None)
+    return m.EditSummary(tuple(Spans(sorted(written))), min_size)
 
 
 def plan_pins(parts: StateParts, inodes: Iterable[int], holder: bytes = b"") -> commands.PinInodes | None:

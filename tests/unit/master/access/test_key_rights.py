@@ -86,6 +86,7 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("l", m.FindFiles((m.SeenFile("/", (inode,)),))),
         ("r", m.TraceExtents((), ())),
         ("r", m.CheckVersion(1)),
+        ("r", m.SummarizeEdits(f, 1)),
         ("l", m.KeepOpen((inode,))),
         ("a", m.Allocate(1)),
         ("a", m.KeepWrites(HANDLE, receipt)),

@@ -1,0 +1,58 @@
+"""The rest of a partly committed rewrite yields only to a change that conflicts with it."""
+
+import os
+
+import pytest
+
+from tests.support.mount.failed_close import fail_the_rest, open_without_room
+from tests.support.mount.machine import refuse
+
+CHANGES = {  # of "first", while "rest" waits: the call, the final content, and whether the rest is superseded
+    "before": (lambda other, path: other.write_at(path, 4, b"T"), b"firsTrest", False),
+    "after": (lambda other, path: other.write_at(path, 9, b"!"), b"firstrest!", False),
+    "extended": (lambda other, path: other.truncate(path, 10), b"firstrest\0", False),
+    "overlapping": (lambda other, path: other.write_at(path, 8, b"!"), b"first\0\0\0!", True),
+    "appended": (lambda other, path: other.append(b"!", path), b"first!", True),
+    "shortened": (lambda other, path: other.truncate(path, 2), b"fi", True),
+    "replaced": (lambda other, path: other.put(b"x", path, overwrite=True), b"x", True),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("when", ["unseen", "read", "restarted", "during the retry"])
+@pytest.mark.parametrize("has_followed", [False, True])
+def test_the_rest_is_merged_unless_it_conflicts(failed, other, monkeypatch, change, when, has_followed):
+    def store_late(*arguments):
+        monkeypatch.setattr(failed.server.client.committer, "_store", store)
+        call(other, failed.path)
+        return store(*arguments)
+
+    (call, expected, is_superseded), store = CHANGES[change], failed.server.client.committer._store
+    fail_the_rest(failed)
+    if has_followed:
+        other.write_at(failed.path, 0, b"f")
+        open_without_room(failed)
+    if when == "during the retry":
+        monkeypatch.setattr(failed.server.client.committer, "_store", store_late)
+    else:
+        call(other, failed.path)
+    if when == "read":
+        assert failed.server.read(open_without_room(failed)) == expected or is_superseded
+    failed.server = failed.server.successor() if when == "restarted" else failed.server
+    assert (bool(failed.warning()), other.read_file(failed.path)[1]) == (is_superseded, expected)
+
+
+def test_a_new_write_needs_no_room_after_a_change_of_other_bytes(failed, other, monkeypatch):
+    fail_the_rest(failed)
+    other.write_at(failed.path, 0, b"F")
+    with monkeypatch.context() as patch:
+        patch.setattr(failed.server.client.committer, "apply", refuse)
+        failed.server.write(failed.open(os.O_WRONLY), b"I", 1)
+    assert (failed.warning(), other.read_file(failed.path)[1]) == ("", b"FIrstrest")
+
+
+def test_the_rest_yields_if_the_masters_have_dropped_the_edit(failed, other, monkeypatch):
+    fail_the_rest(failed)
+    monkeypatch.setattr("dfs.master.state.content.edits.EDITS_SIZE_MAX", 0)
+    other.write_at(failed.path, 0, b"F")
+    assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"First")
