@@ -19,7 +19,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from copy import deepcopy
+from typing import Final, NamedTuple
 
 from dfs.client.read.open_file import DfsFile
 from dfs.errors import (
@@ -48,7 +49,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.committer import TRASH_REFUSALS, Committed
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
-from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, version_of
+from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
 from dfs.net.parts import FileStatus, NewAttributes
 
 COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
@@ -64,6 +65,20 @@ class State(enum.Enum):
     FAILED = enum.auto()  # the last commit has failed; the next close or fsync retries, and reports the error
     LATE = enum.auto()  # the file was closed with uncommitted changes and not written since; they may be superseded
     STALE = enum.auto()  # its base cannot be built on. This is final: the changes go to the trash, and all calls fail
+
+
+class Savepoint(NamedTuple):
+    """The uncommitted changes of a file before a truncation."""
+
+    base: FileStatus
+    ranges: DirtyRanges
+    new: NewAttributes
+    mtime_ns: int
+    history: History
+    own_version: int
+    is_late: bool
+    change_count: int
+    committed_version: Version
 
 
 class Commit:
@@ -171,10 +186,15 @@ class Commit:
         else:
             self._services.failed.discard(self)
 
+    @property
+    def needs_retry(self) -> bool:
+        """False if the only change is a truncation for which the program got an error, which must not take effect at
+        some later time. The caller holds the layers' lock."""
+        return bool(self._layers.written) or not self.history.is_cut_refused
+
     def keep_for_retry(self) -> bool:
-        """Prepare a closed file for later commits. Return False if its only change is a truncation for which the
-        program got an error, which must not take effect at some later time. The caller holds the layers' lock."""
-        is_kept = bool(self._layers.written) or not self.history.is_cut_refused
+        """Prepare a closed file for later commits, and return `needs_retry`. The caller holds the layers' lock."""
+        is_kept = self.needs_retry
         if is_kept and self.state is not State.STALE:
             self._enter(State.LATE)
             self._journal.save_state()
@@ -440,11 +460,11 @@ class Commit:
             return self.precedes_appends and not self.yields_to(later)
 
     @contextmanager
-    def truncating(self, size: int) -> Iterator[None]:
-        """Hold the layers' lock for a truncation. If it removes stored or frozen bytes, finish the running commit, or
-        raise: behind an unanswered one it would fail, and later remove what other clients have added since."""
+    def truncating(self, size: int, *, is_immediate: bool) -> Iterator[None]:
+        """Hold the layers' lock for a truncation. If it is immediate, or removes stored or frozen bytes, finish the
+        running commit, or raise: behind an unanswered one it would fail, and yet take effect later."""
         with self._layers.lock:
-            if size >= self._layers.dirty.kept:
+            if size >= self._layers.dirty.kept and not is_immediate:
                 yield
                 return
         with self.lock:
@@ -456,6 +476,43 @@ class Commit:
                     raise
             with self._layers.lock:
                 yield
+
+    def savepoint(self) -> Savepoint | None:
+        """Prepare to undo a truncation that would be retried with other changes. The caller holds the layers' lock."""
+        layers = self._layers
+        if not layers.dirty.is_dirty or self.is_in_flight:
+            return None
+        return Savepoint(
+            layers.base,
+            deepcopy(layers.dirty),
+            layers.new,
+            layers.mtime_ns,
+            self.history,
+            self._own_version,
+            self.state is State.LATE,
+            layers.change_count,
+            self._node.committed_version,
+        )
+
+    def roll_back(self, saved: Savepoint) -> bool:
+        """Undo a truncation if it is the last change and has had no effect. The caller holds both locks."""
+        layers, history = self._layers, self.history
+        if self.is_in_flight or (history.is_uncertain and not saved.history.is_uncertain):
+            return False
+        if layers.change_count != saved.change_count + 1 or self._node.committed_version != saved.committed_version:
+            return False
+        if version_of(later := layers.base) != version_of(saved.base):
+            layers.base, self._reader.file = saved.base, None
+            layers.follow_access(later)
+        layers.dirty, layers.new, layers.mtime_ns = saved.ranges, saved.new, saved.mtime_ns
+        self.history = saved.history._replace(is_guarded=history.is_guarded)
+        self._own_version, self._node.kernel_version = saved.own_version, NO_VERSION
+        if saved.is_late:
+            self._enter(State.LATE)
+        self._journal.save_state()
+        self._journal.replace(layers.dirty)
+        layers.account()
+        return True
 
     def settle(self) -> None:
         """Commit failed changes that are superseded or hide a later version, or raise. A new change applies to that."""

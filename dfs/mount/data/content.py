@@ -36,7 +36,7 @@ from dfs.mount.changes.access import exposes_nothing, is_redundant, may_join_com
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.append_buffer import ANY_THREAD
-from dfs.mount.data.commit import Commit, State, send_attributes
+from dfs.mount.data.commit import Commit, Savepoint, State, send_attributes
 from dfs.mount.data.layers import Layers
 from dfs.mount.data.reader import Reader
 from dfs.mount.data.services import Services
@@ -484,10 +484,11 @@ class Content:
             log.error("mount_memory_exhausted", path=self.node.shown_path, failed_files=len(self._services.failed))
             raise DiskFull("the mount's memory is full of data that cannot be committed")
 
-    def truncate(self, size: int, layout: Layout | None = None) -> None:
+    def truncate(self, size: int, layout: Layout | None = None, *, is_immediate: bool = False) -> None:
         """Shorten the file, or extend it with zeros. The mtime changes even if the size does not.
 
         `layout`: the current version, fetched for this call. It allows a truncation to size 0 to be delayed.
+        `is_immediate`: commit in any case, because no close will follow.
         """
         layers, commit = self._layers, self._prepare_changes()
         self._check_size(size)
@@ -497,8 +498,9 @@ class Content:
             commit.settle()
         if layout is not None and is_distant(layers.base, layout.status):
             self.check_lost()
-        with commit.truncating(size):
+        with commit.truncating(size, is_immediate=is_immediate):
             self.require_usable()
+            saved = commit.savepoint() if is_immediate or size < layers.dirty.kept else None
             is_delayed = not size and layout is not None and self._start_from(layout, commit)
             first = layers.frozen or layers.dirty
             is_retry = commit.history.emptied is None and size <= first.kept < layers.base.size
@@ -510,8 +512,8 @@ class Content:
             if may_merge and size > layers.dirty.size and self._services.has_writers(self.node):
                 commit.record_write()
             layers.truncate(size)
-        if is_due:
-            self.commit_truncation()
+        if is_due or is_immediate:
+            self._commit_truncation(commit, saved)
         if not size:
             self.record_empty()
             self._services.abandoned.forget(self.node.inode)
@@ -539,15 +541,20 @@ class Content:
             layers.account()
         return True
 
-    def commit_truncation(self) -> None:
-        """Commit a truncation. If that fails, a retry must not erase what other clients have written meanwhile."""
-        commit = self._prepare_changes()
-        try:
-            self.commit()
-        except DfsError:
-            with self._lock:
-                commit.record_cut(is_refused=self._layers.has_ranges)
-            raise
+    def _commit_truncation(self, commit: Commit, saved: Savepoint | None) -> None:
+        """Commit a truncation, or undo it. If neither works, a retry must not erase what other clients have written."""
+        layers = self._layers
+        with commit.lock:
+            try:
+                self.commit()
+            except DfsError as error:
+                with self._lock:
+                    if saved is None or error.may_have_happened or not commit.roll_back(saved):
+                        commit.record_cut(is_refused=layers.has_ranges)
+                    elif layers.dirty.kept < layers.base.size and commit.history.emptied is None:
+                        commit.record_cut(is_refused=True)  # the previous daemon began this request
+                    self._asked_s = NEVER
+                raise
 
     def append(self, data: memoryview, request: int = 0, thread: int = 0) -> None:
         """Buffer an O_APPEND request of a thread. After an error nothing of it is buffered."""
@@ -733,15 +740,26 @@ class Content:
         """Drop all uncommitted changes. Each open handle reports `error` once."""
         commit = self._prepare_changes()
         with commit.lock, self._lock:
-            if not self._layers.is_dirty:
-                return
-            log.error("mount_changes_discarded", path=self.node.shown_path, reason=error.message)
-            commit.record_abandoned(is_late=self.is_late)
-            commit.discard()
-            commit.record_loss(error)
-            self._reader.file = None
-            self.node.cached_version = self.node.kernel_version = NO_VERSION
-            self.node.pages_s = NEVER
+            if self._layers.is_dirty:
+                self._discard(commit, error.message)
+                commit.record_loss(error)
+
+    def drop_refused_truncation(self) -> None:
+        """Do what the last close does, for a file whose only user is the retry of an earlier failed commit."""
+        commit = self._prepare_changes()
+        if commit.history.is_cut_refused:
+            with commit.lock, self._lock:
+                if self.user_count == 1 and self._layers.is_dirty and not commit.needs_retry:
+                    self._discard(commit, "a truncation has removed them, and then failed")
+
+    def _discard(self, commit: Commit, reason: str) -> None:
+        """The caller holds both locks."""
+        log.error("mount_changes_discarded", path=self.node.shown_path, reason=reason)
+        commit.record_abandoned(is_late=self.is_late)
+        commit.discard()
+        self._reader.file = None
+        self.node.cached_version = self.node.kernel_version = NO_VERSION
+        self.node.pages_s = NEVER
 
     def close(self) -> None:
         """Release the memory after the last handle is closed. Changes that are still dirty are lost."""

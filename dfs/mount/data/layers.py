@@ -63,6 +63,7 @@ class Layers:
         self.new = NOTHING_NEW
         self.mtime_ns = 0  # of the last uncommitted write
         self.dirty_since_s = 0.0
+        self.change_count = 0  # changes by programs, and discards
         self._changed_us = 0  # the time of the last change by a program
         self._ctimes = 0, 0  # a ctime that a commit has stored, and the one that is shown instead
         self._memory = memory
@@ -158,6 +159,7 @@ class Layers:
     def queue(self, new: NewAttributes) -> None:
         """Queue attributes for the next commit."""
         self.new, self._changed_us = merged(self.new, new), time.time_ns() // 1000
+        self.change_count += 1
         self.journal.save_state()
         self.dirty_since_s = self.dirty_since_s or time.monotonic()
 
@@ -172,6 +174,7 @@ class Layers:
             self.dirty_since_s = time.monotonic()
         self.mtime_ns = time.time_ns()
         self._changed_us = self.mtime_ns // 1000
+        self.change_count += 1
         if self.new.mtime_us is not None:
             self.new = with_mtime(self.new, None)
             self.journal.save_state()
@@ -200,6 +203,7 @@ class Layers:
         """Drop all uncommitted changes."""
         self.frozen, self.dirty, self.new = None, DirtyRanges(self.base.size), NOTHING_NEW
         self.appended.clear()
+        self.change_count += 1
         self.mtime_ns, self.dirty_since_s = 0, 0.0
         self.account()
 

@@ -163,15 +163,16 @@ class FileIo:
             layout = self._files.layout(node) if is_behind and not size else None  # it drops the failed changes
             if layout is None:
                 content.catch_up(status)
-            self._resize(content, size, layout)
-            content.commit_truncation()
+            self._resize(content, size, layout, is_immediate=True)
         finally:
             self._files.release(content)
 
-    def _resize(self, content: Content, size: int, layout: Layout | None = None) -> None:
+    def _resize(self, content: Content, size: int, layout: Layout | None, *, is_immediate: bool = False) -> None:
         self._files.require_end(content, size)
         if not self._is_append_only or size != content.size:  # the masters would deny the new mtime alone
-            content.truncate(size, layout)
+            content.truncate(size, layout, is_immediate=is_immediate)
+        elif is_immediate:
+            content.commit()
 
     def _allocate(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Handle fallocate(2). Chunks are immutable, so space cannot be reserved; zeroed ranges become holes."""

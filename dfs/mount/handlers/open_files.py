@@ -317,10 +317,8 @@ class OpenFiles:
                 self.drop_privileges(header, node)
             if flags & os.O_TRUNC:
                 self.require_end(content, 0)
-                content.truncate(0, layout)
+                content.truncate(0, layout, is_immediate=is_read_only)
                 node.kernel_size.emptied()
-                if is_read_only:  # closing this handle commits nothing
-                    content.commit_truncation()
             elif is_created_empty:
                 content.record_empty()
         except BaseException:
@@ -481,11 +479,14 @@ class OpenFiles:
         """Remove a user from a content. The last one commits it. If that fails, `commit_due` retries for as long as the
         file exists: an error of `close` may have reached nobody, as at the exit of a process."""
         node, may_commit = content.node, not self._is_closed  # `close` has already tried
+        is_retried = False
         while True:
             with self._lock:
                 if content.user_count > 1:
                     content.user_count -= 1
-                    return
+                    if not (is_retried := content in self._retrying):
+                        return
+                    break
                 if not content.is_dirty or not (may_commit or content.keep_for_retry()):
                     content.user_count = 0
                     if self._contents.get(node) is content:  # otherwise it is stale
@@ -497,6 +498,9 @@ class OpenFiles:
                     self._retrying.add(content)
                     return
             may_commit = content.commit_quietly()  # other handles may be opened and closed meanwhile
+        if is_retried:
+            content.drop_refused_truncation()
+            return
         content.close()
         if self._prefetcher is not None:
             self._prefetcher.discard(node)
