@@ -145,7 +145,10 @@ class SummarizeEdits(Message, frozen=True, array_like=True):
 @message(0x019D)
 class EditSummary(Message, frozen=True, array_like=True):
     """`written` has the start and stop of each written or appended range, in order. `min_size` is the smallest size to
-    which the file was shortened, if any. It is 0 if the content was replaced, or the masters no longer know."""
+    which the file was shortened, if any. It is 0 if the content was replaced, or the masters no longer know.
+
+    An open tail counts as an append of unlimited size.
+    """
 
     written: tuple[tuple[int, int], ...] = ()
     min_size: int | None = None

@@ -4,6 +4,8 @@ import os
 
 import pytest
 
+from dfs.mount.fuse import protocol as k
+from tests.support.mount.daemon import Server
 from tests.support.mount.failed_close import fail_the_rest, open_without_room
 from tests.support.mount.machine import refuse
 
@@ -13,6 +15,7 @@ CHANGES = {  # of "first", while "rest" waits: the call, the final content, and 
     "extended": (lambda other, path: other.truncate(path, 10), b"firstrest\0", False),
     "overlapping": (lambda other, path: other.write_at(path, 8, b"!"), b"first\0\0\0!", True),
     "appended": (lambda other, path: other.append(b"!", path), b"first!", True),
+    "record": (lambda other, path: other.append_record(path, b"!"), b"first!", True),
     "shortened": (lambda other, path: other.truncate(path, 2), b"fi", True),
     "replaced": (lambda other, path: other.put(b"x", path, overwrite=True), b"x", True),
 }
@@ -56,3 +59,21 @@ def test_the_rest_yields_if_the_masters_have_dropped_the_edit(failed, other, mon
     monkeypatch.setattr("dfs.master.state.content.edits.EDITS_SIZE_MAX", 0)
     other.write_at(failed.path, 0, b"F")
     assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"First")
+
+
+def test_a_new_write_does_not_put_the_rest_over_records(failed, other):
+    fail_the_rest(failed)
+    other.append_record(failed.path, b"RECORD")
+    failed.server.write(failed.open(os.O_WRONLY), b"I", 1)
+    assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"fIrstRECORD")
+
+
+def test_the_rest_yields_to_a_delayed_truncation(cluster, failed, other):
+    fail_the_rest(failed)
+    there = Server(cluster)
+    handle = int.from_bytes(there.ask(k.Open(os.O_WRONLY | os.O_TRUNC), there.node(failed.path[1:]))[:8], "little")
+    there.write(handle, b"later")
+    other.write_at(failed.path, 0, b"F")
+    there.ask(k.Flush(handle))
+    there.end()
+    assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"later")

@@ -17,6 +17,7 @@ from dfs.master.state.queries.symlinks import follow
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.inodes import RETIRED
 from dfs.net import messages as m
+from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import SNAPSHOTS_MARK
 
 
@@ -34,6 +35,8 @@ def summarize_edits(parts: StateParts, query: m.SummarizeEdits) -> m.EditSummary
         return m.EditSummary(min_size=0)
     written = [span for edit, _ in edits for span in edit.written]
     written += [(edit.old_size, size) for edit, size in edits if edit.kind is EditKind.APPEND]
+    if parts.tails.at(query.path) is not None:  # its records have no edit until it is sealed
+        written.append((file.size, SIZE_TOTAL_MAX))
     min_size = min((size for edit, size in edits if size < edit.old_size), default=None)
     return m.EditSummary(tuple(Spans(sorted(written))), min_size)
 
