@@ -132,7 +132,7 @@ class AppendSender:
             layers.appended.drop_sent()
             self._journal.end_commit(keeps_appends=True)
             layers.account()
-            text = f"an append to {path!r} may be missing; its data is in the trash as {saved_as!r}"
+            text = f"an append to {path!r} may be missing; the log names the copy of its data"
             self._on_loss(DfsError(text))
         log.error("mount_append_uncertain", path=path, saved_as=saved_as)
 

@@ -219,7 +219,10 @@ class Committer:
         return Committed(now, is_alone=False, is_superseded=True)
 
     def store_in_trash(self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int) -> str:
-        """Store uncommitted changes of `base` as a deleted file, whose name extends `path`. Return its path."""
+        """Store uncommitted changes of `base` as a deleted file, whose name extends `path`. Return its path.
+
+        If the trash is disabled, make a local copy and return "".
+        """
         ranges = ranges.without_base()
         rules = rules_for(ranges, may_keep=self._adapter.has_inodes)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
@@ -232,7 +235,9 @@ class Committer:
             self._write_ranges(target, done, ranges, [(0, done.status.size)])
             with contextlib.suppress(errors.DfsError):  # then the file stays visible
                 if not self._core.change(lambda call: m.Delete(call, saved), m.DeleteReply).trash_id:
-                    save_local_copy(saved, ranges)  # the trash is disabled
+                    if not save_local_copy(saved, ranges):
+                        log.error("mount_changes_discarded", path=path, reason="the trash is disabled")
+                    return ""
         return saved
 
     def _place_to_save(self, path: str, label: str, base: FileStatus) -> tuple[str, int]:

@@ -221,7 +221,7 @@ def test_each_handle_reports_an_append_with_an_unknown_outcome(here: Machine, mo
         here.ask(k.Fsync(handles[0]))
     here.client.append(b"theirs\n", "/lines")  # now the file does not show whether the append was applied
     for handle in handles:
-        with pytest.raises(errors.DfsError, match="its data is in the trash"):
+        with pytest.raises(errors.DfsError, match="may be missing"):
             here.ask(k.Fsync(handle))
     for handle in handles:
         here.close(handle)  # the error is reported only once
