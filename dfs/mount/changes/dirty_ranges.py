@@ -135,6 +135,13 @@ class DirtyRanges:
 
     # --- looking ------------------------------------------------------------------------------------------
 
+    def copy(self) -> DirtyRanges:
+        """Return the same changes, with a copy of their data."""
+        made = DirtyRanges(self.base_size)
+        made.add(self)
+        made.min_size = self.min_size
+        return made
+
     def without_base(self) -> DirtyRanges:
         """Return a read-only view in which the bytes that were not written are zeros."""
         view = copy(self)

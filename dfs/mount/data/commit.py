@@ -19,7 +19,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from copy import deepcopy
 from typing import Final, NamedTuple
 
 from dfs.client.read.open_file import DfsFile
@@ -186,15 +185,10 @@ class Commit:
         else:
             self._services.failed.discard(self)
 
-    @property
-    def needs_retry(self) -> bool:
-        """False if the only change is a truncation for which the program got an error, which must not take effect at
-        some later time. The caller holds the layers' lock."""
-        return bool(self._layers.written) or not self.history.is_cut_refused
-
     def keep_for_retry(self) -> bool:
-        """Prepare a closed file for later commits, and return `needs_retry`. The caller holds the layers' lock."""
-        is_kept = self.needs_retry
+        """Prepare a closed file for later commits. Return False if its only change is a truncation for which the
+        program got an error, which must not take effect at some later time. The caller holds the layers' lock."""
+        is_kept = bool(self._layers.written) or not self.history.is_cut_refused
         if is_kept and self.state is not State.STALE:
             self._enter(State.LATE)
             self._journal.save_state()
@@ -478,13 +472,13 @@ class Commit:
                 yield
 
     def savepoint(self) -> Savepoint | None:
-        """Prepare to undo a truncation that would be retried with other changes. The caller holds the layers' lock."""
+        """Prepare to undo a truncation if its commit fails. The caller holds the layers' lock."""
         layers = self._layers
-        if not layers.dirty.is_dirty or self.is_in_flight:
+        if self.is_in_flight:
             return None
         return Savepoint(
             layers.base,
-            deepcopy(layers.dirty),
+            layers.dirty.copy(),
             layers.new,
             layers.mtime_ns,
             self.history,
@@ -507,7 +501,10 @@ class Commit:
         layers.dirty, layers.new, layers.mtime_ns = saved.ranges, saved.new, saved.mtime_ns
         self.history = saved.history._replace(is_guarded=history.is_guarded)
         self._own_version, self._node.kernel_version = saved.own_version, NO_VERSION
-        if saved.is_late:
+        if not layers.is_dirty:
+            layers.dirty_since_s = 0.0
+            self._mark_succeeded()
+        elif saved.is_late:
             self._enter(State.LATE)
         self._journal.save_state()
         self._journal.replace(layers.dirty)

@@ -484,11 +484,14 @@ class Content:
             log.error("mount_memory_exhausted", path=self.node.shown_path, failed_files=len(self._services.failed))
             raise DiskFull("the mount's memory is full of data that cannot be committed")
 
-    def truncate(self, size: int, layout: Layout | None = None, *, is_immediate: bool = False) -> None:
+    def truncate(
+        self, size: int, layout: Layout | None = None, *, is_immediate: bool = False, is_resent: bool = False
+    ) -> None:
         """Shorten the file, or extend it with zeros. The mtime changes even if the size does not.
 
         `layout`: the current version, fetched for this call. It allows a truncation to size 0 to be delayed.
         `is_immediate`: commit in any case, because no close will follow.
+        `is_resent`: the previous daemon may have begun it, so it cannot be undone.
         """
         layers, commit = self._layers, self._prepare_changes()
         self._check_size(size)
@@ -500,7 +503,7 @@ class Content:
             self.check_lost()
         with commit.truncating(size, is_immediate=is_immediate):
             self.require_usable()
-            saved = commit.savepoint() if is_immediate or size < layers.dirty.kept else None
+            saved = commit.savepoint() if (is_immediate or size < layers.dirty.kept) and not is_resent else None
             is_delayed = not size and layout is not None and self._start_from(layout, commit)
             first = layers.frozen or layers.dirty
             is_retry = commit.history.emptied is None and size <= first.kept < layers.base.size
@@ -551,8 +554,6 @@ class Content:
                 with self._lock:
                     if saved is None or error.may_have_happened or not commit.roll_back(saved):
                         commit.record_cut(is_refused=layers.has_ranges)
-                    elif layers.dirty.kept < layers.base.size and commit.history.emptied is None:
-                        commit.record_cut(is_refused=True)  # the previous daemon began this request
                     self._asked_s = NEVER
                 raise
 
@@ -740,26 +741,15 @@ class Content:
         """Drop all uncommitted changes. Each open handle reports `error` once."""
         commit = self._prepare_changes()
         with commit.lock, self._lock:
-            if self._layers.is_dirty:
-                self._discard(commit, error.message)
-                commit.record_loss(error)
-
-    def drop_refused_truncation(self) -> None:
-        """Do what the last close does, for a file whose only user is the retry of an earlier failed commit."""
-        commit = self._prepare_changes()
-        if commit.history.is_cut_refused:
-            with commit.lock, self._lock:
-                if self.user_count == 1 and self._layers.is_dirty and not commit.needs_retry:
-                    self._discard(commit, "a truncation has removed them, and then failed")
-
-    def _discard(self, commit: Commit, reason: str) -> None:
-        """The caller holds both locks."""
-        log.error("mount_changes_discarded", path=self.node.shown_path, reason=reason)
-        commit.record_abandoned(is_late=self.is_late)
-        commit.discard()
-        self._reader.file = None
-        self.node.cached_version = self.node.kernel_version = NO_VERSION
-        self.node.pages_s = NEVER
+            if not self._layers.is_dirty:
+                return
+            log.error("mount_changes_discarded", path=self.node.shown_path, reason=error.message)
+            commit.record_abandoned(is_late=self.is_late)
+            commit.discard()
+            commit.record_loss(error)
+            self._reader.file = None
+            self.node.cached_version = self.node.kernel_version = NO_VERSION
+            self.node.pages_s = NEVER
 
     def close(self) -> None:
         """Release the memory after the last handle is closed. Changes that are still dirty are lost."""

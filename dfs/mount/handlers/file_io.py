@@ -151,7 +151,7 @@ class FileIo:
                 if layout is not None:
                     content.update(layout.status)
                 self._files.drop_privileges(caller, node)
-            self._resize(content, size, layout)
+            self._resize(caller, content, size, layout)
             return
         content, status, _ = self._files.acquire(node)
         try:
@@ -163,14 +163,16 @@ class FileIo:
             layout = self._files.layout(node) if is_behind and not size else None  # it drops the failed changes
             if layout is None:
                 content.catch_up(status)
-            self._resize(content, size, layout, is_immediate=True)
+            self._resize(caller, content, size, layout, is_immediate=True)
         finally:
             self._files.release(content)
 
-    def _resize(self, content: Content, size: int, layout: Layout | None, *, is_immediate: bool = False) -> None:
+    def _resize(
+        self, caller: k.Header, content: Content, size: int, layout: Layout | None, *, is_immediate: bool = False
+    ) -> None:
         self._files.require_end(content, size)
         if not self._is_append_only or size != content.size:  # the masters would deny the new mtime alone
-            content.truncate(size, layout, is_immediate=is_immediate)
+            content.truncate(size, layout, is_immediate=is_immediate, is_resent=bool(caller.unique & k.RESENT))
         elif is_immediate:
             content.commit()
 

@@ -317,7 +317,7 @@ class OpenFiles:
                 self.drop_privileges(header, node)
             if flags & os.O_TRUNC:
                 self.require_end(content, 0)
-                content.truncate(0, layout, is_immediate=is_read_only)
+                content.truncate(0, layout, is_immediate=is_read_only, is_resent=bool(header.unique & k.RESENT))
                 node.kernel_size.emptied()
             elif is_created_empty:
                 content.record_empty()
@@ -479,14 +479,11 @@ class OpenFiles:
         """Remove a user from a content. The last one commits it. If that fails, `commit_due` retries for as long as the
         file exists: an error of `close` may have reached nobody, as at the exit of a process."""
         node, may_commit = content.node, not self._is_closed  # `close` has already tried
-        is_retried = False
         while True:
             with self._lock:
                 if content.user_count > 1:
                     content.user_count -= 1
-                    if not (is_retried := content in self._retrying):
-                        return
-                    break
+                    return
                 if not content.is_dirty or not (may_commit or content.keep_for_retry()):
                     content.user_count = 0
                     if self._contents.get(node) is content:  # otherwise it is stale
@@ -498,9 +495,6 @@ class OpenFiles:
                     self._retrying.add(content)
                     return
             may_commit = content.commit_quietly()  # other handles may be opened and closed meanwhile
-        if is_retried:
-            content.drop_refused_truncation()
-            return
         content.close()
         if self._prefetcher is not None:
             self._prefetcher.discard(node)

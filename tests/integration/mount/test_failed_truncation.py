@@ -1,6 +1,8 @@
 """A truncation that has returned an error does not take effect with the retry of other changes."""
 
 import os
+from contextlib import suppress
+from itertools import count
 
 import pytest
 
@@ -40,7 +42,7 @@ def test_a_refused_truncation_leaves_the_earlier_changes(
 
 
 @pytest.mark.parametrize("size", [0, 2])
-def test_an_unanswered_truncation_is_not_sent_again_after_the_last_close(failed, other, monkeypatch, size):
+def test_an_unanswered_truncation_is_completed_if_it_has_removed_earlier_changes(failed, other, monkeypatch, size):
     def lose_request(*_, **__):
         raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
 
@@ -49,5 +51,59 @@ def test_an_unanswered_truncation_is_not_sent_again_after_the_last_close(failed,
         patch.setattr("dfs.mount.handover.calls.CallJournal._send", lose_request)
         with pytest.raises(errors.DeadlineExceeded):
             failed.server.ask(setattr_(k.SET_SIZE, size=size), failed.node)
-    assert failed.warning() == repr(failed.path)
-    assert other.read_file(failed.path)[1] == failed.server.read(failed.open()) == b"first"
+    assert not failed.warning()
+    assert other.read_file(failed.path)[1] == failed.server.read(failed.open()) == b"first"[:size]
+
+
+def truncate_in_vain(failed, size, method="apply", failure=refuse):
+    with failed.monkeypatch.context() as patch:
+        patch.setattr(failed.server.client.committer, method, failure)
+        with pytest.raises(errors.QuotaExceeded):
+            failed.server.ask(setattr_(k.SET_SIZE, size=size), failed.node)
+
+
+@pytest.mark.parametrize("size", [0, 2, 20])
+@pytest.mark.parametrize("flags", [0, os.O_APPEND])
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_refused_truncation_does_not_join_a_later_write(failed, other, size, flags, is_restarted):
+    failed.server.ask(k.Fsync(handle := failed.open(os.O_RDWR | flags)))
+    truncate_in_vain(failed, size)
+    assert not failed.server.filesystem.unsent_paths()
+    failed.server.write(handle, b"D")
+    failed.server = failed.server.successor() if is_restarted else failed.server
+    failed.server.ask(k.Flush(handle))
+    assert other.read_file(failed.path)[1] == (b"draftD" if flags else b"Draft")
+
+
+def test_a_concurrent_write_is_not_undone(failed, other):
+    failed.open(os.O_RDWR)
+    (content,) = failed.server.filesystem._contents.values()
+    truncate_in_vain(failed, 2, failure=lambda *_: content.write(0, memoryview(b"D")) or refuse())
+    assert (failed.warning(), other.read_file(failed.path)[1]) == ("", b"Dr")
+
+
+def test_a_stored_truncation_is_not_undone_if_the_data_fails(failed, other):
+    fail_the_rest(failed)
+    failed.server.write(failed.open(os.O_RDWR), b"F")
+    truncate_in_vain(failed, 2, "_write_ranges")
+    assert (failed.warning(), other.read_file(failed.path)[1]) == ("", b"Fi")
+
+
+@pytest.mark.parametrize(("later", "size"), [(b"", 2), (b"", 7), (b"later version", 0)])
+def test_a_crash_leaves_a_truncation_done_or_undone(failed, other, monkeypatch, later, size):
+    request, whole = setattr_(k.SET_SIZE, size=size), later or b"firstrest"
+    for step in count(1):
+        fail_the_rest(failed)
+        if later:
+            other.put(later, failed.path, overwrite=True)
+        has_died = False
+        with monkeypatch.context() as patch, suppress(errors.QuotaExceeded):
+            patch.setattr(failed.server.client.committer, "apply", refuse)
+            patch.setattr("dfs.mount.remote.committer.Committer.apply", refuse)  # for the successor
+            has_died = failed.server.dies(monkeypatch, step, request, failed.node)
+            unique, failed.server = failed.server.unique, failed.server.successor()
+            failed.server.ask(request, failed.node, again=unique)
+        failed.warning()
+        assert other.read_file(failed.path)[1] in (whole, whole[:size]), step
+        if not has_died:
+            break
