@@ -46,3 +46,8 @@ class Changes(NamedTuple):
     mtime_ns: int
     history: History = NO_HISTORY
     yields: Yielding | None = None
+
+    @property
+    def is_cut_conditional(self) -> bool:
+        """Whether the changes include a truncation that applies only if the file is unchanged."""
+        return self.history.is_cut_refused and self.history.emptied is None and self.ranges.kept < self.base.size

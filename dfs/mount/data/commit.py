@@ -189,6 +189,7 @@ class Commit:
         """Prepare a closed file for later commits. Return False if its only change is a truncation for which the
         program got an error, which must not take effect at some later time. The caller holds the layers' lock."""
         is_kept = bool(self._layers.written) or not self.history.is_cut_refused
+        is_kept |= self.state is State.LATE  # the truncation has removed earlier changes
         if is_kept and self.state is not State.STALE:
             self._enter(State.LATE)
             self._journal.save_state()
@@ -606,6 +607,10 @@ class Commit:
                     self._thaw(frozen, is_certain=isinstance(error, DfsError) and not error.may_have_happened)
             raise
         if done.is_superseded:
+            self.record_abandoned(is_late=True)
+        elif done.is_merged and self.state is State.LATE and changes.is_cut_conditional:
+            reason = "a truncation that had returned an error was not applied, because the file has changed"
+            log.error("mount_changes_discarded", path=self._node.shown_path, reason=reason)
             self.record_abandoned(is_late=True)
         self._end(frozen, done, queued, asked_s, is_replay=is_replay)
         if access is not None:

@@ -495,7 +495,8 @@ class Content:
         """
         layers, commit = self._layers, self._prepare_changes()
         self._check_size(size)
-        if layers.appended.data:
+        # A refused extension could not be undone if its commit had stored earlier data.
+        if layers.appended.data or (is_immediate and layers.has_ranges and size > layers.size):
             self.commit()
         if size:
             commit.settle()

@@ -8,6 +8,7 @@ import pytest
 
 from dfs import errors
 from dfs.mount.fuse import protocol as k
+from dfs.testing.cluster import wait_until
 from tests.support.mount.failed_close import fail_the_rest, resize
 from tests.support.mount.machine import refuse
 from tests.support.mount.requests import setattr_
@@ -42,7 +43,8 @@ def test_a_refused_truncation_leaves_the_earlier_changes(
 
 
 @pytest.mark.parametrize("size", [0, 2])
-def test_an_unanswered_truncation_is_completed_if_it_has_removed_earlier_changes(failed, other, monkeypatch, size):
+@pytest.mark.parametrize("then", [None, "restart", "write"])
+def test_an_unanswered_truncation_of_failed_changes_is_completed_or_reported(failed, other, monkeypatch, size, then):
     def lose_request(*_, **__):
         raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
 
@@ -51,8 +53,14 @@ def test_an_unanswered_truncation_is_completed_if_it_has_removed_earlier_changes
         patch.setattr("dfs.mount.handover.calls.CallJournal._send", lose_request)
         with pytest.raises(errors.DeadlineExceeded):
             failed.server.ask(setattr_(k.SET_SIZE, size=size), failed.node)
-    assert not failed.warning()
-    assert other.read_file(failed.path)[1] == failed.server.read(failed.open()) == b"first"[:size]
+        if then == "restart":
+            failed.server = failed.server.successor()
+            files = failed.server.filesystem._files
+            wait_until(lambda: files._retrying or not files._contents, 60, "the first retry has failed")
+    if then == "write":
+        other.write_at(failed.path, 0, b"F")
+    assert bool(failed.warning()) == (then == "write")
+    assert other.read_file(failed.path)[1] == (b"First" if then == "write" else b"first"[:size])
 
 
 def truncate_in_vain(failed, size, method="apply", failure=refuse):
@@ -73,6 +81,23 @@ def test_a_refused_truncation_does_not_join_a_later_write(failed, other, size, f
     failed.server = failed.server.successor() if is_restarted else failed.server
     failed.server.ask(k.Flush(handle))
     assert other.read_file(failed.path)[1] == (b"draftD" if flags else b"Draft")
+
+
+def test_a_refused_extension_is_undone_although_earlier_data_is_stored(failed, other):
+    def apply_after_conflict(*arguments):
+        other.write_at(failed.path, 2, b"A")
+        return apply(*arguments)
+
+    apply = failed.server.client.committer.apply
+    failed.server.ask(k.Fsync(handle := failed.open(os.O_RDWR)))
+    failed.server.write(handle, b"D")
+    other.quotas.set("/", stored_size=1000)
+    try:
+        truncate_in_vain(failed, 1_000_000, failure=apply_after_conflict)
+    finally:
+        other.quotas.clear("/")
+    failed.server.ask(k.Flush(handle))
+    assert other.read_file(failed.path)[1] == b"DrAft"
 
 
 def test_a_concurrent_write_is_not_undone(failed, other):

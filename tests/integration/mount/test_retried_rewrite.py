@@ -1,9 +1,11 @@
 """The rest of a partly committed rewrite yields only to a change that conflicts with it."""
 
 import os
+from contextlib import suppress
 
 import pytest
 
+from dfs import errors
 from dfs.mount.fuse import protocol as k
 from tests.support.mount.daemon import Server
 from tests.support.mount.failed_close import fail_the_rest, open_without_room
@@ -64,6 +66,8 @@ def test_the_rest_yields_if_the_masters_have_dropped_the_edit(failed, other, mon
 def test_a_new_write_does_not_put_the_rest_over_records(failed, other):
     fail_the_rest(failed)
     other.append_record(failed.path, b"RECORD")
+    with suppress(errors.Conflict):  # it makes the kernel fetch the new size
+        open_without_room(failed)
     failed.server.write(failed.open(os.O_WRONLY), b"I", 1)
     assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"fIrstRECORD")
 
