@@ -55,20 +55,17 @@ class Yielding(NamedTuple):
 
     footprint: Footprint | None = None
     is_overtaken: bool = False  # their base is such a version already
+    is_partial: bool = False  # they keep bytes of their base, which an empty version would turn into zeros
 
 
 class Facts(NamedTuple):
-    """`now` is the current status of the file on which the changes were made as `base`; None if it is gone or unknown.
-
-    For `yields` and `is_overtaken`, see `Yielding`.
-    """
+    """`now` is the current status of the file whose changes were made on `base`; None if it is gone or unknown."""
 
     base: FileStatus
     now: FileStatus | None
     is_rejected: bool
     is_lost: bool
-    yields: bool
-    is_overtaken: bool = False
+    yields: Yielding | None
 
 
 def is_changed(base: FileStatus, now: FileStatus) -> bool:
@@ -77,12 +74,13 @@ def is_changed(base: FileStatus, now: FileStatus) -> bool:
 
 
 def outcome_of(facts: Facts) -> Outcome:
-    base, now = facts.base, facts.now
+    base, now, yields = facts.base, facts.now, facts.yields
     if facts.is_rejected:
         return Outcome.REJECTED
     if facts.is_lost:
         return Outcome.LOST
-    if now is None or not (facts.is_overtaken or is_changed(base, now)):
+    if now is None or not (is_changed(base, now) or (yields and yields.is_overtaken)):
         return Outcome.APPLIED
-    has_content = bool(now.size and now.link_count)  # otherwise a merge damages nothing
-    return Outcome.SUPERSEDED if facts.yields and has_content else Outcome.MERGED
+    if yields and now.link_count and (now.size or yields.is_partial):  # otherwise a merge damages nothing
+        return Outcome.SUPERSEDED
+    return Outcome.MERGED

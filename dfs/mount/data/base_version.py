@@ -49,7 +49,7 @@ class BaseVersion:
         """Return the outcome that the changes would have now. Ask the masters unless it is certain."""
         base, is_rejected = self._layers.base, self.is_rejected
         if is_rejected or self.are_records_lost():
-            return outcome_of(Facts(base, None, is_rejected=is_rejected, is_lost=not is_rejected, yields=False))
+            return outcome_of(Facts(base, None, is_rejected=is_rejected, is_lost=not is_rejected, yields=None))
         return outcome_of(self._client.committer.facts(self._node.path, base))
 
     def require_kept(self) -> None:

@@ -278,14 +278,13 @@ class Commit:
 
     def _yielding(self) -> Yielding | None:
         """The caller holds the layers' lock, unless the ranges are frozen."""
-        if self._is_unmounted and self.state is not State.NORMAL:
-            return Yielding(is_overtaken=self.history.is_overtaken)
-        if self.state is not State.LATE:
+        if self.state is State.NORMAL or not (self._is_unmounted or self.state is State.LATE):
             return None
         ranges = self._layers.frozen or self._layers.dirty
-        if self.history.is_guarded or ranges.is_whole:
-            return Yielding()
-        return Yielding(Footprint.of(ranges)) if self._is_rewrite() else None
+        is_partial = ranges.is_dirty and ranges.kept > 0
+        if self._is_unmounted or self.history.is_guarded or ranges.is_whole:
+            return Yielding(is_overtaken=self._is_unmounted and self.history.is_overtaken, is_partial=is_partial)
+        return Yielding(Footprint.of(ranges), is_partial=is_partial) if self._is_rewrite() else None
 
     def _is_rewrite(self) -> bool:
         """Whether these and earlier commits write the whole content. The caller holds the layers' lock."""
@@ -315,6 +314,9 @@ class Commit:
 
     def _mark_succeeded(self) -> None:
         self._backoff, self._is_over_quota = 1, False
+        if self._layers.hides_mtime:
+            self._layers.hides_mtime = False
+            self._services.on_new_attributes(self._node)
         if self.state is State.FAILED or self.state is State.LATE:
             self.history = self.history._replace(is_guarded=False)
             self._enter(State.NORMAL)
@@ -515,7 +517,7 @@ class Commit:
     def settle(self) -> None:
         """Commit failed changes that are superseded or hide a later version, or raise. A new change applies to that."""
         with self._layers.lock:
-            yields = (ahead := self._layers.ahead) is not None and self.yields_to(ahead)
+            yields = self._yielding() if (ahead := self._layers.ahead) and self.yields_to(ahead) else None
             facts = Facts(self._layers.base, ahead, is_rejected=False, is_lost=False, yields=yields)
             hides_version = self.state is not State.NORMAL and self.is_in_flight and facts.now is not None
         is_superseded = outcome_of(facts) is Outcome.SUPERSEDED
@@ -714,7 +716,7 @@ class Commit:
             if (mode := without_set_ids(status.mode)) != status.mode:
                 new = NewAttributes(mode=stat.S_IMODE(mode))
                 self._update(send_attributes(self._client, self._services.nodes, self._node, new), is_own=True)
-                self._services.on_new_mode(self._node)
+                self._services.on_new_attributes(self._node)
         self.require_usable()
         with self._layers.lock:
             self.record_clearing(is_due=False)

@@ -118,6 +118,7 @@ class Content:
             self._nodes.set_orphan(self.node, Orphan(state.status, state.located))
             layers.journal.replace(layers.dirty)  # its appends have become writes
         layers.account()
+        self._hide_mtime()
 
     def resume_writers(self, sessions: tuple[int, ...] | None) -> None:
         """Add the writers that the previous daemon has recorded, if it did."""
@@ -549,10 +550,15 @@ class Content:
         """Commit a truncation, or undo it. If neither works, a retry must not erase what other clients have written."""
         layers = self._layers
         with commit.lock:
+            was_cut = layers.dirty.kept < layers.base.size
             try:
                 self.commit()
             except DfsError as error:
                 with self._lock:
+                    is_stored = was_cut and layers.dirty.is_dirty and not (commit.is_cut or commit.is_in_flight)
+                    if is_stored and layers.size == layers.base.size:  # the next close or fsync reports the data
+                        self.is_failure_reported = False
+                        return
                     if saved is None or error.may_have_happened or not commit.roll_back(saved):
                         commit.record_cut(is_refused=layers.has_ranges)
                     self._asked_s = NEVER
@@ -707,7 +713,16 @@ class Content:
             (self._commit or self._prepare_changes()).run()
         except BaseException:
             self.is_failure_reported = True
+            self._hide_mtime()
             raise
+
+    def _hide_mtime(self) -> None:
+        """Show the time of the last write instead of the queued one, until the failed data is stored."""
+        layers = self._layers
+        with self._lock:
+            if self.has_failed and layers.has_writes and layers.new.mtime_us is not None and not layers.hides_mtime:
+                layers.hides_mtime = True
+                self._services.on_new_attributes(self.node)
 
     @property
     def is_late(self) -> bool:

@@ -62,6 +62,7 @@ class Layers:
         self.appended = _NO_APPENDS
         self.new = NOTHING_NEW
         self.mtime_ns = 0  # of the last uncommitted write
+        self.hides_mtime = False  # the queued one, with which rsync would take failed data for a stored copy
         self.dirty_since_s = 0.0
         self.change_count = 0  # changes by programs, and discards
         self._changed_us = 0  # the time of the last change by a program
@@ -103,7 +104,7 @@ class Layers:
 
     def dirty_status(self) -> FileStatus:
         """Return the status with the uncommitted changes applied."""
-        size, new, base = self.size, self.new, self.base
+        size, new, base = self.size, with_mtime(self.new, None) if self.hides_mtime else self.new, self.base
         mtime_ns = (self.mtime_ns or base.mtime_ns) if new.mtime_us is None else new.mtime_us * 1000
         kept = min(self.dirty.kept, (self.frozen or self.dirty).kept, base.size - base.hole_size)
         return structs.replace(
@@ -160,6 +161,7 @@ class Layers:
         """Queue attributes for the next commit."""
         self.new, self._changed_us = merged(self.new, new), time.time_ns() // 1000
         self.change_count += 1
+        self.hides_mtime &= new.mtime_us is None
         self.journal.save_state()
         self.dirty_since_s = self.dirty_since_s or time.monotonic()
 

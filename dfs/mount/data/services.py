@@ -33,6 +33,6 @@ class Services:
     background: Executor
     chunk_size: int
     on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
-    on_new_mode: Callable[[Node], object]  # a commit has changed the mode without the kernel's knowledge
+    on_new_attributes: Callable[[Node], object]  # a commit has changed them without the kernel's knowledge
     has_writers: Callable[[Node], bool]
     failed: set[Scoped] = field(default_factory=set)

@@ -149,7 +149,7 @@ class OpenFiles:
             self._background,
             chunk_size,
             self._detach,
-            on_new_mode=lambda node: notify(k.invalidate_inode(node.id, with_pages=False)),
+            on_new_attributes=lambda node: notify(k.invalidate_inode(node.id, with_pages=False)),
             has_writers=lambda node: (content := contents.get(node)) is not None and bool(self._writers(content)),
         )
         self._metadata = ObjectMetadata(client, nodes, handover.calls)

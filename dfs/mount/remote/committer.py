@@ -124,6 +124,12 @@ class Committer:
                 return done._replace(is_merged=True) if outcomes and Outcome.MERGED in outcomes else done
             except _SupersededError as later:
                 return self._supersede(target, wanted, later.now)
+            except errors.AccessDenied as error:  # an append-only key gets this instead of a conflict
+                if wanted.yields and not error.may_have_happened:
+                    outcome, now = self._judge(path, wanted.base, yields=wanted.yields)
+                    if outcome is Outcome.SUPERSEDED:
+                        return self._supersede(target, wanted, now)
+                raise
         except errors.NotFound:
             text = f"{wanted.base.path!r} no longer exists, so its changes cannot be committed"
             raise errors.Conflict(text) from None
@@ -528,7 +534,7 @@ class Committer:
     def _facts(self, base: FileStatus, now: FileStatus | None, *, yields: Yielding | None) -> Facts:
         is_rejected = self._write_back.is_rejected(base.version)
         was_lost = not is_rejected and self._adapter.has_inodes and is_lost(self._core, base, now)
-        return Facts(base, now, is_rejected, was_lost, bool(yields), bool(yields and yields.is_overtaken))
+        return Facts(base, now, is_rejected=is_rejected, is_lost=was_lost, yields=yields)
 
     def is_tail_lost(self, serial: int) -> bool:
         """Return whether a restore of the masters has lost the tail with this serial number."""

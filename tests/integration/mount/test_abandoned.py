@@ -208,15 +208,16 @@ def test_an_extension_by_a_new_writer_is_not_superseded(failed, other):
 @pytest.mark.parametrize(("later", "size"), [(b"", 3), (b"a much longer version", 0), (b"x", 0)])
 @pytest.mark.parametrize("is_partly_committed", [False, True])
 def test_a_truncation_needs_no_room_for_what_it_removes(failed, other, monkeypatch, later, size, is_partly_committed):
-    def apply_if_small(path, changes, chunk_size):
-        return refuse() if changes.ranges.size > size else apply(path, changes, chunk_size)
-
     if is_partly_committed:
         fail_the_rest(failed)
-    other.put(later, failed.path, overwrite=True)
-    apply = failed.server.client.committer.apply
-    monkeypatch.setattr(failed.server.client.committer, "apply", apply_if_small)
-    failed.server.ask(setattr_(k.SET_SIZE, size=size), failed.node)
+    replication = other.put(later, failed.path, overwrite=True).replication
+    if not size:  # not even on the local disk
+        monkeypatch.setenv("XDG_STATE_HOME", os.devnull)
+    other.quotas.set("/", stored_size=size * replication + 1)
+    try:
+        failed.server.ask(setattr_(k.SET_SIZE, size=size), failed.node)
+    finally:
+        other.quotas.clear("/")
     assert other.stat(failed.path).size == size
 
 

@@ -63,9 +63,9 @@ def test_an_unanswered_truncation_of_failed_changes_is_completed_or_reported(fai
     assert other.read_file(failed.path)[1] == (b"First" if then == "write" else b"first"[:size])
 
 
-def truncate_in_vain(failed, size, method="apply", failure=refuse):
+def truncate_in_vain(failed, size, failure=refuse):
     with failed.monkeypatch.context() as patch:
-        patch.setattr(failed.server.client.committer, method, failure)
+        patch.setattr(failed.server.client.committer, "apply", failure)
         with pytest.raises(errors.QuotaExceeded):
             failed.server.ask(setattr_(k.SET_SIZE, size=size), failed.node)
 
@@ -107,10 +107,15 @@ def test_a_concurrent_write_is_not_undone(failed, other):
     assert (failed.warning(), other.read_file(failed.path)[1]) == ("", b"Dr")
 
 
-def test_a_stored_truncation_is_not_undone_if_the_data_fails(failed, other):
+def test_a_stored_truncation_succeeds_although_the_data_fails(failed, other, monkeypatch):
     fail_the_rest(failed)
-    failed.server.write(failed.open(os.O_RDWR), b"F")
-    truncate_in_vain(failed, 2, "_write_ranges")
+    failed.server.write(handle := failed.open(os.O_RDWR), b"F")
+    with monkeypatch.context() as patch:
+        patch.setattr(failed.server.client.committer, "_write_ranges", refuse)
+        failed.server.ask(setattr_(k.SET_SIZE, size=2), failed.node)
+        assert other.read_file(failed.path)[1] == b"fi"
+        with pytest.raises(errors.QuotaExceeded):
+            failed.server.ask(k.Flush(handle))
     assert (failed.warning(), other.read_file(failed.path)[1]) == ("", b"Fi")
 
 

@@ -19,6 +19,7 @@ CHANGES = {  # of "first", while "rest" waits: the call, the final content, and 
     "appended": (lambda other, path: other.append(b"!", path), b"first!", True),
     "record": (lambda other, path: other.append_record(path, b"!"), b"first!", True),
     "shortened": (lambda other, path: other.truncate(path, 2), b"fi", True),
+    "emptied": (lambda other, path: other.truncate(path, 0), b"", True),
     "replaced": (lambda other, path: other.put(b"x", path, overwrite=True), b"x", True),
 }
 

@@ -106,6 +106,38 @@ def test_a_saved_write_does_not_overwrite_a_later_version(pair, client, point, o
     assert str(copy) in next(point.with_suffix(".state").glob("dfs/unsent/*/not-applied.log")).read_text()
 
 
+@pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
+@pytest.mark.parametrize("close", ["sync", "async"])
+def test_rsync_does_not_take_a_failed_copy_for_a_stored_one(pair, client, point, tmp_path, close):
+    (source := tmp_path / "f").write_bytes(b"x" * 1000)
+    os.utime(source, (1000, 1000))
+    client.make_directory(f"/{point.name}")
+    client.quotas.set(f"/{point.name}", stored_size=100)
+    mount(pair, point, f"close={close}")
+    move = f"! rsync -a --remove-source-files {source} {point}"
+    pair.shell(f"! cp -a {source} {point} && {move}")
+    pair.dfs("mount", "--restart", str(point))
+    pair.shell(move)
+    assert source.exists()
+    client.quotas.clear(f"/{point.name}")
+    assert pair.shell(f"sync {point}/f && stat -c %Y {point}/f") == "1000\n"
+    pair.dfs("umount", str(point))
+
+
+def test_the_failed_write_of_an_append_only_key_is_superseded(pair, client, point, tmp_path):
+    client.make_directory(root := f"/{point.name}")
+    client.quotas.set(root, stored_size=100)
+    pair.dfs("key", "create", "adder", "--path", root, "--rights", "read,list,append", "-o", f"{tmp_path}/key")
+    pair.dfs("mount", "-o", f"key_file={tmp_path}/key,log={point}.log", str(point))
+    supervisor = ProcessIdentity.of(servers(point)[0])
+    pair.shell(f"printf %0100d 1 | dd of={point}/f || true")
+    client.put(b"later", f"{root}/f", overwrite=True)
+    pair.shell(f"umount {point}")
+    assert supervisor.wait_exited(TIMEOUT_S)
+    (copy,) = point.with_suffix(".state").glob("dfs/unsent/copies/*")
+    assert (client.read_file(f"{root}/f")[1], copy.read_bytes()) == (b"later", b"%0100d" % 1)
+
+
 def stop(supervisor):
     supervisor.send(signal.SIGTERM)
     assert supervisor.wait_exited(TIMEOUT_S)

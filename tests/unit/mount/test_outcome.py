@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
+from dfs.mount.changes.outcome import Facts, Outcome, Yielding, outcome_of
 from dfs.net.parts import FileStatus
 from tests.support.sample_messages import sample
 
@@ -26,7 +26,7 @@ STATUSES = {  # the outcomes without and with `yields`
 @pytest.mark.parametrize("status", STATUSES)
 def test_a_rejection_precedes_a_loss_which_precedes_the_versions(status, yields):
     now, *expected = STATUSES[status]
-    facts = Facts(BASE, now, is_rejected=False, is_lost=False, yields=yields)
+    facts = Facts(BASE, now, is_rejected=False, is_lost=False, yields=Yielding() if yields else None)
     assert outcome_of(facts) is expected[yields]
     assert outcome_of(facts._replace(is_lost=True)) is Outcome.LOST
     assert outcome_of(facts._replace(is_lost=True, is_rejected=True)) is Outcome.REJECTED
