@@ -188,8 +188,8 @@ class Commit:
     def keep_for_retry(self) -> bool:
         """Prepare a closed file for later commits. Return False if its only change is a truncation for which the
         program got an error, which must not take effect at some later time. The caller holds the layers' lock."""
-        is_kept = bool(self._layers.written) or not self.history.is_cut_refused
-        is_kept |= self.state is State.LATE  # the truncation has removed earlier changes
+        had_failed_changes = self.state is State.LATE or self.history.tried_size > self._layers.size
+        is_kept = bool(self._layers.written) or not self.history.is_cut_refused or had_failed_changes
         if is_kept and self.state is not State.STALE:
             self._enter(State.LATE)
             self._journal.save_state()
@@ -281,7 +281,7 @@ class Commit:
         if self.state is State.NORMAL or not (self._is_unmounted or self.state is State.LATE):
             return None
         ranges = self._layers.frozen or self._layers.dirty
-        is_partial = ranges.is_dirty and ranges.kept > 0
+        is_partial = ranges.is_dirty and ranges.kept > 0 and ranges.written < ranges.size
         if self._is_unmounted or self.history.is_guarded or ranges.is_whole:
             return Yielding(is_overtaken=self._is_unmounted and self.history.is_overtaken, is_partial=is_partial)
         return Yielding(Footprint.of(ranges), is_partial=is_partial) if self._is_rewrite() else None
@@ -610,7 +610,7 @@ class Commit:
             raise
         if done.is_superseded:
             self.record_abandoned(is_late=True)
-        elif done.is_merged and self.state is State.LATE and changes.is_cut_conditional:
+        elif done.is_cut_skipped and self.state is State.LATE:
             reason = "a truncation that had returned an error was not applied, because the file has changed"
             log.error("mount_changes_discarded", path=self._node.shown_path, reason=reason)
             self.record_abandoned(is_late=True)

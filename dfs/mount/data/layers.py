@@ -104,7 +104,10 @@ class Layers:
 
     def dirty_status(self) -> FileStatus:
         """Return the status with the uncommitted changes applied."""
-        size, new, base = self.size, with_mtime(self.new, None) if self.hides_mtime else self.new, self.base
+        size, new, base = self.size, self.new, self.base
+        if self.hides_mtime and new.mtime_us is not None:
+            is_same_second = self.mtime_ns // 10**9 == new.mtime_us // 10**6  # rsync compares only that
+            new = with_mtime(new, self.mtime_ns - 10**9 if is_same_second else None)
         mtime_ns = (self.mtime_ns or base.mtime_ns) if new.mtime_us is None else new.mtime_us * 1000
         kept = min(self.dirty.kept, (self.frozen or self.dirty).kept, base.size - base.hole_size)
         return structs.replace(

@@ -62,6 +62,7 @@ class Committed(NamedTuple):
     is_alone: bool
     is_superseded: bool = False
     is_merged: bool = False  # the commit has met another client's write; `is_alone` is also false if in doubt
+    is_cut_skipped: bool = False  # see `Changes.is_cut_conditional`
 
 
 class _SupersededError(Exception):
@@ -125,7 +126,9 @@ class Committer:
             except _SupersededError as later:
                 return self._supersede(target, wanted, later.now)
             except errors.AccessDenied as error:  # an append-only key gets this instead of a conflict
-                if wanted.yields and not error.may_have_happened:
+                has_stored = self._journal is not None and self._journal.last_status is not None
+                is_cut = wanted.ranges.kept < wanted.base.size
+                if wanted.yields and not (error.may_have_happened or has_stored or is_cut):
                     outcome, now = self._judge(path, wanted.base, yields=wanted.yields)
                     if outcome is Outcome.SUPERSEDED:
                         return self._supersede(target, wanted, now)
@@ -144,13 +147,13 @@ class Committer:
             yields = yields._replace(is_overtaken=False)
         if not pending and wanted.history.is_uncertain and tried_size > changes.min_size:
             now = self._refreshed(target._replace(yields=yields), base)
-            base = now if now.size <= tried_size else base
+            base = now if now.size <= tried_size and not wanted.is_cut_conditional else base
         is_cut = changes.kept < base.size
         is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in pending)
         done, committed = Committed(base, is_alone=True), list[Range]()
         whole = with_mtime(new, mtime_ns) if new.mtime_us is None else new
         is_forced = is_cut and emptied is None and not is_cut_refused
-        tries = CONFLICTS_MAX if is_forced else 1
+        tries, is_cut_skipped = CONFLICTS_MAX if is_forced else 1, False
         try:
             if not changes.kept:
                 is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and self._adapter.has_inodes
@@ -164,6 +167,7 @@ class Committer:
             if is_forced:
                 raise
             target = target._replace(yields=yields)  # another client wrote first
+            is_cut_skipped = wanted.is_cut_conditional
             if changes.kept or not (emptied or empty_version):
                 done = Committed(self._refreshed(target, base), is_alone=False)
             else:
@@ -179,7 +183,7 @@ class Committer:
         if new != NewAttributes():
             status = self._set_attributes(target.path, new, follow_symlinks=False, inode=base.inode)
             done = Committed(status, done.is_alone and status.version == done.status.version)
-        return done
+        return done._replace(is_cut_skipped=True) if is_cut_skipped else done
 
     def check_room(
         self, path: str, base: FileStatus, size: int, appended_size: int, *, yields: Yielding | None

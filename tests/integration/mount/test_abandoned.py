@@ -10,6 +10,7 @@ from dfs import errors
 from dfs.mount.device import ABANDONED, STORED
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
+from dfs.net.parts import NewAttributes
 from tests.support.mount.daemon import begin
 from tests.support.mount.failed_close import fail_the_rest, open_without_room, resize
 from tests.support.mount.machine import refuse
@@ -358,3 +359,13 @@ def test_a_failed_close_yields_although_the_daemon_restarts_before_its_release(f
     failed.server.ask(k.Release(handle))
     failed.supersede()
     assert (failed.warning(), failed.other.read_file(failed.path)[1]) == (repr(failed.path), b"later")
+
+
+def test_failed_data_never_shows_the_second_of_its_queued_mtime(failed):
+    (content,) = failed.server.filesystem._contents.values()
+    second = content.dirty_status().mtime_us // 1_000_000
+    content.set_attributes(NewAttributes(mtime_us=second * 1_000_000))
+    failed.monkeypatch.setattr(failed.server.client.committer, "apply", refuse)
+    with pytest.raises(errors.QuotaExceeded):
+        content.commit()
+    assert content.dirty_status().mtime_us // 1_000_000 != second

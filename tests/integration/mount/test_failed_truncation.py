@@ -42,17 +42,25 @@ def test_a_refused_truncation_leaves_the_earlier_changes(
     assert other.read_file(failed.path)[1] == failed.server.read(failed.open()) == (later or b"firstrest")
 
 
+def lose_request(*_, **__):
+    raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+
+
+@pytest.mark.parametrize("is_written_again", [False, True])
 @pytest.mark.parametrize("size", [0, 2])
 @pytest.mark.parametrize("then", [None, "restart", "write"])
-def test_an_unanswered_truncation_of_failed_changes_is_completed_or_reported(failed, other, monkeypatch, size, then):
-    def lose_request(*_, **__):
-        raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
-
+def test_an_unanswered_truncation_of_failed_changes_is_completed_or_reported(
+    failed, other, monkeypatch, size, then, is_written_again
+):
     fail_the_rest(failed)
+    if is_written_again:
+        failed.server.write(handle := failed.open(os.O_WRONLY), b"more", 9)
     with monkeypatch.context() as patch:
         patch.setattr("dfs.mount.handover.calls.CallJournal._send", lose_request)
         with pytest.raises(errors.DeadlineExceeded):
             failed.server.ask(setattr_(k.SET_SIZE, size=size), failed.node)
+        if is_written_again:
+            failed.server.ask(k.Release(handle))
         if then == "restart":
             failed.server = failed.server.successor()
             files = failed.server.filesystem._files
@@ -63,10 +71,10 @@ def test_an_unanswered_truncation_of_failed_changes_is_completed_or_reported(fai
     assert other.read_file(failed.path)[1] == (b"First" if then == "write" else b"first"[:size])
 
 
-def truncate_in_vain(failed, size, failure=refuse):
+def truncate_in_vain(failed, size, failure=refuse, error=errors.QuotaExceeded):
     with failed.monkeypatch.context() as patch:
         patch.setattr(failed.server.client.committer, "apply", failure)
-        with pytest.raises(errors.QuotaExceeded):
+        with pytest.raises(error):
             failed.server.ask(setattr_(k.SET_SIZE, size=size), failed.node)
 
 
@@ -98,6 +106,38 @@ def test_a_refused_extension_is_undone_although_earlier_data_is_stored(failed, o
         other.quotas.clear("/")
     failed.server.ask(k.Flush(handle))
     assert other.read_file(failed.path)[1] == b"DrAft"
+
+
+def test_an_uncertain_truncation_does_not_cut_a_later_version(failed, other):
+    fail_the_rest(failed)
+    truncate_in_vain(failed, 2, lose_request, errors.DeadlineExceeded)
+    other.put(b"later", failed.path, overwrite=True)
+    assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"later")
+
+
+def test_a_truncation_whose_reply_was_lost_is_not_reported(failed, other, monkeypatch):
+    def lose_reply(_journal, send, _operation, call, deadline, **_):
+        send(call.message, deadline)
+        lose_request()
+
+    fail_the_rest(failed, lambda handle: failed.server.write(handle, b"F"))
+    with monkeypatch.context() as patch:
+        patch.setattr("dfs.mount.handover.calls.CallJournal._send", lose_reply)
+        with pytest.raises(errors.DeadlineExceeded):
+            failed.server.ask(setattr_(k.SET_SIZE, size=4), failed.node)
+    other.write_at(failed.path, 2, b"R")
+    assert (failed.warning(), other.read_file(failed.path)[1]) == ("", b"FiRs")
+
+
+def test_a_denied_truncation_fails_although_the_file_is_replaced(failed, other, monkeypatch):
+    def deny(*_):
+        other.put(b"later", failed.path, overwrite=True)
+        raise errors.AccessDenied("denied")
+
+    fail_the_rest(failed)
+    monkeypatch.setattr(failed.server.client.committer, "_truncate", deny)
+    with pytest.raises(errors.AccessDenied):
+        failed.server.ask(setattr_(k.SET_SIZE, size=2), failed.node)
 
 
 def test_a_concurrent_write_is_not_undone(failed, other):

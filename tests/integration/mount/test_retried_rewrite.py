@@ -82,3 +82,9 @@ def test_the_rest_yields_to_a_delayed_truncation(cluster, failed, other):
     there.ask(k.Flush(handle))
     there.end()
     assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"later")
+
+
+def test_data_that_covers_every_byte_is_stored_in_an_emptied_file(failed, other):
+    fail_the_rest(failed, lambda handle: failed.server.write(handle, b"FIRST"))
+    other.truncate(failed.path, 0)
+    assert (failed.warning(), other.read_file(failed.path)[1]) == ("", b"FIRSTrest")
