@@ -186,7 +186,7 @@ class Commit:
             self._services.failed.discard(self)
 
     def keep_for_retry(self) -> bool:
-        """Prepare a closed file for later commits. Return False if its only change is a truncation for which the
+        """Prepare a closed file for later commits. Return False if its only change is one truncation for which the
         program got an error, which must not take effect at some later time. The caller holds the layers' lock."""
         had_failed_changes = self.state is State.LATE or self.history.tried_size > self._layers.size
         is_kept = bool(self._layers.written) or not self.history.is_cut_refused or had_failed_changes
@@ -611,7 +611,7 @@ class Commit:
         if done.is_superseded:
             self.record_abandoned(is_late=True)
         elif done.is_cut_skipped and self.state is State.LATE:
-            reason = "a truncation that had returned an error was not applied, because the file has changed"
+            reason = "a truncation that had returned an error may not have been applied, because the file has changed"
             log.error("mount_changes_discarded", path=self._node.shown_path, reason=reason)
             self.record_abandoned(is_late=True)
         self._end(frozen, done, queued, asked_s, is_replay=is_replay)

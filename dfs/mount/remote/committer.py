@@ -147,7 +147,7 @@ class Committer:
             yields = yields._replace(is_overtaken=False)
         if not pending and wanted.history.is_uncertain and tried_size > changes.min_size:
             now = self._refreshed(target._replace(yields=yields), base)
-            base = now if now.size <= tried_size and not wanted.is_cut_conditional else base
+            base = now if now.size <= tried_size and not (is_cut_refused and emptied is None) else base
         is_cut = changes.kept < base.size
         is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in pending)
         done, committed = Committed(base, is_alone=True), list[Range]()

@@ -108,11 +108,12 @@ def test_a_refused_extension_is_undone_although_earlier_data_is_stored(failed, o
     assert other.read_file(failed.path)[1] == b"DrAft"
 
 
-def test_an_uncertain_truncation_does_not_cut_a_later_version(failed, other):
+@pytest.mark.parametrize("size", [2, 5])
+def test_an_uncertain_truncation_does_not_cut_a_later_version(failed, other, size):
     fail_the_rest(failed)
-    truncate_in_vain(failed, 2, lose_request, errors.DeadlineExceeded)
-    other.put(b"later", failed.path, overwrite=True)
-    assert (failed.warning(), other.read_file(failed.path)[1]) == (repr(failed.path), b"later")
+    truncate_in_vain(failed, size, lose_request, errors.DeadlineExceeded)
+    other.put(b"the next", failed.path, overwrite=True)
+    assert (bool(failed.warning()), other.read_file(failed.path)[1]) == (size < 5, b"the next")
 
 
 def test_a_truncation_whose_reply_was_lost_is_not_reported(failed, other, monkeypatch):
