@@ -26,7 +26,7 @@ from dfs.errors import ConnectionFailed, DfsError
 from dfs.master.raft_state import MasterState
 from dfs.master.state.queries.space import space_status
 from dfs.net.blocking.channel import Channel
-from dfs.net.messages import Message
+from dfs.net.messages import Message, Mutation
 from dfs.net.parts import Kind, ScrubStatus
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 from tests.support.in_process.masters import GENERAL_TASKS, tasks_of
@@ -115,6 +115,7 @@ class _SteppedChannel:
         self._channel, self._steps = channel, steps
         self._is_answer_lost = False
         self._is_answered = False
+        self._has_mutation = False  # whose reply has not been received
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._channel, name)
@@ -126,6 +127,13 @@ class _SteppedChannel:
     def send(self, *args: Any, **kwargs: Any) -> None:
         if self._steps.send(self._channel, lambda: self._channel.send(*args, **kwargs)):
             self._is_answer_lost = True
+        self._has_mutation = isinstance(args[0], Mutation)
+
+    def close(self) -> None:
+        """Let a mutation finish if the client has died on another channel, so that it does not race with the checks."""
+        if self._has_mutation and self._steps.is_dead:
+            self._wait_for_effect(Deadline.after(TIMEOUT_S))
+        self._channel.close()
 
     def wait_readable(self, deadline: Deadline) -> bool:
         """Return at once if `receive` will raise. The reply that `ask` has dropped would never arrive."""
@@ -133,6 +141,7 @@ class _SteppedChannel:
 
     def receive(self, deadline: Deadline) -> Any:
         self._check(deadline)
+        self._has_mutation = False
         return self._channel.receive(deadline)
 
     def call(self, message: Message, deadline: Deadline) -> Message:
@@ -148,11 +157,15 @@ class _SteppedChannel:
         answer: list[Any] = []
         is_lost = self._steps.send(self._channel, lambda: answer.append(self._channel.ask(*args, **kwargs)))
         self._is_answer_lost, self._is_answered = self._is_answer_lost or is_lost, answer[0] is not None
+        self._has_mutation = isinstance(args[0], Mutation) and not self._is_answered
         return None if self._is_answer_lost or self._steps.is_dead else answer[0]
 
     def _wait_for_effect(self, deadline: Deadline) -> None:
-        if not self._is_answered:
+        if self._has_mutation:
+            self._channel.wait_readable(Deadline.after(TIMEOUT_S))
+        elif not self._is_answered:
             self._channel.wait_readable(deadline.no_later_than(EFFECT_WAIT_S))
+        self._has_mutation = False
         self._channel.close()
 
     def _check(self, deadline: Deadline) -> None:
