@@ -6,6 +6,7 @@ import contextlib
 import errno
 import fcntl
 import hashlib
+import io
 import os
 import shutil
 import stat
@@ -457,17 +458,15 @@ def sync_after_failed_close(actor: Actor) -> None:
     path, draft, later = f"{directory}/file", b"draft" * 200, actor.rng.choice((b"", b"later"))
     head = draft[: actor.rng.choice((0, 10))]
 
-    def write(file) -> None:
-        with file.open("wb", buffering=0) as opened:
-            if opened.write(head):
-                os.fsync(opened)
-            opened.write(draft[len(head) :])
-
     with actor.record("sync after failed close", mount, "", path):
         (mount.point / directory).mkdir()
         try:
             client.quotas.set(f"{ROOT}/{directory}", stored_size=100)
-            _require_equal(error_of(write, mount.point / path, errno.EDQUOT), errno.EDQUOT)
+            with (mount.point / path).open("wb", buffering=0) as file:
+                if file.write(head):
+                    os.fsync(file)  # the quota of the root can refuse this, which ends the step
+                file.write(draft[len(head) :])
+                _require_equal(error_of(io.FileIO.close, file, errno.EDQUOT), errno.EDQUOT)
             if later:
                 client.put(later, f"{ROOT}/{path}", overwrite=True)
             elif head:  # this does not conflict with the rest
