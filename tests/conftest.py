@@ -185,8 +185,7 @@ def credential(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 _numbers = itertools.count()  # pytest's own numbering would list the directories of all earlier tests each time
 
 
-@pytest.fixture(autouse=True)
-def isolated_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def use_empty_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Point HOME at an empty directory and unset the XDG and DFS_ variables."""
     home = tmp_path_factory.mktemp(f"home{next(_numbers)}", numbered=False)
     monkeypatch.setenv("HOME", str(home))
@@ -196,6 +195,18 @@ def isolated_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.
         monkeypatch.delenv(variable, raising=False)
     yield home
     shutil.rmtree(home, ignore_errors=True)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def module_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The home directory of module fixtures, which are set up before `isolated_home`, and of their daemons."""
+    with pytest.MonkeyPatch.context() as patch:
+        yield from use_empty_home(tmp_path_factory, patch)
+
+
+@pytest.fixture(autouse=True)
+def isolated_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    yield from use_empty_home(tmp_path_factory, monkeypatch)
 
 
 @pytest.fixture(autouse=True)

@@ -52,7 +52,8 @@ def environ(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
             client.make_directory("/projects")
             client.put(b"text\n", "/projects/file", attributes=NewAttributes(mode=0o644))
         assert cluster.access().cluster != "dfs", "the source of an entry must differ from CLUSTER:PATH"
-        yield MountPair(cluster, base).environ | {"SBIN": str(helper.parent), "PYTHON": sys.executable}
+        state = {"XDG_STATE_HOME": str(base / "state")}  # mount(8) unsets HOME
+        yield MountPair(cluster, base).environ | state | {"SBIN": str(helper.parent), "PYTHON": sys.executable}
 
 
 @pytest.fixture

@@ -171,6 +171,7 @@ def environment(
     wanted += server_fault_patches(directory)
     environ = {name: value for name, value in os.environ.items() if not name.startswith("DFS_")}
     environ.pop("PYTHONDONTWRITEBYTECODE", None)  # each process would compile dfs again
+    environ["XDG_STATE_HOME"] = str(directory / "state")  # for the unsent changes of mounts
     return environ | {"PYTHONPATH": python_path(directory, wanted), "DFS_SETTINGS": str(directory / "metadata.json")}
 
 
