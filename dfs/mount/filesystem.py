@@ -250,7 +250,8 @@ class Filesystem:
     def unsent_paths(self) -> list[str]:
         """Return the cluster paths of the files and deferred changes that the masters do not have."""
         dirty = [content.node.shown_path for content in tuple(self._contents.values()) if content.is_dirty]
-        return sorted({*dirty, *self._write_back.unsent_paths()})  # in this order, in which data moves
+        moved = *self._files.copies.unsent_paths(), *self._write_back.unsent_paths()  # last, because data moves there
+        return sorted({*dirty, *moved})
 
     def close(self) -> None:
         """Try once to store all changes. What is left stays in the handover state, and so do the locks."""

@@ -49,7 +49,7 @@ class AppendSender:
         self.uncertain: Version | None = None  # as in `FileState`
 
     def send(self) -> None:
-        """Commit the appended data exactly once. If the outcome cannot be determined, put a copy in the trash."""
+        """Commit the appended data exactly once. If the outcome cannot be determined, save a copy."""
         appended = self._layers.appended
         with self._layers.lock:
             if not appended.sending_size:
@@ -109,14 +109,14 @@ class AppendSender:
             self._journal.abort_commit()
 
     def _settle_append(self, data: bytes, before: Version) -> None:
-        """Let an uncertain append be sent again if the file is unchanged. Otherwise put its data in the trash.
+        """Let an uncertain append be sent again if the file is unchanged. Otherwise save a copy of its data.
 
         The masters have refused the call's session or key, so they cannot apply the earlier attempt any more.
         """
         layers, path = self._layers, self._node.shown_path
         label = f"uncertain-{self._journal.commit_key & ~COMMIT}"  # a key that cannot delete leaves earlier copies
         try:
-            saved_as = None if self._base.has_version(before) else self._base.store_in_trash(label, _ranges_of(data))
+            saved_as = None if self._base.has_version(before) else self._base.save_copy(label, _ranges_of(data))
         except DfsError as error:
             with layers.lock:
                 self._on_failure(error)

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from dfs import paths
-from dfs.errors import DfsError, NotFound
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.data.layers import Layers
 from dfs.mount.data.services import Services
-from dfs.mount.handover.local_copies import save_local_copy
-from dfs.mount.remote.fencing import Scope, changing
+from dfs.mount.remote.fencing import Scope
 from dfs.mount.remote.lost_versions import lost_error
-from dfs.mount.status import GONE, Version, version_of
-from dfs.net.parts import Kind
+from dfs.mount.status import Version, version_of
+from dfs.net.parts import FileStatus, Kind
 
 log = get_logger(__name__)
 
@@ -65,8 +61,8 @@ class BaseVersion:
         now = self._client.committer.facts(self._node.path, self._layers.base).now
         return now is not None and version_of(now) == version
 
-    def save_changes(self, final: tuple[type[DfsError], ...]) -> None:
-        """Store the uncommitted data of a stale file in the trash, or after a `final` error on the local disk."""
+    def save_changes(self) -> None:
+        """Save a copy of the uncommitted data of a stale file."""
         layers, ranges = self._layers, DirtyRanges(0)
         with layers.lock:
             for layer in (layers.frozen or DirtyRanges(0), layers.dirty):
@@ -74,20 +70,13 @@ class BaseVersion:
                     ranges.write(offset, memoryview(run))
             if layers.appended.data:
                 ranges.write(ranges.size, memoryview(bytes(layers.appended.data)))
-        path, base, saved = self._node.shown_path, layers.base, None
-        try:
-            saved = self.store_in_trash("lost", ranges) if ranges.written else None
-        except final as error:
-            if not save_local_copy(paths.saved_path(path, "lost", base.inode, base.version), ranges):
-                log.error("mount_changes_discarded", path=path, reason=error.message)
-        log.error("mount_version_lost", path=path, saved_as=saved)
+        log.error("mount_version_lost", path=self._node.shown_path, saved_as=self.save_copy("lost", ranges))
 
-    def store_in_trash(self, label: str, ranges: DirtyRanges) -> str:
-        directories = (one for one in self._node.lineage() if one.kind is Kind.DIRECTORY)
-        for directory in (*directories, self._services.nodes.root):
-            with suppress(*GONE), changing(None):  # the directory and the writer's locks may be lost too
-                path = paths.join(self._client.lookup(directory.path).path, self._node.name or "unnamed")
-                return self._client.committer.store_in_trash(
-                    path, label, self._layers.base, ranges, self._services.chunk_size
-                )
-        raise NotFound("the mounted directory no longer exists")
+    def save_copy(self, label: str, ranges: DirtyRanges, now: FileStatus | None = None) -> str:
+        """Save changes that cannot be applied, as `Copies.save` does. `now` tells where the file has been moved."""
+        if not ranges.written:
+            return ""
+        path = self._node.shown_path if now is None else now.path
+        directories = [] if now is None else [paths.parent(path)]
+        directories += (one.path for one in self._node.lineage() if one.kind is Kind.DIRECTORY)
+        return self._services.copies.save(directories, path, label, self._layers.base, ranges)

@@ -26,7 +26,6 @@ from dfs.errors import (
     AccessDenied,
     DeadlineExceeded,
     DfsError,
-    NotFound,
     QuotaExceeded,
     Retry,
 )
@@ -45,7 +44,7 @@ from dfs.mount.data.services import Services
 from dfs.mount.handover.state import FileState
 from dfs.mount.legacy.packs import Member, Pack
 from dfs.mount.remote.client import MountClient
-from dfs.mount.remote.committer import TRASH_REFUSALS, Committed
+from dfs.mount.remote.committer import Committed
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
@@ -356,7 +355,7 @@ class Commit:
                 if "too_late" in error.details:
                     if self._allow_inexact_truncation():
                         return self.run(access)
-                    self._set_aside(AccessDenied, NotFound)
+                    self._set_aside()
                 elif isinstance(error, GONE) or self.base.is_rejected:
                     with suppress(DfsError):  # the next attempt checks again
                         self.check_lost()
@@ -548,10 +547,10 @@ class Commit:
     def check_lost(self) -> None:
         """Make the file stale if its base is lost. Its changes would otherwise mix with the restored content."""
         if not self._node.is_in_snapshot and self.base.outcome().is_stale:
-            self._set_aside(*TRASH_REFUSALS)
+            self._set_aside()
 
-    def _set_aside(self, *final: type[DfsError]) -> None:
-        """Move the changes to the trash, and become stale. After a `final` error they go to the local disk."""
+    def _set_aside(self) -> None:
+        """Save a copy of the changes, and become stale."""
         node, layers = self._node, self._layers
         with self.lock:
             with layers.lock:
@@ -559,7 +558,7 @@ class Commit:
                     return
                 self._enter(State.STALE)
             try:
-                self.base.save_changes(final)
+                self.base.save_changes()
             except BaseException:  # keep the changes; the next use of the file finds the loss again
                 self._enter(before)
                 raise
@@ -600,6 +599,9 @@ class Commit:
             is_guarded = bool(self._client.delegations.fence())
             self.base.require_records()
             done = self._client.committer.apply(self._node.path, changes, self._services.chunk_size)
+            if done.is_superseded:
+                saved_as = self.base.save_copy("superseded", frozen, done.status)
+                log.error("mount_changes_superseded", path=done.status.path, saved_as=saved_as)
         except BaseException as error:
             with layers.lock:
                 self._mark_failed(error, is_guarded=is_guarded)

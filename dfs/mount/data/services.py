@@ -10,6 +10,7 @@ from typing import Protocol
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.abandoned import AbandonedFiles
 from dfs.mount.data.appenders import Appenders
+from dfs.mount.data.copies import Copies
 from dfs.mount.data.memory import Memory
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
@@ -30,6 +31,7 @@ class Services:
     memory: Memory
     appenders: Appenders
     abandoned: AbandonedFiles
+    copies: Copies
     background: Executor
     chunk_size: int
     on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file

@@ -26,6 +26,7 @@ from dfs.mount.data.abandoned import AbandonedFiles
 from dfs.mount.data.appenders import Appenders
 from dfs.mount.data.commit import send_attributes
 from dfs.mount.data.content import Content
+from dfs.mount.data.copies import Copies
 from dfs.mount.data.memory import Memory
 from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.data.page_cache import PageFollower
@@ -139,6 +140,7 @@ class OpenFiles:
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
         self._appenders = Appenders(client, chunk_size)
         self.abandoned = AbandonedFiles(handover, nodes)
+        self.copies = Copies(client, nodes, handover, memory, chunk_size)
         self._services = Services(
             client,
             nodes,
@@ -146,6 +148,7 @@ class OpenFiles:
             memory,
             self._appenders,
             self.abandoned,
+            self.copies,
             self._background,
             chunk_size,
             self._detach,
@@ -574,11 +577,12 @@ class OpenFiles:
             if not self._drop_if_deleted(content):
                 content.commit()
         self._client.write_back.flush()
+        self.copies.retry()
 
     def failed_paths(self) -> list[str]:
         """Return the cluster paths of the files whose last commit has failed."""
         failed = (content.node.shown_path for content in tuple(self._contents.values()) if content.has_failed)
-        return sorted({*failed, *self._client.write_back.unsent_paths()})
+        return sorted({*failed, *self.copies.unsent_paths(), *self._client.write_back.unsent_paths()})
 
     # --- locks ----------------------------------------------------------------------------------------------
 
@@ -689,6 +693,8 @@ class OpenFiles:
         self._pages.follow(contents)
         tasks: dict[object, Callable[[], object]] = {self._appenders: self._appenders.close_idle}
         tasks |= {content: partial(self._commit_late, content) for content in contents if content.is_due(now_s)}
+        if self.copies.is_due(now_s):
+            tasks[self.copies] = self.copies.retry_quietly
         for content in tuple(self._retrying):
             if not content.is_dirty:
                 self._retrying.remove(content)
@@ -748,4 +754,6 @@ class OpenFiles:
         for content in tuple(self._retrying):
             if content.is_dirty and time.monotonic() < until_s:
                 self._drop_if_deleted(content)
+        if time.monotonic() < until_s:
+            self.copies.retry_quietly()
         self._appenders.close_idle(0.0)

@@ -54,6 +54,7 @@ REJECTIONS: Final = 28  # the deferred changes that the masters have rejected
 DEVICE_NUMBER: Final = 29  # of the mounted file system
 CLUSTER_IDENTITY: Final = 30  # as in `GetMasterStatusReply`
 ABANDONED_FILE: Final = 31  # the key is its inode; extra: the request that has reported it
+WAITING_COPY: Final = 32  # data that neither the trash nor the local disk has taken (dfs.mount.data.copies)
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
 RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them

@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -49,7 +49,6 @@ from dfs.net.parts import (
     NewExtent,
 )
 
-TRASH_REFUSALS: Final = (errors.QuotaExceeded, errors.LimitExceeded, errors.AccessDenied, errors.NotFound)
 T = TypeVar("T", bound=m.Message)
 
 log = get_logger(__name__)
@@ -60,7 +59,7 @@ class Committed(NamedTuple):
 
     status: FileStatus
     is_alone: bool
-    is_superseded: bool = False
+    is_superseded: bool = False  # by `status`; the caller must save the changes
     is_merged: bool = False  # the commit has met another client's write; `is_alone` is also false if in doubt
     is_cut_skipped: bool = False  # see `Changes.is_cut_conditional`
 
@@ -124,14 +123,14 @@ class Committer:
                 done = self._apply(target, wanted)
                 return done._replace(is_merged=True) if outcomes and Outcome.MERGED in outcomes else done
             except _SupersededError as later:
-                return self._supersede(target, wanted, later.now)
+                return Committed(later.now, is_alone=False, is_superseded=True)
             except errors.AccessDenied as error:  # an append-only key gets this instead of a conflict
                 has_stored = self._journal is not None and self._journal.last_status is not None
                 is_cut = wanted.ranges.kept < wanted.base.size
                 if wanted.yields and not (error.may_have_happened or has_stored or is_cut):
                     outcome, now = self._judge(path, wanted.base, yields=wanted.yields)
                     if outcome is Outcome.SUPERSEDED:
-                        return self._supersede(target, wanted, now)
+                        return Committed(now, is_alone=False, is_superseded=True)
                 raise
         except errors.NotFound:
             text = f"{wanted.base.path!r} no longer exists, so its changes cannot be committed"
@@ -215,40 +214,41 @@ class Committer:
         is_complete = sum(part.length for part in parts) == changes.size
         return self._replace(target, base, parts, new if is_complete else NewAttributes(), tries)
 
-    def _supersede(self, target: _Target, superseded: Changes, now: FileStatus) -> Committed:
-        """Store changes as a deleted file next to the later version `now`. Bytes that were not written become holes."""
-        base, ranges, path, saved = superseded.base, superseded.ranges, now.path, {}
-        if ranges.written:
-            try:
-                self._core.upload.check_quota(path, ranges.size * base.replication)  # before any upload
-                saved["saved_as"] = self.store_in_trash(path, "superseded", base, ranges, target.chunk_size)
-            except TRASH_REFUSALS:
-                if not save_local_copy(paths.saved_path(path, "superseded", base.inode, base.version), ranges):
-                    raise
-        log.error("mount_changes_superseded", path=path, **saved)
-        return Committed(now, is_alone=False, is_superseded=True)
-
     def store_in_trash(self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int) -> str:
         """Store uncommitted changes of `base` as a deleted file, whose name extends `path`. Return its path.
 
-        If the trash is disabled, make a local copy and return "".
+        If the trash is disabled, make a local copy and return "". If that fails, or the deletion is refused, the file
+        stays in its directory. The data is durable unless this raises.
         """
+        with self._unrecorded():
+            saved, version = self._store_copy(path, label, base, ranges, chunk_size)
+            try:  # another mount that has changed the same version uses the same name
+                deleted = self._core.change(lambda call: m.Delete(call, saved, version=version), m.DeleteReply)
+            except errors.DfsError as error:
+                if error.may_have_happened or isinstance(error, GONE):
+                    raise
+                return saved
+            if deleted.trash_id:
+                return saved
+            if save_local_copy(saved, ranges):
+                return ""
+            return self._store_copy(path, label, replace(base, version=version), ranges, chunk_size)[0]  # a unique name
+
+    def _store_copy(
+        self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int
+    ) -> tuple[str, int]:
+        """Store changes in a file of their own, with holes for the unwritten bytes. Return its path and version."""
         ranges = ranges.without_base()
         rules = rules_for(ranges, may_keep=self._adapter.has_inodes)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
-        with self._unrecorded():
-            saved, version = self._place_to_save(path, label, base)
-            target = _Target(saved, chunk_size, rules=rules, is_new=not version)
-            done = self._replace(target, replace(base, version=version), _first_call(ranges, rules), new, tries=1)
-            if self._adapter.has_inodes:
-                target = target._replace(path=paths.at_inode(done.status.inode))
-            self._write_ranges(target, done, ranges, [(0, done.status.size)])
-            with contextlib.suppress(errors.DfsError):  # then the file stays visible
-                if not self._core.change(lambda call: m.Delete(call, saved), m.DeleteReply).trash_id:
-                    if not save_local_copy(saved, ranges):
-                        log.error("mount_changes_discarded", path=path, reason="the trash is disabled")
-                    return ""
-        return saved
+        saved, version = self._place_to_save(path, label, base)
+        if not version:
+            self._core.upload.check_quota(saved, ranges.size * base.replication)  # before any upload
+        target = _Target(saved, chunk_size, rules=rules, is_new=not version)
+        done = self._replace(target, replace(base, version=version), _first_call(ranges, rules), new, tries=1)
+        if self._adapter.has_inodes:
+            target = target._replace(path=paths.at_inode(done.status.inode))
+        return saved, self._write_ranges(target, done, ranges, [(0, done.status.size)]).status.version
 
     def _place_to_save(self, path: str, label: str, base: FileStatus) -> tuple[str, int]:
         """Return a free path and 0, or the path and version of an earlier attempt. A link must not be written to."""

@@ -7,6 +7,7 @@ import time
 from contextlib import contextmanager
 from itertools import count
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -516,8 +517,8 @@ def test_too_many_edits_fail_the_truncation_and_lose_no_data(cluster, here, ther
         here.write(handle, b"x", number * 70_000)
     load_checkpoints(cluster)
     with monkeypatch.context() as patch:
-        patch.setattr("dfs.mount.remote.committer.Committer.store_in_trash", refuse)
-        with pytest.raises(errors.QuotaExceeded):
+        patch.setattr("dfs.mount.remote.committer.Committer.store_in_trash", Mock(side_effect=errors.NoQuorum("down")))
+        with pytest.raises(errors.NoQuorum):
             here.ask(k.Fsync(handle))
     with pytest.raises(errors.Conflict):
         here.ask(k.Flush(handle))

@@ -2,16 +2,37 @@
 
 import os
 import shutil
+from contextlib import suppress
 
 import pytest
 
 from dfs import errors
+from dfs.client.write.upload import NO_CALL
 from dfs.mount import device, earlier_mounts
-from tests.support.mount.machine import refuse
+from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.fuse import protocol as k
+from dfs.net import messages as m
+from dfs.testing.cluster import wait_until
+from tests.support.mount.machine import CHUNK, refuse
 
 
 def copies(home):
     return list(home.glob(".local/state/dfs/unsent/copies/*"))
+
+
+def disable_trash(cluster, monkeypatch):
+    for master in cluster.masters:
+        monkeypatch.setattr(master.state.parts, "trash_keep_ms", 0)
+
+
+def stored_copies(failed):
+    """Return the contents of the file's copies in the cluster, including the trash."""
+    other, prefix = failed.other, f"{failed.path}."
+    found = [other.read_file(path)[1] for entry in other.list("/") if (path := f"/{entry.path}").startswith(prefix)]
+    for entry in [entry for entry in other.list_trash() if entry.path.startswith(prefix)]:
+        found.append(other.read_file(other.undelete(entry.path).path)[1])
+        other.delete(entry.path, skip_trash=True)
+    return found
 
 
 @pytest.mark.parametrize("failed", [[(0,)], [(0, 100_000)]], indirect=True)
@@ -23,8 +44,7 @@ def test_the_data_is_copied_and_hides_no_later_version(
     draft = failed.server.read(failed.open())
     failed.supersede()
     if obstacle == "no trash":
-        for master in cluster.masters:
-            monkeypatch.setattr(master.state.parts, "trash_keep_ms", 0)
+        disable_trash(cluster, monkeypatch)
     else:
         other.quotas.set("/", **{obstacle: 1})
     try:
@@ -60,3 +80,111 @@ def test_superseded_data_waits_if_the_local_disk_refuses_it_too(failed, monkeypa
     assert not copies(isolated_home)
     assert failed.warning()
     assert [copy.read_bytes() for copy in copies(isolated_home)] == [b"draft"]
+
+
+@pytest.fixture
+def no_room(failed, other, monkeypatch):
+    """Neither the trash nor the local disk takes a copy."""
+    monkeypatch.setenv("XDG_STATE_HOME", os.devnull)
+    other.quotas.set("/", names=1)
+    yield
+    other.quotas.clear("/")
+
+
+@pytest.mark.usefixtures("no_room")
+@pytest.mark.parametrize("failed", [[(0,)], [(0, 100_000)]], indirect=True)
+@pytest.mark.parametrize("cause", ["supersede", "lose_version"])
+@pytest.mark.parametrize("remedy", ["quota", "disk"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_copy_waits_for_room_apart_from_its_file(failed, other, monkeypatch, isolated_home, cause, remedy, restarts):
+    draft = failed.server.read(failed.open())
+    failed.supersede()
+    if cause == "lose_version":
+        failed.lose_version()
+    with pytest.raises(errors.QuotaExceeded):
+        failed.warning()
+    if restarts:
+        failed.server = failed.server.successor()
+    server, memory = failed.server, failed.server.filesystem._files._services.memory
+    handle = failed.open(os.O_RDWR)
+    assert server.read(handle) == b"later"
+    server.write(handle, b"L")
+    server.ask(k.Flush(handle))
+    (path,) = server.filesystem.unsent_paths()
+    assert path.startswith(f"{failed.path}.")
+    assert server.ask(k.GetXattr(device.UNSTORED, 128)).decode() == repr(path)
+    assert memory._size
+
+    other.quotas.clear("/") if remedy == "quota" else monkeypatch.delenv("XDG_STATE_HOME")
+    assert failed.warning() == repr(failed.path)
+    assert [copy.read_bytes() for copy in copies(isolated_home)] + stored_copies(failed) == [draft]
+    assert other.read_file(failed.path)[1] == b"Later"
+    assert not memory._size
+    failed.server = server.successor()
+    assert not failed.server.filesystem.unsent_paths()
+
+
+@pytest.mark.usefixtures("no_room")
+@pytest.mark.parametrize("trigger", ["commit_due", "close"])
+def test_a_waiting_copy_is_stored_without_a_request(failed, other, monkeypatch, trigger):
+    failed.lose_version()
+    other.quotas.clear("/")
+    monkeypatch.setattr("dfs.mount.data.copies.RETRY_S", 0)
+    getattr(failed.server.filesystem, trigger)()
+    wait_until(lambda: not failed.server.filesystem.unsent_paths(), 30, "the copy is stored")
+    assert stored_copies(failed) == [b"draft"]
+
+
+def test_a_waiting_copy_outlives_its_directory(failed, other, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", os.devnull)
+    failed.supersede()
+    other.make_directory("/full")
+    other.rename(failed.path, f"/full{failed.path}")
+    other.quotas.set("/full", names=1)
+    with pytest.raises(errors.QuotaExceeded):
+        failed.warning()
+    other.delete("/full", recursive=True)
+    failed.warning()
+    assert stored_copies(failed) == [b"draft"]
+
+
+@pytest.mark.parametrize("cause", ["supersede", "lose_version"])
+def test_without_a_trash_and_a_local_disk_the_copy_stays_in_its_directory(cluster, failed, other, monkeypatch, cause):
+    base = other.stat(failed.path)
+    disable_trash(cluster, monkeypatch)
+    monkeypatch.setenv("XDG_STATE_HOME", os.devnull)
+    getattr(failed, cause)()
+    assert failed.warning()
+    assert stored_copies(failed) == [b"draft"]
+
+    (ranges := DirtyRanges(0)).write(0, b"other")  # another mount has changed the same version
+    label = "superseded" if cause == "supersede" else "lost"
+    failed.server.client.committer.store_in_trash(failed.path, label, base, ranges, CHUNK)
+    assert sorted(stored_copies(failed)) == [b"draft", b"other"]
+
+
+@pytest.mark.parametrize("fault", ["lost reply", "replaced", "deleted"])
+@pytest.mark.parametrize("has_trash", [False, True])
+def test_a_copy_counts_only_if_it_is_known_to_exist(
+    cluster, failed, other, monkeypatch, isolated_home, fault, has_trash
+):
+    def change(build, reply):
+        if isinstance(message := build(NO_CALL), m.Delete):
+            monkeypatch.setattr(core, "change", real)
+            if fault == "lost reply":
+                real(build, reply)
+                raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+            other.write_at(message.path, 0, b"other")
+            if fault == "deleted":
+                other.delete(message.path)
+        return real(build, reply)
+
+    real = (core := failed.server.client.core).change
+    monkeypatch.setattr(core, "change", change)
+    if not has_trash:
+        disable_trash(cluster, monkeypatch)
+    failed.supersede()
+    with suppress(errors.DeadlineExceeded, errors.Conflict):
+        failed.warning()
+    assert failed.warning()
+    assert b"draft" in [copy.read_bytes() for copy in copies(isolated_home)] + stored_copies(failed)

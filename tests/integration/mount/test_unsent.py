@@ -227,3 +227,24 @@ def test_a_notification_after_the_unmount_is_ignored(tmp_path):
             notify(connection.fileno(), [b"malformed"])
         device.detach(tmp_path)
         notify(connection.fileno(), notification)
+
+
+def test_a_copy_without_room_fails_the_unmount_and_is_stored_after_it(pair, client, point, monkeypatch):
+    monkeypatch.setitem(pair.environ, "XDG_STATE_HOME", os.devnull)
+    directory = f"/{point.name}"
+    client.make_directory(directory)
+    client.quotas.set(directory, stored_size=15)
+    mount(pair, point)
+    pair.shell("echo too much data > f || true", point)
+    wait_until(lambda: "mount_commit_failed" in point.with_suffix(".log").read_text(), TIMEOUT_S, "the file is closed")
+    client.put(b"later", f"{directory}/f", overwrite=True)
+    wait_until(lambda: (point / "f").read_bytes() == b"later", TIMEOUT_S, "the later version is visible")
+    with pytest.raises(AssertionError, match=r"still mounted.*quota.*/f\.superseded-"):
+        pair.dfs("umount", str(point))
+    supervisor = ProcessIdentity.of(servers(point)[0])
+    pair.dfs("umount", "--lazy", str(point))
+    wait_until(lambda: "mount_changes_waiting" in point.with_suffix(".log").read_text(), TIMEOUT_S, "it has retried")
+    client.quotas.clear(directory)
+    assert supervisor.wait_exited(TIMEOUT_S)
+    (copy,) = (entry.path for entry in client.list_trash() if entry.path.startswith(f"{directory}/f.superseded-"))
+    assert client.read_file(client.undelete(copy).path)[1] == b"too much data\n"

@@ -747,8 +747,9 @@ def test_an_outdated_file_that_cannot_be_set_aside_does_not_block_the_others(clu
     other.append(b"mine", "/full/log")
     other.quotas.set("/full", stored_size=24)
     monkeypatch.setattr("tests.support.mount.daemon.HandoverState", partial(HandoverState, is_outdated=True))
+    monkeypatch.setenv("XDG_STATE_HOME", os.devnull)
     second = first.successor()
     second.filesystem.close()
-    assert second.filesystem.unsent_paths() == ["/full/log"]
+    assert [path.partition("-")[0] for path in second.filesystem.unsent_paths()] == ["/full/log.lost"]
     second.end()
     assert other.read_file("/log")[1] == other.read_file("/full/log")[1] == b"old mine"

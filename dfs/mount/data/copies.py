@@ -1,0 +1,134 @@
+"""Saves uncommitted data that can no longer be applied to its file.
+
+The copy goes to the trash, or else to the local disk. If both refuse it, it waits in the handover state as unsent data,
+so that the file itself can be used again.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from dfs import errors, paths
+from dfs.log import get_logger
+from dfs.mount.cache.nodes import Nodes
+from dfs.mount.changes.dirty_ranges import RUN_OVERHEAD, DirtyRanges
+from dfs.mount.data.memory import Memory
+from dfs.mount.handover.local_copies import save_local_copy
+from dfs.mount.handover.state import WAITING_COPY, HandoverState
+from dfs.mount.remote.client import MountClient
+from dfs.mount.remote.fencing import changing
+from dfs.mount.status import GONE
+from dfs.net.parts import FileStatus
+
+RETRY_S: Final = 30.0
+_REFUSALS: Final = (errors.QuotaExceeded, errors.LimitExceeded, errors.AccessDenied, errors.NotFound)
+
+log = get_logger(__name__)
+
+
+class _Waiting(msgspec.Struct, array_like=True):
+    """A record of the handover state. It has the arguments of `Copies.save`."""
+
+    directories: list[str]
+    path: str
+    label: str
+    base: FileStatus
+    size: int
+    runs: list[tuple[int, bytes]]
+
+    @property
+    def saved_path(self) -> str:
+        return paths.saved_path(self.path, self.label, self.base.inode, self.base.version)
+
+    @property
+    def memory_size(self) -> int:
+        return sum(RUN_OVERHEAD + len(run) for _, run in self.runs)
+
+    def ranges(self) -> DirtyRanges:
+        ranges = DirtyRanges(0)
+        ranges.truncate(self.size)
+        for offset, run in self.runs:
+            ranges.write(offset, run)
+        return ranges
+
+
+class Copies:
+    """Thread-safe."""
+
+    def __init__(
+        self, client: MountClient, nodes: Nodes, handover: HandoverState, memory: Memory, chunk_size: int
+    ) -> None:
+        self._client, self._nodes, self._handover = client, nodes, handover
+        self._memory, self._chunk_size = memory, chunk_size
+        self._retry_lock, self._tried_s = threading.Lock(), time.monotonic()
+        self._waiting: dict[int, _Waiting] = {}  # by slot
+        for record in handover.latest(WAITING_COPY):
+            self._add(record.slot, msgspec.msgpack.decode(record.body, type=_Waiting))
+
+    def save(self, directories: list[str], path: str, label: str, base: FileStatus, ranges: DirtyRanges) -> str:
+        """Save changes of the file at `path`. Return the copy's path in the cluster, or "" if it is elsewhere.
+
+        The caller may drop the changes unless this raises, as during an outage.
+        """
+        with suppress(*_REFUSALS):
+            return self._store_in_trash(directories, path, label, base, ranges)
+        copy = _Waiting(directories, path, label, base, ranges.size, [(at, bytes(run)) for at, run in ranges.runs()])
+        if not save_local_copy(copy.saved_path, ranges):
+            self._add(self._handover.replace(None, WAITING_COPY, self._handover.records.next_sequence(), copy), copy)
+        return ""
+
+    def _store_in_trash(
+        self, directories: list[str], path: str, label: str, base: FileStatus, ranges: DirtyRanges
+    ) -> str:
+        """Call `Committer.store_in_trash` in the first of `directories` that exists, or in the mounted one."""
+        for directory in (*directories, self._nodes.root.path):
+            with suppress(*GONE), changing(None):  # the writer's locks may be lost too
+                beside = paths.join(self._client.lookup(directory).path, paths.basename(path) or "unnamed")
+                return self._client.committer.store_in_trash(beside, label, base, ranges, self._chunk_size)
+        raise errors.NotFound("the mounted directory no longer exists")
+
+    # --- waiting copies -------------------------------------------------------------------------------------
+
+    def unsent_paths(self) -> list[str]:
+        return [copy.saved_path for copy in tuple(self._waiting.values())]
+
+    def is_due(self, now_s: float) -> bool:
+        return bool(self._waiting) and now_s - self._tried_s >= RETRY_S and not self._retry_lock.locked()
+
+    def retry_quietly(self) -> None:
+        try:
+            self.retry()
+        except errors.DfsError as error:
+            log.warning("mount_copies_waiting", count=len(self._waiting), code=error.code, reason=error.message)
+
+    def retry(self) -> None:
+        """Store the waiting copies, or raise. The local disk comes first, because it works during an outage."""
+        with self._retry_lock:
+            self._tried_s, refusal = time.monotonic(), None
+            for slot, copy in self._waiting.copy().items():
+                if save_local_copy(copy.saved_path, copy.ranges()):
+                    self._remove(slot)
+            for slot, copy in self._waiting.copy().items():
+                try:
+                    saved = self._store_in_trash(copy.directories, copy.path, copy.label, copy.base, copy.ranges())
+                except _REFUSALS as error:  # another directory may have room
+                    refusal = error
+                    continue
+                if saved:
+                    log.error("mount_changes_copied", path=copy.saved_path, saved_as=saved)
+                self._remove(slot)
+            if refusal is not None:
+                raise refusal
+
+    def _add(self, slot: int, copy: _Waiting) -> None:
+        self._memory.add(copy.memory_size)
+        self._waiting[slot] = copy
+
+    def _remove(self, slot: int) -> None:
+        self._memory.add(-self._waiting.pop(slot).memory_size)
+        self._handover.records.drop([slot])
