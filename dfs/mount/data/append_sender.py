@@ -114,7 +114,7 @@ class AppendSender:
         The masters have refused the call's session or key, so they cannot apply the earlier attempt any more.
         """
         layers, path = self._layers, self._node.shown_path
-        label = f"uncertain-{self._journal.commit_key & ~COMMIT}"  # a key that cannot delete leaves earlier copies
+        label = f"uncertain-{self._journal.commit_key & ~COMMIT}"  # one version can have several
         try:
             saved_as = None if self._base.has_version(before) else self._base.save_copy(label, _ranges_of(data))
         except DfsError as error:

@@ -478,11 +478,11 @@ class Content:
 
     def _make_room(self) -> None:
         """Raise if the dirty data of the mount is at its limit, because commits fail."""
-        memory = self._services.memory
+        memory, failed, waiting = self._services.memory, self._services.failed, self._services.copies.waiting
         if memory.is_full and self.has_failed:
             self.commit()
-        if self._services.failed and memory.is_exhausted:
-            log.error("mount_memory_exhausted", path=self.node.shown_path, failed_files=len(self._services.failed))
+        if (failed or waiting) and memory.is_exhausted:
+            log.error("mount_memory_exhausted", path=self.node.shown_path, failed_files=len(failed) + len(waiting))
             raise DiskFull("the mount's memory is full of data that cannot be committed")
 
     def truncate(

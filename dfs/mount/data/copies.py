@@ -66,7 +66,7 @@ class Copies:
         self._client, self._nodes, self._handover = client, nodes, handover
         self._memory, self._chunk_size = memory, chunk_size
         self._retry_lock, self._tried_s = threading.Lock(), time.monotonic()
-        self._waiting: dict[int, _Waiting] = {}  # by slot
+        self.waiting: dict[int, _Waiting] = {}  # by slot
         for record in handover.latest(WAITING_COPY):
             self._add(record.slot, msgspec.msgpack.decode(record.body, type=_Waiting))
 
@@ -95,25 +95,25 @@ class Copies:
     # --- waiting copies -------------------------------------------------------------------------------------
 
     def unsent_paths(self) -> list[str]:
-        return [copy.saved_path for copy in tuple(self._waiting.values())]
+        return [copy.saved_path for copy in tuple(self.waiting.values())]
 
     def is_due(self, now_s: float) -> bool:
-        return bool(self._waiting) and now_s - self._tried_s >= RETRY_S and not self._retry_lock.locked()
+        return bool(self.waiting) and now_s - self._tried_s >= RETRY_S and not self._retry_lock.locked()
 
     def retry_quietly(self) -> None:
         try:
             self.retry()
         except errors.DfsError as error:
-            log.warning("mount_copies_waiting", count=len(self._waiting), code=error.code, reason=error.message)
+            log.warning("mount_copies_waiting", count=len(self.waiting), code=error.code, reason=error.message)
 
     def retry(self) -> None:
         """Store the waiting copies, or raise. The local disk comes first, because it works during an outage."""
         with self._retry_lock:
             self._tried_s, refusal = time.monotonic(), None
-            for slot, copy in self._waiting.copy().items():
+            for slot, copy in self.waiting.copy().items():
                 if save_local_copy(copy.saved_path, copy.ranges()):
                     self._remove(slot)
-            for slot, copy in self._waiting.copy().items():
+            for slot, copy in self.waiting.copy().items():
                 try:
                     saved = self._store_in_trash(copy.directories, copy.path, copy.label, copy.base, copy.ranges())
                 except _REFUSALS as error:  # another directory may have room
@@ -127,8 +127,8 @@ class Copies:
 
     def _add(self, slot: int, copy: _Waiting) -> None:
         self._memory.add(copy.memory_size)
-        self._waiting[slot] = copy
+        self.waiting[slot] = copy
 
     def _remove(self, slot: int) -> None:
-        self._memory.add(-self._waiting.pop(slot).memory_size)
+        self._memory.add(-self.waiting.pop(slot).memory_size)
         self._handover.records.drop([slot])

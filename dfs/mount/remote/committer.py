@@ -16,7 +16,7 @@ from dfs.client.parallel import Cancellation
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
-from dfs.feature_level import LEVEL_EDITS
+from dfs.feature_level import LEVEL_EDITS, LEVEL_EFFECTS
 from dfs.log import get_logger
 from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.commit_plan import (
@@ -222,7 +222,7 @@ class Committer:
         """
         with self._unrecorded():
             saved, version = self._store_copy(path, label, base, ranges, chunk_size)
-            try:  # another mount that has changed the same version uses the same name
+            try:
                 deleted = self._core.change(lambda call: m.Delete(call, saved, version=version), m.DeleteReply)
             except errors.DfsError as error:
                 if error.may_have_happened or isinstance(error, GONE):
@@ -232,7 +232,7 @@ class Committer:
                 return saved
             if save_local_copy(saved, ranges):
                 return ""
-            return self._store_copy(path, label, replace(base, version=version), ranges, chunk_size)[0]  # a unique name
+            return self._store_copy(path, label, base, ranges, chunk_size)[0]
 
     def _store_copy(
         self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int
@@ -241,25 +241,23 @@ class Committer:
         ranges = ranges.without_base()
         rules = rules_for(ranges, may_keep=self._adapter.has_inodes)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
-        saved, version = self._place_to_save(path, label, base)
-        if not version:
-            self._core.upload.check_quota(saved, ranges.size * base.replication)  # before any upload
-        target = _Target(saved, chunk_size, rules=rules, is_new=not version)
-        done = self._replace(target, replace(base, version=version), _first_call(ranges, rules), new, tries=1)
+        saved = self._free_path(path, label, base)
+        if self._core.has_feature_level(LEVEL_EFFECTS):  # the chunks of a refused commit count against a key's quota
+            self._core.ask(m.CheckPut(saved, 0, ranges.size, base.replication), m.Done)
+        target = _Target(saved, chunk_size, rules=rules, is_new=True)
+        done = self._replace(target, replace(base, version=0), _first_call(ranges, rules), new, tries=1)
         if self._adapter.has_inodes:
             target = target._replace(path=paths.at_inode(done.status.inode))
         return saved, self._write_ranges(target, done, ranges, [(0, done.status.size)]).status.version
 
-    def _place_to_save(self, path: str, label: str, base: FileStatus) -> tuple[str, int]:
-        """Return a free path and 0, or the path and version of an earlier attempt. A link must not be written to."""
+    def _free_path(self, path: str, label: str, base: FileStatus) -> str:
+        """Return an unused path for a copy. An existing file may be the only copy of another mount's changes."""
         number = base.version
         while True:
             try:
-                found = self._lookup(saved := paths.saved_path(path, label, base.inode, number))
+                self._lookup(saved := paths.saved_path(path, label, base.inode, number))
             except errors.NotFound:
-                return saved, 0
-            if stat.S_ISREG(found.mode) and found.link_count == 1 and found.uid == base.uid:
-                return saved, found.version
+                return saved
             number += 1
 
     def _save_overwritten(self, target: _Target, changes: DirtyRanges) -> None:

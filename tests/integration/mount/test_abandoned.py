@@ -72,7 +72,7 @@ def test_the_copy_for_the_trash_replaces_no_other_file(failed, other, kind):
     (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{failed.path}.superseded-"))
     other.undelete(saved)
     assert (other.read_file("/kept")[1], other.read_file(saved)[1]) == (b"kept", b"draft")
-    assert (saved == f"/{name}") == (kind == "earlier attempt")
+    assert saved != f"/{name}"
 
 
 def test_the_warning_counts_the_files_that_it_does_not_name(failed):

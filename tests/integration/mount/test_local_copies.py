@@ -3,17 +3,19 @@
 import os
 import shutil
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
-from dfs import errors
+from dfs import errors, paths
 from dfs.client.write.upload import NO_CALL
 from dfs.mount import device, earlier_mounts
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
+from dfs.net.parts import NewAttributes
 from dfs.testing.cluster import wait_until
-from tests.support.mount.machine import CHUNK, refuse
+from tests.support.mount.machine import refuse
 
 
 def copies(home):
@@ -23,6 +25,11 @@ def copies(home):
 def disable_trash(cluster, monkeypatch):
     for master in cluster.masters:
         monkeypatch.setattr(master.state.parts, "trash_keep_ms", 0)
+
+
+def ranges_of(data):
+    (ranges := DirtyRanges(0)).write(0, data)
+    return ranges
 
 
 def stored_copies(failed):
@@ -149,18 +156,12 @@ def test_a_waiting_copy_outlives_its_directory(failed, other, monkeypatch):
 
 
 @pytest.mark.parametrize("cause", ["supersede", "lose_version"])
-def test_without_a_trash_and_a_local_disk_the_copy_stays_in_its_directory(cluster, failed, other, monkeypatch, cause):
-    base = other.stat(failed.path)
+def test_without_a_trash_and_a_local_disk_the_copy_stays_in_its_directory(cluster, failed, monkeypatch, cause):
     disable_trash(cluster, monkeypatch)
     monkeypatch.setenv("XDG_STATE_HOME", os.devnull)
     getattr(failed, cause)()
     assert failed.warning()
     assert stored_copies(failed) == [b"draft"]
-
-    (ranges := DirtyRanges(0)).write(0, b"other")  # another mount has changed the same version
-    label = "superseded" if cause == "supersede" else "lost"
-    failed.server.client.committer.store_in_trash(failed.path, label, base, ranges, CHUNK)
-    assert sorted(stored_copies(failed)) == [b"draft", b"other"]
 
 
 @pytest.mark.parametrize("fault", ["lost reply", "replaced", "deleted"])
@@ -188,3 +189,37 @@ def test_a_copy_counts_only_if_it_is_known_to_exist(
         failed.warning()
     assert failed.warning()
     assert b"draft" in [copy.read_bytes() for copy in copies(isolated_home)] + stored_copies(failed)
+
+
+def test_a_copy_does_not_replace_that_of_another_mount(failed, other):
+    base = other.stat(failed.path)
+    taken = paths.saved_path(failed.path, "superseded", base.inode, base.version)
+    other.put(b"other", taken, attributes=NewAttributes(uid=base.uid))
+    failed.supersede()
+    assert failed.warning()
+    assert sorted(stored_copies(failed)) == [b"draft", b"other"]
+
+
+@pytest.mark.usefixtures("no_room")
+def test_a_waiting_copy_counts_towards_the_memory_limit_and_is_not_uploaded(failed, monkeypatch):
+    server = failed.server
+    monkeypatch.setattr(server.client.committer, "_store", upload := Mock(wraps=server.client.committer._store))
+    failed.lose_version()
+    assert not upload.called
+    monkeypatch.setattr("dfs.mount.data.memory.OVERDRAFT_SIZE", 0)
+    server.filesystem._files._services.memory._size_max = len(b"draft")
+    with pytest.raises(errors.DiskFull):
+        server.write(failed.open(os.O_WRONLY), b"more")
+
+
+def test_waiting_copies_are_independent(failed, other, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", os.devnull)
+    for directory in "/a", "/b", "/c":
+        base = other.put(b"later", f"{directory}/f", parents=True)
+        other.quotas.set(directory, names=1)
+        failed.server.filesystem._files.copies.save([directory], base.path, "lost", base, ranges_of(b"draft"))
+    failed.server = failed.server.successor()
+    other.quotas.clear("/b")
+    with pytest.raises(errors.QuotaExceeded):
+        failed.warning()
+    assert [paths.parent(path) for path in failed.server.filesystem.unsent_paths()] == ["/a", "/c"]
