@@ -151,7 +151,7 @@ def _supervise(
         return status
     os.close(held.device)  # programs that still use the mount get an error
     has_given_up = status != UNSENT_STATUS
-    held.is_ending |= has_given_up  # one attempt, so that a service manager can mount again
+    held.is_ending |= has_given_up  # as after a signal, so that a service manager can mount again
     return unsent.keep_sending(task, held) or int(has_given_up)
 
 

@@ -313,7 +313,8 @@ def _failure_text(mount_point: Path, error: OSError) -> str:
         return "some of its changes were rejected. Check the log of the mount and the trash, then try again"
     return (
         f"cannot commit its dirty data ({error.strerror}){f' of {unstored}' if unstored else ''}."
-        " Remove the cause and try again, or leave the daemon to retry in the background with: dfs umount --lazy"
+        " Remove the cause and try again. If the local disk can hold the data, you can instead leave the daemon to"
+        " retry in the background with: dfs umount --lazy"
     )
 
 

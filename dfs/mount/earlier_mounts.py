@@ -29,8 +29,8 @@ class _Status(NamedTuple):
 
 
 _UNSAVED: Final = _Status(
-    "they were not saved on this disk, and last only as long as that mount's process. Read its log, and remove the "
-    "directory to give them up",
+    "they were not saved on this disk, so they are lost once that mount's process has exited. Read its log, and "
+    "remove the directory to give them up",
     is_awaited=True,
 )
 

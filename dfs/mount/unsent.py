@@ -29,8 +29,9 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.supervisor import SIGNALS, STOP_SIGNALS, UNSENT_STATUS, Held
 from dfs.mount.task import Task
 
-STOP_S: Final = 20.0  # how long an attempt may continue after a signal
-PAUSE_MAX_S: Final = 30.0  # between attempts; it starts at a second and doubles
+STOP_S: Final = 20.0  # how long attempts may continue after a signal
+PAUSE_MIN_S: Final = 1.0  # between attempts; it doubles each time
+PAUSE_MAX_S: Final = 30.0
 POLL_S: Final = 0.05
 PATHS_LOGGED: Final = 5
 _REPORTED: Final = frozenset(  # the log events for a change that is not applied
@@ -61,17 +62,17 @@ class _Retries:
         self._is_outdated = saved is not None and saved.is_outdated  # an earlier process was killed during an attempt
 
     def run(self) -> int:
-        is_saved, pause_s = self._save(), 1.0
+        is_saved, pause_s = self._save(), PAUSE_MIN_S
         if self._saved is not None and is_saved:
             log.warning("mount_changes_saved", directory=self._saved.directory, action="retrying until they are stored")
         while self._attempt() != 0:
             if not self._is_given_up():
                 is_saved = self._save()
-                self._pause(pause_s)
-            if self._is_given_up() or (self._is_stopped() and not is_saved):
+                self._pause(pause_s, is_saved=is_saved)
+            if self._is_given_up() or (time.monotonic() >= self._stop_s and not is_saved):
                 log.error("mount_bytes_lost", reason="the unsent changes were removed, or could not be saved")
                 return 1
-            if self._is_stopped():
+            if self._is_stopped() and is_saved:
                 log.warning("mount_changes_unsent", action="the next mount of this cluster by this user sends them")
                 return 0
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
@@ -104,12 +105,18 @@ class _Retries:
             os.kill(pid, signal.SIGKILL)  # the handover state is valid at every moment
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
-    def _pause(self, pause_s: float) -> None:
-        """Wait until the next attempt, which another process can request by touching the directory."""
-        saved, until_s = self._saved, time.monotonic() + pause_s
-        touched_ns = saved and saved.touched_ns
+    def _pause(self, pause_s: float, *, is_saved: bool) -> None:
+        """Wait until the next attempt, which another process can request by touching the directory.
+
+        A signal ends the pause, or shortens it if the changes would be lost with this process.
+        """
+        saved, began_s = self._saved, time.monotonic()
+        touched_ns, stopped_pause_s = saved and saved.touched_ns, 0.0 if is_saved else PAUSE_MIN_S
         self._wait(
-            lambda: self._is_stopped() or time.monotonic() >= until_s or touched_ns != (saved and saved.touched_ns)
+            lambda: (
+                time.monotonic() - began_s >= (stopped_pause_s if self._is_stopped() else pause_s)
+                or touched_ns != (saved and saved.touched_ns)
+            )
         )
 
     def _wait(self, is_done: Callable[[], bool]) -> bool:
@@ -164,6 +171,8 @@ def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated
             client.close()
     except DfsError as error:
         log.warning("mount_changes_waiting", code=error.code, reason=error.message)
+    except OSError as error:  # a saved state that cannot be marked as outdated could be applied twice
+        log.warning("mount_changes_waiting", directory=saved and saved.directory, reason=str(error))
     except Exception:
         log.exception("mount_server_failed")
     finally:

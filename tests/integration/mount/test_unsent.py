@@ -44,6 +44,10 @@ def saved(point):
     return list(point.with_suffix(".state").glob("dfs/unsent/*/state"))
 
 
+def wait_for_event(point, event):
+    wait_until(lambda: event in point.with_suffix(".log").read_text(), TIMEOUT_S, f"{event} is logged")
+
+
 def mount(pair, point, *options):
     pair.dfs("mount", "--path", f"/{point.name}", "-o", ",".join((f"log={point}.log", *options)), str(point))
 
@@ -62,9 +66,7 @@ def unmount_with_a_failed_commit(pair, client, point):
 def test_a_failed_commit_is_stored_once_after_the_unmount(pair, client, point, ending):
     supervisor = unmount_with_a_failed_commit(pair, client, point)
     if ending:
-        wait_until(
-            lambda: "mount_changes_waiting" in point.with_suffix(".log").read_text(), TIMEOUT_S, "it has retried"
-        )
+        wait_for_event(point, "mount_changes_waiting")
         os.killpg(supervisor.pid, ending)
         assert supervisor.wait_exited(TIMEOUT_S)
     client.quotas.clear(f"/{point.name}")
@@ -163,7 +165,7 @@ def test_saved_changes_are_not_sent_to_another_cluster_of_the_same_name(pair, cl
     with monkeypatch.context() as patch:
         patch.setattr(pair.cluster.masters[0].state.parts.lineage, "content_salt", 1)
         mount(pair, point)
-        wait_until(lambda: "recreated" in point.with_suffix(".log").read_text(), TIMEOUT_S, "it has refused")
+        wait_for_event(point, "recreated")
         assert client.read_file(f"/{point.name}/f")[1] == b"old "
     pair.dfs("umount", str(point))
     wait_until(lambda: not saved(point), TIMEOUT_S, "the saved changes are sent")
@@ -236,14 +238,14 @@ def test_a_copy_without_room_fails_the_unmount_and_is_stored_after_it(pair, clie
     client.quotas.set(directory, stored_size=15)
     mount(pair, point)
     pair.shell("echo too much data > f || true", point)
-    wait_until(lambda: "mount_commit_failed" in point.with_suffix(".log").read_text(), TIMEOUT_S, "the file is closed")
+    wait_for_event(point, "mount_commit_failed")
     client.put(b"later", f"{directory}/f", overwrite=True)
     wait_until(lambda: (point / "f").read_bytes() == b"later", TIMEOUT_S, "the later version is visible")
     with pytest.raises(AssertionError, match=r"still mounted.*quota.*/f\.superseded-"):
         pair.dfs("umount", str(point))
     supervisor = ProcessIdentity.of(servers(point)[0])
     pair.dfs("umount", "--lazy", str(point))
-    wait_until(lambda: "mount_changes_waiting" in point.with_suffix(".log").read_text(), TIMEOUT_S, "it has retried")
+    wait_for_event(point, "mount_changes_waiting")
     client.quotas.clear(directory)
     assert supervisor.wait_exited(TIMEOUT_S)
     (copy,) = (entry.path for entry in client.list_trash() if entry.path.startswith(f"{directory}/f.superseded-"))

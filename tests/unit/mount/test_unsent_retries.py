@@ -1,0 +1,31 @@
+"""How long the changes of an unmounted mount are retried after a signal."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from dfs.mount import unsent
+
+
+@pytest.mark.parametrize(
+    ("is_saved", "refused_s", "expected"),
+    [(True, 15, (0, False)), (False, 15, (0, True)), (False, 25, (1, False))],
+)
+def test_only_changes_that_are_not_on_disk_delay_a_shutdown(monkeypatch, is_saved, refused_s, expected):
+    now_s, is_stored = 0, False
+
+    def wait(_signals, seconds):
+        nonlocal now_s
+        now_s += seconds
+
+    def attempt(_retries):
+        nonlocal is_stored
+        is_stored = now_s >= refused_s
+        return int(not is_stored)
+
+    monkeypatch.setattr(unsent, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(unsent, "signal", SimpleNamespace(sigtimedwait=wait))
+    monkeypatch.setattr(unsent._Retries, "_attempt", attempt)
+    monkeypatch.setattr(unsent._Retries, "_save", lambda _: is_saved)
+    assert (unsent._Retries(Mock(), Mock(is_ending=True), None).run(), is_stored) == expected
