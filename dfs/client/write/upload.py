@@ -394,8 +394,8 @@ class Upload(Caller):
             # The replaced file frees its space, so look up its size and check again.
             self._check(commit, size, replication, is_looked_up=False)
 
-    def check_quota(self, path: str, growth: int, *, parents: bool = False) -> None:
-        """Raise `QuotaExceeded` if `growth` more stored bytes would exceed a quota.
+    def check_quota(self, path: str, growth: int, *, parents: bool = False, is_new: bool = False) -> None:
+        """Raise `QuotaExceeded` if `growth` more stored bytes, and with `is_new` their file, would exceed a quota.
 
         Raise `NotFound` if the parent directory is missing and `parents` is false.
         """
@@ -411,6 +411,12 @@ class Upload(Caller):
             raise
         name = "the file" if path.startswith(paths.INODE_MARK) else repr(path)
         for quota in reply.entries:
+            if is_new and 0 < quota.names <= quota.names_used:
+                raise errors.QuotaExceeded(
+                    f"the name quota of {quota.path!r} has no room for {name}. Remove some files, "
+                    f"or have the quota raised: dfs quota set --names N {shell_quote(quota.path)}",
+                    directory=quota.path,
+                )
             if 0 < quota.stored_size < quota.stored_size_used + growth:
                 raise errors.QuotaExceeded(
                     f"the quota of {quota.path!r} is {size_text(quota.stored_size)} including replicas; "

@@ -87,7 +87,8 @@ class Copies:
     ) -> str:
         """Call `Committer.store_in_trash` in the first of `directories` that exists, or in the mounted one."""
         for directory in (*directories, self._nodes.root.path):
-            with suppress(*GONE), changing(None):  # the writer's locks may be lost too
+            # The name is invalid in a deleted directory, or if the path gets too long. The writer's locks may be lost.
+            with suppress(*GONE, errors.InvalidName), changing(None):
                 beside = paths.join(self._client.lookup(directory).path, paths.basename(path) or "unnamed")
                 return self._client.committer.store_in_trash(beside, label, base, ranges, self._chunk_size)
         raise errors.NotFound("the mounted directory no longer exists")

@@ -16,7 +16,7 @@ from dfs.client.parallel import Cancellation
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
-from dfs.feature_level import LEVEL_EDITS, LEVEL_EFFECTS
+from dfs.feature_level import LEVEL_EDITS
 from dfs.log import get_logger
 from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.commit_plan import (
@@ -124,10 +124,11 @@ class Committer:
                 return done._replace(is_merged=True) if outcomes and Outcome.MERGED in outcomes else done
             except _SupersededError as later:
                 return Committed(later.now, is_alone=False, is_superseded=True)
-            except errors.AccessDenied as error:  # an append-only key gets this instead of a conflict
+            except (errors.AccessDenied, errors.QuotaExceeded) as error:  # a key can get these instead of a conflict
                 has_stored = self._journal is not None and self._journal.last_status is not None
-                is_cut = wanted.ranges.kept < wanted.base.size
-                if wanted.yields and not (error.may_have_happened or has_stored or is_cut):
+                may_be_stored = has_stored or error.may_have_happened or self._pending()
+                is_cut = wanted.ranges.kept < wanted.base.size and wanted.history.emptied is None
+                if wanted.yields and not (may_be_stored or is_cut):
                     outcome, now = self._judge(path, wanted.base, yields=wanted.yields)
                     if outcome is Outcome.SUPERSEDED:
                         return Committed(now, is_alone=False, is_superseded=True)
@@ -242,13 +243,19 @@ class Committer:
         rules = rules_for(ranges, may_keep=self._adapter.has_inodes)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
         saved = self._free_path(path, label, base)
-        if self._core.has_feature_level(LEVEL_EFFECTS):  # the chunks of a refused commit count against a key's quota
-            self._core.ask(m.CheckPut(saved, 0, ranges.size, base.replication), m.Done)
+        self._core.upload.check_quota(saved, ranges.size * base.replication, is_new=True)  # before any upload
         target = _Target(saved, chunk_size, rules=rules, is_new=True)
         done = self._replace(target, replace(base, version=0), _first_call(ranges, rules), new, tries=1)
         if self._adapter.has_inodes:
             target = target._replace(path=paths.at_inode(done.status.inode))
-        return saved, self._write_ranges(target, done, ranges, [(0, done.status.size)]).status.version
+        try:
+            return saved, self._write_ranges(target, done, ranges, [(0, done.status.size)]).status.version
+        except errors.DfsError:
+            with contextlib.suppress(errors.DfsError):  # the next attempt takes another name
+                self._core.change(
+                    lambda call: m.Delete(call, saved, skip_trash=True, inode=done.status.inode), m.DeleteReply
+                )
+            raise
 
     def _free_path(self, path: str, label: str, base: FileStatus) -> str:
         """Return an unused path for a copy. An existing file may be the only copy of another mount's changes."""

@@ -223,3 +223,36 @@ def test_waiting_copies_are_independent(failed, other, monkeypatch):
     with pytest.raises(errors.QuotaExceeded):
         failed.warning()
     assert [paths.parent(path) for path in failed.server.filesystem.unsent_paths()] == ["/a", "/c"]
+
+
+@pytest.mark.parametrize("obstacle", ["unlinked", "trashed"])
+def test_a_copy_skips_a_deleted_directory_that_still_has_an_inode(failed, other, obstacle):
+    base = other.stat(failed.path)
+    other.make_directory("/gone")
+    directory = paths.at_inode(other.stat("/gone").inode)
+    other.remove_directory("/gone") if obstacle == "unlinked" else other.delete("/gone", recursive=True)
+    failed.server.filesystem._files.copies.save([directory], failed.path, "lost", base, ranges_of(b"draft"))
+    assert stored_copies(failed) == [b"draft"]
+
+
+def test_a_failed_attempt_removes_its_partial_copy(failed, monkeypatch):
+    monkeypatch.setattr(failed.server.client.committer, "_write_ranges", refuse)
+    failed.lose_version()
+    assert not stored_copies(failed)
+
+
+@pytest.mark.parametrize("flags", [0, os.O_TRUNC], ids=["empty", "rewritten"])
+def test_a_write_is_superseded_although_its_upload_is_refused(failed, other, monkeypatch, isolated_home, flags):
+    """The masters allocate no chunks for an access key with too many uncommitted ones."""
+    server = failed.server
+    if flags:
+        assert not failed.warning()
+    monkeypatch.setattr(server.client.committer, "_store", refuse)
+    server.write(handle := failed.open(os.O_WRONLY | flags), b"second")
+    with pytest.raises(errors.QuotaExceeded):
+        server.ask(k.Flush(handle))
+    server.ask(k.Release(handle))
+    other.put(b"later", failed.path, overwrite=True)
+    assert failed.warning()
+    assert server.read(failed.open()) == b"later"
+    assert [copy.read_bytes() for copy in copies(isolated_home)] == [b"second"]
