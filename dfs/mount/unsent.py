@@ -93,6 +93,8 @@ class _Retries:
             self._saved.write(self._task.to_text(Held(-1)), self._held.memory)
             self._saved.set_outdated(is_outdated=self._is_outdated)
         except OSError as error:
+            if self._saved is not None and self._saved.has_state and not self._saved.is_outdated:
+                return True  # nothing has been sent since it was written
             log.error("mount_changes_not_saved", reason=str(error), effect="they are lost if this process is stopped")
             return False
         return True

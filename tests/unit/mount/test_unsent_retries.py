@@ -29,3 +29,11 @@ def test_only_changes_that_are_not_on_disk_delay_a_shutdown(monkeypatch, is_save
     monkeypatch.setattr(unsent._Retries, "_attempt", attempt)
     monkeypatch.setattr(unsent._Retries, "_save", lambda _: is_saved)
     assert (unsent._Retries(Mock(), Mock(is_ending=True), None).run(), is_stored) == expected
+
+
+@pytest.mark.parametrize(("has_state", "is_outdated", "status"), [(True, False, 0), (True, True, 1), (False, False, 1)])
+def test_a_current_state_on_a_read_only_disk_is_not_reported_as_lost(monkeypatch, has_state, is_outdated, status):
+    saved = Mock(has_state=has_state, is_outdated=is_outdated, is_removed=False, write=Mock(side_effect=OSError))
+    monkeypatch.setattr(unsent, "STOP_S", 0)
+    monkeypatch.setattr(unsent._Retries, "_attempt", lambda _: 1)
+    assert unsent._Retries(Mock(), Mock(is_ending=True), saved).run() == status
