@@ -499,7 +499,7 @@ class Content:
         # A refused extension could not be undone if its commit had stored earlier data.
         if layers.appended.data or (is_immediate and layers.has_ranges and size > layers.size):
             self.commit()
-        if size:
+        if size or layout is None:  # otherwise the failed changes are dropped below
             commit.settle()
         if layout is not None and is_distant(layers.base, layout.status):
             self.check_lost()

@@ -3,6 +3,7 @@
 import os
 from contextlib import suppress
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
@@ -178,3 +179,28 @@ def test_a_crash_leaves_a_truncation_done_or_undone(failed, other, monkeypatch, 
         assert other.read_file(failed.path)[1] in (whole, whole[:size]), step
         if not has_died:
             break
+
+
+@pytest.mark.parametrize("how", ["path", "handle", "open"])
+def test_a_truncation_that_cannot_be_delayed_succeeds_only_if_it_empties_the_later_version(
+    failed, other, monkeypatch, how
+):
+    server = failed.server
+
+    def empty():
+        if how == "path":
+            server.ask(setattr_(k.SET_SIZE, size=0), failed.node)
+            return
+        handle = failed.open(os.O_WRONLY | (os.O_TRUNC if how == "open" else 0))
+        if how == "handle":
+            server.ask(resize(handle, 0), failed.node)
+        server.ask(k.Flush(handle))
+
+    failed.supersede()
+    monkeypatch.setattr(server.client, "layout", lambda *_: None)  # as for a file with an open tail
+    with monkeypatch.context() as patch:
+        patch.setattr(server.client.committer, "store_in_trash", Mock(side_effect=errors.NotEnoughServers("down")))
+        with pytest.raises(errors.NotEnoughServers):
+            empty()
+    empty()
+    assert other.stat(failed.path).size == 0
