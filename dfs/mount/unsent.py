@@ -59,6 +59,7 @@ class _Retries:
     def __init__(self, task: Task, held: Held, saved: SavedState | None) -> None:
         self._task, self._held, self._saved = task, held, saved
         self._stop_s = time.monotonic() + STOP_S if held.is_ending else math.inf  # when the last attempt is killed
+        self._was_saved = saved is not None and saved.has_state
         self._is_outdated = saved is not None and saved.is_outdated  # an earlier process was killed during an attempt
 
     def run(self) -> int:
@@ -91,9 +92,10 @@ class _Retries:
         try:
             self._saved = self._saved or SavedState.create()
             self._saved.write(self._task.to_text(Held(-1)), self._held.memory)
+            self._was_saved = True
             self._saved.set_outdated(is_outdated=self._is_outdated)
         except OSError as error:
-            if self._saved is not None and self._saved.has_state and not self._saved.is_outdated:
+            if self._saved is not None and self._was_saved and not self._saved.is_outdated:
                 return True  # nothing has been sent since it was written
             log.error("mount_changes_not_saved", reason=str(error), effect="they are lost if this process is stopped")
             return False

@@ -37,3 +37,9 @@ def test_a_current_state_on_a_read_only_disk_is_not_reported_as_lost(monkeypatch
     monkeypatch.setattr(unsent, "STOP_S", 0)
     monkeypatch.setattr(unsent._Retries, "_attempt", lambda _: 1)
     assert unsent._Retries(Mock(), Mock(is_ending=True), saved).run() == status
+
+
+def test_a_state_whose_first_sync_has_failed_is_not_saved(monkeypatch):
+    saved = Mock(has_state=True, is_outdated=False, write=Mock(side_effect=OSError))
+    monkeypatch.setattr(unsent.SavedState, "create", lambda: saved)
+    assert not unsent._Retries(Mock(), Mock(), None)._save()
