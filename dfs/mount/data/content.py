@@ -503,9 +503,11 @@ class Content:
             commit.settle()
         if layout is not None and is_distant(layers.base, layout.status):
             self.check_lost()
-        with commit.truncating(size, is_immediate=is_immediate):
+        hidden = self._hidden_version() if size <= layers.size else None
+        may_commit = is_immediate or hidden is not None
+        with commit.truncating(size, is_immediate=may_commit):
             self.require_usable()
-            saved = commit.savepoint() if (is_immediate or size < layers.dirty.kept) and not is_resent else None
+            saved = commit.savepoint() if (may_commit or size < layers.dirty.kept) and not is_resent else None
             is_delayed = not size and layout is not None and self._start_from(layout, commit)
             first = layers.frozen or layers.dirty
             is_retry = commit.history.emptied is None and size <= first.kept < layers.base.size
@@ -517,11 +519,22 @@ class Content:
             if may_merge and size > layers.dirty.size and self._services.has_writers(self.node):
                 commit.record_write()
             layers.truncate(size)
-        if is_due or is_immediate:
+        hidden = None if is_delayed else hidden
+        if is_due or is_immediate or hidden is not None:
             self._commit_truncation(commit, saved)
+        if hidden is not None:  # that commit has merged the shortened changes with it
+            self.take_in(hidden)
+            if layers.size != size:
+                self.truncate(size, is_immediate=True, is_resent=is_resent)
         if not size:
             self.record_empty()
             self._services.abandoned.forget(self.node.inode)
+
+    def _hidden_version(self) -> FileStatus | None:
+        """Return a later version with data that the uncommitted changes have kept from becoming the base."""
+        with self._lock:
+            ahead, base = self._layers.ahead, self._layers.base
+            return ahead if ahead is not None and ahead.size and version_of(ahead) > version_of(base) else None
 
     def record_empty(self) -> None:
         """Order the next writes of an empty file before the appends of other clients, as after a delayed truncation."""

@@ -2,7 +2,7 @@
 
 import os
 from contextlib import suppress
-from itertools import count
+from itertools import count, product
 from unittest.mock import Mock
 
 import pytest
@@ -10,7 +10,7 @@ import pytest
 from dfs import errors
 from dfs.mount.fuse import protocol as k
 from dfs.testing.cluster import wait_until
-from tests.support.mount.failed_close import fail_the_rest, resize
+from tests.support.mount.failed_close import fail_the_rest, open_without_room, resize
 from tests.support.mount.machine import refuse
 from tests.support.mount.requests import setattr_
 
@@ -204,3 +204,39 @@ def test_a_truncation_that_cannot_be_delayed_succeeds_only_if_it_empties_the_lat
             empty()
     empty()
     assert other.stat(failed.path).size == 0
+
+
+@pytest.mark.parametrize(
+    ("how", "size"), [*product(["path", "handle"], [0, 50, 300]), ("open", 0), ("read-only open", 0)]
+)
+@pytest.mark.parametrize("change", ["short put", "long put", "append", "write"])
+@pytest.mark.parametrize("rewrite", ["dirty", "refused", "closed"])
+@pytest.mark.parametrize("has_tail", [False, True])
+def test_a_truncation_also_applies_to_a_version_that_a_rewrite_hides(
+    failed, other, monkeypatch, how, size, change, rewrite, has_tail
+):
+    server = failed.server
+    assert not failed.warning()
+    server.write(writer := failed.open(os.O_WRONLY | os.O_TRUNC), b"x" * 300)
+    if rewrite != "dirty":
+        with monkeypatch.context() as patch:
+            patch.setattr(server.client.committer, "apply", refuse)
+            with pytest.raises(errors.QuotaExceeded):
+                server.ask(k.Flush(writer))
+            if rewrite == "closed":
+                server.ask(k.Release(writer))
+    handle = open_without_room(failed)
+    if change == "append":
+        other.append(b"later", failed.path)
+    elif change == "write":
+        other.write_at(failed.path, 100, b"later")
+    else:
+        other.put(b"later" * (4 if change == "short put" else 20), failed.path, overwrite=True)
+    if has_tail:
+        monkeypatch.setattr(server.client, "layout", lambda *_: None)
+    if how in ("path", "handle"):
+        server.ask(setattr_(k.SET_SIZE, size=size) if how == "path" else resize(handle, size), failed.node)
+    else:
+        failed.open(os.O_TRUNC | (os.O_WRONLY if how == "open" else os.O_RDONLY))
+    server.ask(k.Flush(handle))
+    assert other.stat(failed.path).size == size
