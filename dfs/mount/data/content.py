@@ -28,7 +28,7 @@ from typing import Final
 from msgspec import structs
 
 from dfs.client.read.open_file import DfsFile, inline_bytes
-from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute
+from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute, QuotaExceeded, is_out_of_space
 from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER, is_end_current
 from dfs.mount.cache.nodes import Node
@@ -529,6 +529,17 @@ class Content:
         if not size:
             self.record_empty()
             self._services.abandoned.forget(self.node.inode)
+
+    def merge_before_resize(self, size: int) -> None:
+        """Commit the changes that hide a later version, so that a truncation takes one commit and can be undone."""
+        if (hidden := self._hidden_version()) is not None:
+            try:
+                self.commit()
+            except DfsError as error:  # a program must be able to truncate what does not fit
+                if size >= self.size or not (isinstance(error, QuotaExceeded) or is_out_of_space(error)):
+                    raise
+            else:
+                self.take_in(hidden)
 
     def _hidden_version(self) -> FileStatus | None:
         """Return a later version with data that the uncommitted changes have kept from becoming the base."""

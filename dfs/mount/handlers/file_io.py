@@ -170,6 +170,8 @@ class FileIo:
     def _resize(
         self, caller: k.Header, content: Content, size: int, layout: Layout | None, *, is_immediate: bool = False
     ) -> None:
+        if layout is None:
+            content.merge_before_resize(size)
         self._files.require_end(content, size)
         if not self._is_append_only or size != content.size:  # the masters would deny the new mtime alone
             content.truncate(size, layout, is_immediate=is_immediate, is_resent=bool(caller.unique & k.RESENT))

@@ -207,7 +207,7 @@ def test_a_truncation_that_cannot_be_delayed_succeeds_only_if_it_empties_the_lat
 
 
 @pytest.mark.parametrize(
-    ("how", "size"), [*product(["path", "handle"], [0, 50, 300]), ("open", 0), ("read-only open", 0)]
+    ("how", "size"), [*product(["path", "handle"], [0, 50, 400]), ("open", 0), ("read-only open", 0)]
 )
 @pytest.mark.parametrize("change", ["short put", "long put", "append", "write"])
 @pytest.mark.parametrize("rewrite", ["dirty", "refused", "closed"])
@@ -240,3 +240,25 @@ def test_a_truncation_also_applies_to_a_version_that_a_rewrite_hides(
         failed.open(os.O_TRUNC | (os.O_WRONLY if how == "open" else os.O_RDONLY))
     server.ask(k.Flush(handle))
     assert other.stat(failed.path).size == size
+
+
+@pytest.mark.parametrize("obstacle", ["quota", "refused truncation"])
+def test_a_rewrite_that_hides_a_version_is_shortened_only_with_it(failed, other, monkeypatch, obstacle):
+    server = failed.server
+    assert not failed.warning()
+    server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), b"x" * 300)
+    other.quotas.set("/", stored_size=100 * other.stat(failed.path).replication)
+    try:
+        with pytest.raises(errors.QuotaExceeded):
+            server.ask(k.Flush(handle))
+        other.append(b"later", failed.path)
+        if obstacle == "quota":
+            server.ask(resize(handle, 50), failed.node)
+    finally:
+        other.quotas.clear("/")
+    if obstacle != "quota":
+        monkeypatch.setattr(server.client.committer, "_truncate", refuse)
+        with pytest.raises(errors.QuotaExceeded):
+            server.ask(resize(handle, 50), failed.node)
+    server.ask(k.Flush(handle))
+    assert other.read_file(failed.path)[1] == (b"x" * 50 if obstacle == "quota" else b"x" * 300 + b"later")
