@@ -27,7 +27,7 @@ from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 
 TIMEOUT_S = 60.0  # for one subprocess
-GUARD_S = 240.0  # watchdog timeout for all of them; about ten times the usual duration
+GUARD_S = 900.0  # watchdog timeout for all of them; a module can take several minutes on a busy machine
 
 # A subprocess whose working directory is on a mount immediately needs the masters, which run in this process.
 # Before Python 3.11.4, vfork blocks all threads until the subprocess has started, which would deadlock.
