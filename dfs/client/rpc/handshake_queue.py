@@ -29,18 +29,19 @@ class HandshakeQueue:
     def turn(self, timeout_s: float, deadline: Deadline) -> Iterator[Deadline]:
         """Wait for a turn to connect, and yield the deadline for doing so; raise `DeadlineExceeded`.
 
-        The timeout restarts whenever another thread gets its connection. A long queue therefore does not make a master
-        look unresponsive, and a master that hangs delays no thread for longer than the timeout.
+        The timeout of the wait restarts whenever another thread gets its connection, so a long queue does not make a
+        master look unresponsive. The handshake then has a timeout of its own: with only the remainder, every handshake
+        after a long wait would fail. A master that hangs thus delays a thread for at most twice the timeout.
         """
         began_s = time.monotonic()
 
-        def limit() -> Deadline:
-            return Deadline(min(deadline.at_s, max(began_s, self._succeeded_s) + timeout_s))
+        def limit(since_s: float) -> Deadline:
+            return Deadline(min(deadline.at_s, max(since_s, self._succeeded_s) + timeout_s))
 
-        while not self._slots.acquire(timeout=limit().remaining_s()):
-            limit().check(f"connecting to {self._address}")
+        while not self._slots.acquire(timeout=limit(began_s).remaining_s()):
+            limit(began_s).check(f"connecting to {self._address}")
         try:
-            yield limit()
+            yield limit(time.monotonic())
             self._succeeded_s = time.monotonic()
         finally:
             self._slots.release()

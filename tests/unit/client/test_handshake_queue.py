@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -54,16 +56,39 @@ def test_a_wait_ends_with_the_timeout_if_no_handshake_succeeds():
     assert not deadline.has_passed
 
 
-def test_the_timeout_restarts_when_another_handshake_succeeds():
-    queue, deadline = HandshakeQueue("m:1"), Deadline.after(100 * WAIT_S)
-    waits, acquire = [], queue._slots.acquire
+@pytest.fixture
+def clock(monkeypatch):
+    """The queue's clock, which starts in the future so that no deadline passes by itself."""
+    clock = SimpleNamespace(now_s=time.monotonic() + 100 * WAIT_S, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr("dfs.client.rpc.handshake_queue.time", clock)
+    return clock
 
-    def acquire_after_another_turn(timeout):
-        queue._slots.acquire = acquire
-        with queue.turn(WAIT_S, deadline):
-            waits.append(time.monotonic())
-        return acquire(timeout=timeout)
 
-    queue._slots.acquire = acquire_after_another_turn
-    with queue.turn(WAIT_S, deadline) as until:
-        assert waits[0] + WAIT_S <= until.at_s < deadline.at_s
+def test_the_wait_restarts_when_another_handshake_succeeds(clock):
+    queue, deadline, timeouts = HandshakeQueue("m:1"), Deadline(math.inf), []
+
+    def acquire(timeout):
+        timeouts.append(timeout)
+        if len(timeouts) > 1:
+            return True
+        with queue.turn(1, deadline):
+            clock.now_s += 2 * WAIT_S
+        return False
+
+    queue._slots.acquire = acquire
+    with queue.turn(1, deadline):
+        assert timeouts[-1] > timeouts[0] + WAIT_S
+
+
+@pytest.mark.parametrize("waited_s", [0, 5, 9.99])
+@pytest.mark.parametrize("call_s", [12, 100])
+def test_a_handshake_gets_the_whole_timeout_within_the_deadline_of_its_call(clock, waited_s, call_s):
+    queue, deadline = HandshakeQueue("m:1"), Deadline(clock.now_s + call_s)
+
+    def acquire(timeout):
+        clock.now_s += waited_s
+        return True
+
+    queue._slots.acquire = acquire
+    with queue.turn(10, deadline) as until:
+        assert until.at_s == min(clock.now_s + 10, deadline.at_s)
