@@ -93,7 +93,8 @@ def running_gateway(cluster, *arguments, workers=1, launcher=()):
     command = [*launcher, sys.executable, "-P", "-m", "dfs", "--config", str(cluster.config_path), "s3"]
     command += ["--listen", "127.0.0.1:0", "--workers", str(workers), *arguments]
     environ = {**os.environ, "DFS_KEY_FILE": "", "DFS_SETTINGS": str(cluster.folder / "metadata.json")}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environ) as process:
+    # Linux can divide the CPU by session (autogroups). Like the other daemons, the gateway needs its own share.
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environ, start_new_session=True) as process:
         try:
             url = re.search(r"https?://\S+", process.stdout.readline())
             assert url, "the gateway did not start"
