@@ -51,6 +51,7 @@ from tests.compat.mounted import Server
 from tests.support.erasure.layout import layout_of
 from tests.support.mount.requests import errno_of, setattr_
 from tests.support.swarm.patches import python_path
+from tests.support.waiting import wait_for_master
 
 STATES: Final = ("level5-journal", "level5-checkpoint")
 EXPORT: Final = "level5-exported.jsonl"
@@ -118,6 +119,7 @@ def started(cluster_ini: Path, *master_launcher: str) -> Iterator[tuple[LocalClu
         def have_registered() -> bool:
             return [server.state for server in client.cluster_status().servers] == ["alive"] * 3
 
+        wait_for_master(client)
         wait_until(have_registered, WAIT_S, "the chunk servers have registered", interval_s=0.2)
         yield daemons, client
 

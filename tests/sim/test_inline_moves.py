@@ -145,13 +145,13 @@ def test_power_failure_at_any_step_of_a_move_loses_nothing(world: CrashWorld, mo
 def test_simulation_detects_unsynced_replicas(world: CrashWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inline, "KEPT_MAX", 0)
     power = Power(monkeypatch, is_synced=False)
-    with world.cluster.client(timeout_s=1.0) as client:
+    with world.cluster.client() as client, world.cluster.client(timeout_s=1.0) as impatient:
         fill(client, "/d")
         move(world)
         check(client, "/d")
         power.cut(world)
         with pytest.raises((DfsError, ConnectionFailed)):
-            check(client, "/d")
+            check(impatient, "/d")
 
 
 def test_simulation_detects_bytes_dropped_before_they_are_stored(
@@ -163,8 +163,8 @@ def test_simulation_detects_bytes_dropped_before_they_are_stored(
         return [chunk for some, _ in chunks._messages(handles) for chunk in some]
 
     monkeypatch.setattr(InlineChunks, "_store", say_so)
-    with world.cluster.client(timeout_s=1.0) as client:
+    with world.cluster.client() as client, world.cluster.client(timeout_s=1.0) as impatient:
         fill(client, "/d")
         move(world)
         with pytest.raises((DfsError, ConnectionFailed)):
-            check(client, "/d")
+            check(impatient, "/d")

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from dfs.client import DfsClient
 from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.testing.cluster import WAIT_S, wait_until
@@ -22,15 +23,23 @@ async def until(condition: Callable[[], bool], what: str = "the condition holds"
         await asyncio.sleep(POLL_S)
 
 
-def wait_for_error(call: Callable[[], object], kind: type[DfsError] = DfsError, text: str = "") -> None:
-    """Repeat a call that must always fail, until it raises `kind` with `text` in the message.
+def wait_for_error(call: Callable[[], object], kind: type[DfsError] = DfsError, text: str = "") -> DfsError:
+    """Repeat a call that must always fail, until it raises `kind` with `text` in the message; return that error.
 
     A client retries such a call until its timeout, which must therefore be short and may expire before the first reply.
     """
+    errors = []
 
     def is_raised() -> bool:
         with pytest.raises(DfsError) as raised:
             call()
+        errors.append(raised.value)
         return isinstance(raised.value, kind) and text in str(raised.value)
 
     wait_until(is_raised, WAIT_S, f"the call raises {kind.__name__} {text}")
+    return errors[-1]
+
+
+def wait_for_master(client: DfsClient) -> None:
+    """Wait until a master is listening. While none is, a call fails after a few seconds, whatever its timeout."""
+    wait_until(lambda: any(answer.status for answer in client.admin.masters()), WAIT_S, "a master is listening")

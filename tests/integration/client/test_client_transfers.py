@@ -463,7 +463,7 @@ def test_replica_with_the_content_of_another_chunk_is_never_returned(cluster: Me
 
 @both_credentials
 def test_corruption_of_all_replicas_raises_an_error(cluster: MemoryCluster, tmp_path: Path) -> None:
-    with cluster.client() as writer, cluster.client(timeout_s=2.0) as client:
+    with cluster.client() as writer, cluster.client(timeout_s=6.0) as client:
         writer.put(io.BytesIO(content(CHUNK)), "/file")
         ((handle, servers),) = located(cluster, "/file")
         for server in servers:

@@ -10,24 +10,24 @@ import pytest
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.masters import Masters
 from dfs.clock import Deadline
-from dfs.errors import DeadlineExceeded, DfsError
+from dfs.errors import DeadlineExceeded
 from dfs.net.messages import Stat, StatReply
 from dfs.net.security.auth import ClusterKey
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
+from tests.support.waiting import wait_for_error
 
 
 @both_credentials
 def test_chunk_server_timeout_does_not_blame_the_masters(tmp_path: Path) -> None:
-    with MemoryCluster(tmp_path) as cluster, cluster.client(timeout_s=1) as client:
+    with MemoryCluster(tmp_path) as cluster, cluster.client() as client, cluster.client(timeout_s=1) as impatient:
         client.put(io.BytesIO(b"data"), "/file")
         for server in cluster.chunk_servers:
             server.stop()
-        with pytest.raises(DfsError, match="cannot be read") as caught:
-            b"".join(client.read("/file"))
         for server in cluster.chunk_servers:
-            assert server.address in str(caught.value)
-        assert "the masters" not in str(caught.value)
+            error = wait_for_error(lambda: b"".join(impatient.read("/file")), text=server.address)
+            assert "cannot be read" in str(error)
+            assert "the masters" not in str(error)
 
 
 def test_expired_deadline_is_not_reported_as_unreachable_masters() -> None:

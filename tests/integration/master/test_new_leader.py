@@ -13,6 +13,7 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.errors import Overloaded
 from dfs.net.security.auth import make_secret
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
+from tests.support.waiting import wait_for_master
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -25,8 +26,7 @@ def test_first_file_gets_the_configured_replication(tmp_path: Path, masters: int
         for master in cluster.config.masters:
             cluster.start(master.name)
         with cluster.client(timeout_s=60) as client:
-            # A client soon gives up if no master is listening. The first election is still to come when one is.
-            wait_until(lambda: any(answer.status for answer in client.admin.masters()), WAIT_S, "a master is listening")
+            wait_for_master(client)  # the first election is still to come
             assert client.touch("/first").replication == 5
     finally:
         cluster.close()
@@ -48,7 +48,7 @@ def test_access_keys_wait_until_a_chunk_server_has_confirmed_the_state(tmp_path:
         cluster.local.down()
         cluster.start("m1")
         with cluster.client(timeout_s=60) as client:
-            wait_until(lambda: any(answer.status for answer in client.admin.masters()), WAIT_S, "a master is listening")
+            wait_for_master(client)
             assert client.stat("/private").path == "/private"
         with DfsClient(access, timeout_s=60) as patient, DfsClient(access, timeout_s=5) as hasty:
             assert patient.cluster_status().is_unconfirmed
