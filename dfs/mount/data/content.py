@@ -28,7 +28,7 @@ from typing import Final
 from msgspec import structs
 
 from dfs.client.read.open_file import DfsFile, inline_bytes
-from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute, QuotaExceeded, is_out_of_space
+from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute, NotEnoughServers, QuotaExceeded
 from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER, is_end_current
 from dfs.mount.cache.nodes import Node
@@ -317,7 +317,7 @@ class Content:
     def catch_up(self, status: FileStatus) -> None:
         """Commit the changes that have kept `update` from following `status`, so that the size includes its data.
 
-        The part that a failed commit has stored needs none: a program must be able to truncate what exceeds its quota.
+        The part that a failed commit has stored needs none, because the size includes it already.
         """
         is_behind = version_of(status) > version_of(self._layers.base)
         if is_behind and self._commit is not None and status.size > self._commit.history.tried_size:
@@ -535,8 +535,8 @@ class Content:
         if (hidden := self._hidden_version()) is not None:
             try:
                 self.commit()
-            except DfsError as error:  # a program must be able to truncate what does not fit
-                if size >= self.size or not (isinstance(error, QuotaExceeded) or is_out_of_space(error)):
+            except (DiskFull, NotEnoughServers, QuotaExceeded):  # a program may truncate what cannot be stored
+                if size >= self.size:
                     raise
             else:
                 self.take_in(hidden)

@@ -61,11 +61,15 @@ class FileIo:
 
     def _refreshed(self, handle: int) -> OpenFile:
         """Return an open file, after fetching its current size."""
-        file, asked_s = self._files.by_handle(handle), time.monotonic()
-        status = self._names.status(file.node)
-        file.content.update(status, asked_s)
-        file.content.catch_up(status)
+        file = self._files.by_handle(handle)
+        file.content.catch_up(self._update(file.content))
         return file
+
+    def _update(self, content: Content) -> FileStatus:
+        """Fetch the current status of an open file, pass it to its content, and return it."""
+        asked_s, status = time.monotonic(), self._names.status(content.node)
+        content.update(status, asked_s)
+        return status
 
     def _get_attributes(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Reply to GETATTR. On a read-only handle a read follows, so appended data is committed first: the kernel
@@ -143,10 +147,12 @@ class FileIo:
         `is_killing`: clear the set-id bits first.
         """
         if handle is not None:
-            self._files.by_handle(handle).content.require_usable()
-            self._files.by_handle(handle).content.add_writer(session_of(caller.pid))
-            layout = None if size else self._files.layout(self._files.by_handle(handle).node)
-            content = (self._refreshed(handle) if layout is None else self._files.by_handle(handle)).content
+            content = self._files.by_handle(handle).content
+            content.require_usable()
+            content.add_writer(session_of(caller.pid))
+            layout = None if size else self._files.layout(content.node)
+            if layout is None:
+                self._update(content)
             if is_killing:
                 if layout is not None:
                     content.update(layout.status)
@@ -161,8 +167,6 @@ class FileIo:
                 self._files.drop_privileges(caller, node)
             is_behind = content.is_late and version_of(status) > version_of(content.status)
             layout = self._files.layout(node) if is_behind and not size else None  # it drops the failed changes
-            if layout is None:
-                content.catch_up(status)
             self._resize(caller, content, size, layout, is_immediate=True)
         finally:
             self._files.release(content)

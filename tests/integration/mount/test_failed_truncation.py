@@ -1,7 +1,7 @@
 """A truncation that has returned an error does not take effect with the retry of other changes."""
 
 import os
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import count, product
 from unittest.mock import Mock
 
@@ -262,3 +262,40 @@ def test_a_rewrite_that_hides_a_version_is_shortened_only_with_it(failed, other,
             server.ask(resize(handle, 50), failed.node)
     server.ask(k.Flush(handle))
     assert other.read_file(failed.path)[1] == (b"x" * 50 if obstacle == "quota" else b"x" * 300 + b"later")
+
+
+REFUSALS = {
+    "quota": lambda: errors.QuotaExceeded("over quota"),
+    "full disk": lambda: errors.DiskFull("no space"),
+    "no servers": lambda: errors.NotEnoughServers("no server is alive"),
+}
+
+
+@pytest.mark.parametrize("size", [0, 50, 400])
+@pytest.mark.parametrize("how", ["path", "handle"])
+@pytest.mark.parametrize("was_flushed", [False, True])
+@pytest.mark.parametrize("refusal", REFUSALS)
+def test_a_rewrite_that_hides_a_version_and_cannot_be_stored_can_only_be_shortened(
+    failed, other, monkeypatch, refusal, was_flushed, how, size
+):
+    server, store, error = failed.server, failed.server.client.committer._store, type(REFUSALS[refusal]())
+
+    def store_little(target, parts, base):
+        parts = list(parts)
+        if sum(part.length for part in parts if not part.is_zero) > 100:
+            raise REFUSALS[refusal]()
+        return store(target, parts, base)
+
+    assert not failed.warning()
+    server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), b"x" * 300)
+    with monkeypatch.context() as patch:
+        patch.setattr(server.client.committer, "_store", store_little)
+        if was_flushed:
+            with pytest.raises(error):
+                server.ask(k.Flush(handle))
+        other.append(b"later", failed.path)
+        with pytest.raises(error) if size > 300 else nullcontext():
+            server.ask(setattr_(k.SET_SIZE, size=size) if how == "path" else resize(handle, size), failed.node)
+    server.ask(k.Flush(handle))
+    server.ask(k.Release(handle))
+    assert other.read_file(failed.path)[1] == (b"x" * 300 + b"later")[:size]
