@@ -17,13 +17,14 @@ import pytest
 
 from dfs.chunk.storage.volumes.volumes import VolumeSet
 from dfs.client import DfsClient
-from dfs.errors import ConnectionFailed, DfsError
+from dfs.errors import ChunkNotFound
 from dfs.master.files import inline
 from dfs.master.files.inline import InlineChunks, InlineTask
 from dfs.master.healing.server_tasks import ReportsTask
 from dfs.net.aio.channel import AioChannel
 from dfs.net.parts import ReplicaReport
 from tests.support.sim.crash_points.world import CrashWorld
+from tests.support.waiting import wait_for_error
 
 pytestmark = pytest.mark.timeout(240)
 FILES = {"a": b"one" * 100, "b": b"two", "c": b"three" * 700}
@@ -150,8 +151,7 @@ def test_simulation_detects_unsynced_replicas(world: CrashWorld, monkeypatch: py
         move(world)
         check(client, "/d")
         power.cut(world)
-        with pytest.raises((DfsError, ConnectionFailed)):
-            check(impatient, "/d")
+        wait_for_error(lambda: check(impatient, "/d"), ChunkNotFound)
 
 
 def test_simulation_detects_bytes_dropped_before_they_are_stored(
@@ -166,5 +166,4 @@ def test_simulation_detects_bytes_dropped_before_they_are_stored(
     with world.cluster.client() as client, world.cluster.client(timeout_s=1.0) as impatient:
         fill(client, "/d")
         move(world)
-        with pytest.raises((DfsError, ConnectionFailed)):
-            check(impatient, "/d")
+        wait_for_error(lambda: check(impatient, "/d"), ChunkNotFound)

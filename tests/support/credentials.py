@@ -69,4 +69,4 @@ def side_by_side(
 
 def client_with_key(admin: DfsClient, name: str, rights: str = "read,list,write") -> DfsClient:
     found = admin.keys.key_file(admin.keys.create(name, f"/{name}", rights))
-    return DfsClient(ClusterAccess(found.key.cluster, found.masters, key=found.key, root=found.root), timeout_s=5)
+    return DfsClient(ClusterAccess(found.key.cluster, found.masters, key=found.key, root=found.root))

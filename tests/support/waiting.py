@@ -23,8 +23,8 @@ async def until(condition: Callable[[], bool], what: str = "the condition holds"
         await asyncio.sleep(POLL_S)
 
 
-def wait_for_error(call: Callable[[], object], kind: type[DfsError] = DfsError, text: str = "") -> DfsError:
-    """Repeat a call that must always fail, until it raises `kind` with `text` in the message; return that error.
+def wait_for_error(call: Callable[[], object], kind: type[DfsError] = DfsError, *texts: str) -> DfsError:
+    """Repeat a call that must always fail, until it raises `kind` with all `texts` in the message; return that error.
 
     A client retries such a call until its timeout, which must therefore be short and may expire before the first reply.
     """
@@ -34,9 +34,9 @@ def wait_for_error(call: Callable[[], object], kind: type[DfsError] = DfsError, 
         with pytest.raises(DfsError) as raised:
             call()
         errors.append(raised.value)
-        return isinstance(raised.value, kind) and text in str(raised.value)
+        return isinstance(raised.value, kind) and all(text in str(raised.value) for text in texts)
 
-    wait_until(is_raised, WAIT_S, f"the call raises {kind.__name__} {text}")
+    wait_until(is_raised, WAIT_S, f"the call raises {kind.__name__} {texts}")
     return errors[-1]
 
 

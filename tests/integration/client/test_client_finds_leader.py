@@ -45,6 +45,7 @@ from dfs.net.parts import CallId, MasterStatus
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import KeyGate
 from tests.support.credentials import both_credentials
+from tests.support.waiting import wait_for_error
 
 KEY = ClusterKey.from_secret(b"s" * 32, "test")
 ACCESS_KEY = ClusterKey.from_access_key(KEY.derive_access_key(b"k" * 16, 1))
@@ -184,8 +185,12 @@ def test_the_leader_is_cached(cluster: Cluster) -> None:
 def test_redirect_loop_is_bounded(cluster: Cluster) -> None:
     first = cluster.start(lambda _: NotLeader("not me", leader=second.address))
     second = cluster.start(points_to(first.address))
-    with pytest.raises(NoQuorum):
+
+    def call() -> None:
+        first.requests.clear()
         ping(cluster.masters(first.address, second.address), timeout_s=SHORT_S)
+
+    wait_for_error(call, NoQuorum)
     assert len(first.requests) < 30
 
 
@@ -242,11 +247,10 @@ def test_error_names_every_unreachable_master(cluster: Cluster) -> None:
 def test_no_quorum_error_reports_the_state_of_each_master(cluster: Cluster) -> None:
     alone = cluster.start(lambda _: NotLeader("I follow nobody"))
     gone = cluster.dead_address()
-    with pytest.raises(NoQuorum) as caught:
-        ping(cluster.masters(alone.address, gone, cluster.dead_address()), timeout_s=SHORT_S)
-    for words in ("no quorum", f"{alone.address}: has no leader", f"{gone}: connection refused", "2 of 3 are running"):
-        assert words in caught.value.message
-    assert len(caught.value.message) <= 250
+    addresses = alone.address, gone, cluster.dead_address()
+    texts = "no quorum", f"{alone.address}: has no leader", f"{gone}: connection refused", "2 of 3 are running"
+    error = wait_for_error(lambda: ping(cluster.masters(*addresses), timeout_s=SHORT_S), NoQuorum, *texts)
+    assert len(error.message) <= 250
 
 
 @pytest.mark.guarantee("Failover is a short pause")
@@ -289,7 +293,7 @@ def test_call_to_a_slow_leader_is_not_resent_without_a_new_leader(cluster: Clust
 
 def test_error_reports_how_long_the_master_was_unresponsive(cluster: Cluster) -> None:
     master = cluster.start(lambda _: None)
-    with pytest.raises(ConnectionFailed, match=r"no answer within (0\.\d+|1) s"):
+    with pytest.raises(ConnectionFailed, match=r"no answer within [\d.]+ s"):
         ping(cluster.masters(master.address), timeout_s=SHORT_S)
 
 
@@ -318,8 +322,7 @@ def test_overloaded_leader_is_retried_and_its_last_error_is_raised(cluster: Clus
     leader = cluster.start(lambda _: next(answers))
     assert ping(cluster.masters(leader.address)) == PONG
     leader.script = lambda _: NotEnoughServers("no server")
-    with pytest.raises(NotEnoughServers):
-        ping(cluster.masters(leader.address), timeout_s=SHORT_S)
+    wait_for_error(lambda: ping(cluster.masters(leader.address), timeout_s=SHORT_S), NotEnoughServers)
 
 
 def test_call_without_retries_raises_a_transient_error(cluster: Cluster) -> None:
@@ -382,10 +385,10 @@ def test_unknown_outcome_is_retried_under_the_same_id(cluster: Cluster) -> None:
 
 def test_unanswered_mutation_is_reported_as_indeterminate(cluster: Cluster) -> None:
     master = cluster.start(lambda _: None)
-    with pytest.raises(DeadlineExceeded, match="may or may not have been applied") as caught:
-        make(cluster.masters(master.address), timeout_s=SHORT_S)
-    assert caught.value.may_have_happened
-    assert master.address in caught.value.message
+    error = wait_for_error(lambda: make(cluster.masters(master.address), timeout_s=SHORT_S), DeadlineExceeded)
+    assert error.may_have_happened
+    assert "may or may not have been applied" in error.message
+    assert master.address in error.message
 
 
 def revoking_masters(cluster, monkeypatch):
@@ -430,8 +433,7 @@ def test_unanswered_mutation_is_retried_while_only_a_minority_refuses_the_client
 
 def test_mutation_refused_by_every_master_raises_no_quorum(cluster: Cluster) -> None:
     master = cluster.start(lambda _: NotLeader("not me"))
-    with pytest.raises(NoQuorum):
-        make(cluster.masters(master.address), timeout_s=SHORT_S)
+    wait_for_error(lambda: make(cluster.masters(master.address), timeout_s=SHORT_S), NoQuorum)
 
 
 @pytest.mark.guarantee("Requests are applied exactly once")

@@ -10,7 +10,7 @@ import pytest
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.masters import Masters
 from dfs.clock import Deadline
-from dfs.errors import DeadlineExceeded
+from dfs.errors import DeadlineExceeded, DfsError
 from dfs.net.messages import Stat, StatReply
 from dfs.net.security.auth import ClusterKey
 from tests.support.credentials import both_credentials
@@ -24,10 +24,9 @@ def test_chunk_server_timeout_does_not_blame_the_masters(tmp_path: Path) -> None
         client.put(io.BytesIO(b"data"), "/file")
         for server in cluster.chunk_servers:
             server.stop()
-        for server in cluster.chunk_servers:
-            error = wait_for_error(lambda: b"".join(impatient.read("/file")), text=server.address)
-            assert "cannot be read" in str(error)
-            assert "the masters" not in str(error)
+        addresses = [server.address for server in cluster.chunk_servers]
+        error = wait_for_error(lambda: b"".join(impatient.read("/file")), DfsError, "cannot be read", *addresses)
+        assert "the masters" not in str(error)
 
 
 def test_expired_deadline_is_not_reported_as_unreachable_masters() -> None:

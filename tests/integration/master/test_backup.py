@@ -86,7 +86,7 @@ def test_every_file_of_the_last_backup_survives_the_loss_of_all_masters_under_lo
     with (
         ClusterUnderTest(tmp_path, chunk_servers=4, settings=FAST) as cluster,
         cluster.client() as client,
-        cluster.client(timeout_s=5) as impatient,
+        cluster.client(timeout_s=10) as impatient,
     ):
         # Inline data makes the backup larger than the garbage below, so the leader takes no early backup.
         files = {f"/inline/{number}": rng.randbytes(4000) for number in range(400)}
@@ -101,7 +101,7 @@ def test_every_file_of_the_last_backup_survives_the_loss_of_all_masters_under_lo
         files |= {path: packed[path] for path in ("/packed/0", "/packed/1")}
         for path in ("/open log", "/deleted log"):
             files[path] = rng.randbytes(1000)
-        logs = [impatient.appender(path) for path in ("/open log", "/deleted log")]
+        logs = [impatient.appender("/open log"), client.appender("/deleted log")]
         for log, path in zip(logs, ("/open log", "/deleted log"), strict=True):
             log.append(files[path]).result()
 

@@ -262,7 +262,7 @@ def check_full_cluster(cluster: MemoryCluster, client: DfsClient) -> None:
         seen.free, seen.disks = 0, (disk.report(),)
 
     with cluster.client(timeout_s=0.3) as impatient:
-        wait_for_error(lambda: impatient.put(os.urandom(CHUNK), "/more"), text="full")
+        wait_for_error(lambda: impatient.put(os.urandom(CHUNK), "/more"), DfsError, "full")
     cluster.run(compactor_of(cluster).run_once())
     assert client.cluster_status().space.chunk_stored_size == 3 * CHUNK
     assert client.read_file("/d/f")[1] == data

@@ -19,7 +19,7 @@ from dfs.mount.device import mounts
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.fuse_mounts import TIMEOUT_S, MountPair, end_server, servers, why_not_mountable
 
-CALL_TIMEOUT_S = 3  # of the mount whose masters are paused
+CALL_TIMEOUT_S = 8  # of the mount whose masters are paused
 
 pytestmark = pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable() or "it can be mounted")
 

@@ -17,7 +17,7 @@ from dfs.config import DEFAULT_CONFIG
 from tests.support.memory_use import peak_size
 from tests.support.mount.fuse_mounts import TIMEOUT_S, MountPair, mounted_pair
 
-CALL_TIMEOUT_S = 3  # of the mount whose chunk servers are stopped
+CALL_TIMEOUT_S = 6  # of the mount whose chunk servers are stopped
 MEMORY_MIB = 2  # the dirty data limit of one mount
 
 

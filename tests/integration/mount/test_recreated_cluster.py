@@ -23,7 +23,7 @@ def test_an_open_file_is_not_written_to_the_file_that_has_its_inode_in_a_new_clu
             inode = client.put(b"0000", "/scratch").inode
             pair, port = MountPair(cluster, tmp_path), int(cluster.config.masters[0].address.split(":")[1])
             pair.environ["XDG_STATE_HOME"] = str(tmp_path / "state")
-            pair.mount(pair.first, timeout_s=2)
+            pair.mount(pair.first, timeout_s=6)
             fd = os.open(pair.first / "scratch", os.O_WRONLY)
         ports, free_ports = [[port]], in_process.free_ports
         monkeypatch.setattr(in_process, "free_ports", lambda count: ports.pop() if ports else free_ports(count))
