@@ -293,8 +293,8 @@ def test_call_to_a_slow_leader_is_not_resent_without_a_new_leader(cluster: Clust
 
 def test_error_reports_how_long_the_master_was_unresponsive(cluster: Cluster) -> None:
     master = cluster.start(lambda _: None)
-    with pytest.raises(ConnectionFailed, match=r"no answer within [\d.]+ s"):
-        ping(cluster.masters(master.address), timeout_s=SHORT_S)
+    with pytest.raises(ConnectionFailed, match=r"no answer within (0\.\d+|[1-9](\.\d)?) s"):  # not the attempt's limit
+        ping(cluster.masters(master.address, attempt_timeout_s=60), timeout_s=SHORT_S)
 
 
 def test_wrong_secret_fails_immediately(cluster: Cluster) -> None:
