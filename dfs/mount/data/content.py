@@ -530,16 +530,15 @@ class Content:
             self.record_empty()
             self._services.abandoned.forget(self.node.inode)
 
-    def merge_before_resize(self, size: int) -> None:
+    def merge_before_resize(self, size: int, status: FileStatus) -> None:
         """Commit the changes that hide a later version, so that a truncation takes one commit and can be undone."""
-        if (hidden := self._hidden_version()) is not None:
+        if status.size and version_of(status) > version_of(self._layers.base):
             try:
                 self.commit()
             except (DiskFull, NotEnoughServers, QuotaExceeded):  # a program may truncate what cannot be stored
                 if size >= self.size:
                     raise
-            else:
-                self.take_in(hidden)
+            self.take_in(status)  # also after an error: a replayed commit returns an earlier version
 
     def _hidden_version(self) -> FileStatus | None:
         """Return a later version with data that the uncommitted changes have kept from becoming the base."""

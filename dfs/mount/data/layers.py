@@ -187,7 +187,7 @@ class Layers:
 
     def follow_access(self, status: FileStatus) -> None:
         """Give the base the mode, owner and ACL of the latest known version, while its content must stay as it is."""
-        if self.ahead is None or (status.version, status.ctime_us) > (self.ahead.version, self.ahead.ctime_us):
+        if self.ahead is None or _recency(status) > _recency(self.ahead):
             self.ahead = status
         ahead, base = self.ahead, self.base
         if (ahead.version, ahead.ctime_us) > (base.version, base.ctime_us):
@@ -220,3 +220,8 @@ class Layers:
         if used != self._accounted:
             self._memory.add(used - self._accounted)
             self._accounted = used
+
+
+def _recency(status: FileStatus) -> tuple[int, int, int]:
+    """Order the statuses of a file. A record append changes only the size."""
+    return status.version, status.ctime_us, status.size

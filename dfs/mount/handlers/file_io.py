@@ -151,13 +151,12 @@ class FileIo:
             content.require_usable()
             content.add_writer(session_of(caller.pid))
             layout = None if size else self._files.layout(content.node)
-            if layout is None:
-                self._update(content)
+            status = self._update(content) if layout is None else layout.status
             if is_killing:
                 if layout is not None:
                     content.update(layout.status)
                 self._files.drop_privileges(caller, node)
-            self._resize(caller, content, size, layout)
+            self._resize(caller, content, size, status, layout)
             return
         content, status, _ = self._files.acquire(node)
         try:
@@ -167,15 +166,22 @@ class FileIo:
                 self._files.drop_privileges(caller, node)
             is_behind = content.is_late and version_of(status) > version_of(content.status)
             layout = self._files.layout(node) if is_behind and not size else None  # it drops the failed changes
-            self._resize(caller, content, size, layout, is_immediate=True)
+            self._resize(caller, content, size, status, layout, is_immediate=True)
         finally:
             self._files.release(content)
 
     def _resize(
-        self, caller: k.Header, content: Content, size: int, layout: Layout | None, *, is_immediate: bool = False
+        self,
+        caller: k.Header,
+        content: Content,
+        size: int,
+        status: FileStatus,
+        layout: Layout | None,
+        *,
+        is_immediate: bool = False,
     ) -> None:
         if layout is None:
-            content.merge_before_resize(size)
+            content.merge_before_resize(size, status)
         self._files.require_end(content, size)
         if not self._is_append_only or size != content.size:  # the masters would deny the new mtime alone
             content.truncate(size, layout, is_immediate=is_immediate, is_resent=bool(caller.unique & k.RESENT))

@@ -12,7 +12,7 @@ from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
 from tests.support.mount.daemon import begin
-from tests.support.mount.failed_close import fail_the_rest, open_without_room, resize
+from tests.support.mount.failed_close import close_without_reply, fail_the_rest, open_without_room, resize
 from tests.support.mount.machine import refuse
 from tests.support.mount.requests import setattr_
 
@@ -220,28 +220,6 @@ def test_a_truncation_needs_no_room_for_what_it_removes(failed, other, monkeypat
     finally:
         other.quotas.clear("/")
     assert other.stat(failed.path).size == size
-
-
-def close_without_reply(failed, *, is_applied=True, is_released=True):
-    """Return a handle that is open after the `close`."""
-
-    def lose_reply(_journal, send, _operation, call, deadline, **_):
-        if is_applied:
-            send(call.message, deadline)
-        raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
-
-    server = failed.server
-    server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), b"first", 0)
-    server.ask(k.Fsync(handle))
-    server.write(handle, b"rest", 5)
-    with failed.monkeypatch.context() as patch:
-        patch.setattr("dfs.mount.handover.calls.CallJournal._send", lose_reply)
-        with pytest.raises(errors.DeadlineExceeded):
-            server.ask(k.Flush(handle))
-        if not is_released:
-            return handle
-        server.ask(k.Release(handle))
-        return failed.open(os.O_RDWR)
 
 
 @pytest.mark.parametrize("later", [b"", b"new", b"a longer version"])

@@ -1,7 +1,8 @@
 """A truncation that has returned an error does not take effect with the retry of other changes."""
 
 import os
-from contextlib import nullcontext, suppress
+import threading
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import count, product
 from unittest.mock import Mock
 
@@ -9,8 +10,9 @@ import pytest
 
 from dfs import errors
 from dfs.mount.fuse import protocol as k
-from dfs.testing.cluster import wait_until
-from tests.support.mount.failed_close import fail_the_rest, open_without_room, resize
+from dfs.net import messages as m
+from dfs.testing.cluster import WAIT_S, wait_until
+from tests.support.mount.failed_close import close_without_reply, fail_the_rest, open_without_room, resize
 from tests.support.mount.machine import refuse
 from tests.support.mount.requests import setattr_
 
@@ -234,10 +236,7 @@ def test_a_truncation_also_applies_to_a_version_that_a_rewrite_hides(
         other.put(b"later" * (4 if change == "short put" else 20), failed.path, overwrite=True)
     if has_tail:
         monkeypatch.setattr(server.client, "layout", lambda *_: None)
-    if how in ("path", "handle"):
-        server.ask(setattr_(k.SET_SIZE, size=size) if how == "path" else resize(handle, size), failed.node)
-    else:
-        failed.open(os.O_TRUNC | (os.O_WRONLY if how == "open" else os.O_RDONLY))
+    truncate(failed, how, handle, size)
     server.ask(k.Flush(handle))
     assert other.stat(failed.path).size == size
 
@@ -264,38 +263,116 @@ def test_a_rewrite_that_hides_a_version_is_shortened_only_with_it(failed, other,
     assert other.read_file(failed.path)[1] == (b"x" * 50 if obstacle == "quota" else b"x" * 300 + b"later")
 
 
-REFUSALS = {
-    "quota": lambda: errors.QuotaExceeded("over quota"),
-    "full disk": lambda: errors.DiskFull("no space"),
-    "no servers": lambda: errors.NotEnoughServers("no server is alive"),
-}
-
-
-@pytest.mark.parametrize("size", [0, 50, 400])
-@pytest.mark.parametrize("how", ["path", "handle"])
-@pytest.mark.parametrize("was_flushed", [False, True])
-@pytest.mark.parametrize("refusal", REFUSALS)
-def test_a_rewrite_that_hides_a_version_and_cannot_be_stored_can_only_be_shortened(
-    failed, other, monkeypatch, refusal, was_flushed, how, size
-):
-    server, store, error = failed.server, failed.server.client.committer._store, type(REFUSALS[refusal]())
+def refuse_large_writes(server, patch, error):
+    store = server.client.committer._store
 
     def store_little(target, parts, base):
         parts = list(parts)
         if sum(part.length for part in parts if not part.is_zero) > 100:
-            raise REFUSALS[refusal]()
+            raise error("refused")
         return store(target, parts, base)
 
+    patch.setattr(server.client.committer, "_store", store_little)
+
+
+def truncate(failed, how, handle, size):
+    if how in ("path", "handle"):
+        failed.server.ask(setattr_(k.SET_SIZE, size=size) if how == "path" else resize(handle, size), failed.node)
+    else:
+        failed.open(os.O_TRUNC | (os.O_WRONLY if how == "open" else os.O_RDONLY))
+
+
+@pytest.mark.parametrize("size", [0, 50, 300, 400])
+@pytest.mark.parametrize("how", ["path", "handle"])
+@pytest.mark.parametrize("was_flushed", [False, True])
+@pytest.mark.parametrize("error", [errors.QuotaExceeded, errors.DiskFull, errors.NotEnoughServers])
+def test_a_rewrite_that_hides_a_version_and_cannot_be_stored_can_only_be_shortened(
+    failed, other, monkeypatch, error, was_flushed, how, size
+):
+    server, fits = failed.server, size < 300
     assert not failed.warning()
     server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), b"x" * 300)
     with monkeypatch.context() as patch:
-        patch.setattr(server.client.committer, "_store", store_little)
+        refuse_large_writes(server, patch, error)
         if was_flushed:
             with pytest.raises(error):
                 server.ask(k.Flush(handle))
         other.append(b"later", failed.path)
-        with pytest.raises(error) if size > 300 else nullcontext():
-            server.ask(setattr_(k.SET_SIZE, size=size) if how == "path" else resize(handle, size), failed.node)
-    server.ask(k.Flush(handle))
-    server.ask(k.Release(handle))
-    assert other.read_file(failed.path)[1] == (b"x" * 300 + b"later")[:size]
+        with nullcontext() if fits else pytest.raises(error):
+            truncate(failed, how, handle, size)
+    server.ask(k.Fsync(handle))
+    assert other.read_file(failed.path)[1] == (b"x" * size if fits else b"x" * 300 + b"later")
+
+
+@contextmanager
+def replayed_in_part(failed, patch):
+    handle = close_without_reply(failed, is_released=False)
+    failed.server.write(handle, b"x" * 291, 9)
+    failed.other.put(b"L" * 400, failed.path, overwrite=True)
+    refuse_large_writes(failed.server, patch, errors.QuotaExceeded)
+    yield handle
+
+
+@contextmanager
+def replayed_before_a_growing_tail(failed, _patch):
+    handle = close_without_reply(failed, is_released=False)
+    with failed.other.appender(failed.path) as appender:
+        appender.append(b"A" * 11).result()
+        failed.open(os.O_WRONLY)  # the mount sees this size, and the next record changes nothing else
+        appender.append(b"B" * 30).result()
+        yield handle
+
+
+@contextmanager
+def answered_after_the_lookup(failed, patch):
+    server, is_applied, is_seen = failed.server, threading.Event(), threading.Event()
+    server.write(handle := failed.open(os.O_WRONLY), b"x" * 20)
+    (content,) = server.filesystem._contents.values()
+    apply, update, commit = server.client.committer.apply, content.update, threading.Thread(target=content.commit)
+
+    def apply_and_wait(*arguments):
+        result = apply(*arguments)
+        is_applied.set()
+        assert is_seen.wait(WAIT_S)
+        return result
+
+    def update_and_finish(*arguments):
+        result = update(*arguments)
+        is_seen.set()
+        commit.join()
+        return result
+
+    patch.setattr(server.client.committer, "apply", apply_and_wait)
+    commit.start()
+    assert is_applied.wait(WAIT_S)
+    failed.other.append(b"L" * 30, failed.path)
+    patch.setattr(content, "update", update_and_finish)
+    patch.setattr(server.client, "layout", lambda *_: None)
+    yield handle
+
+
+@pytest.mark.parametrize(("how", "size"), [*product(["path", "handle"], [0, 5, 20, 30]), ("open", 0)])
+@pytest.mark.parametrize("commit", [replayed_in_part, replayed_before_a_growing_tail, answered_after_the_lookup])
+def test_a_truncation_applies_to_a_version_that_is_later_than_the_result_of_a_commit(
+    failed, other, monkeypatch, commit, how, size
+):
+    assert not failed.warning()
+    with monkeypatch.context() as patch, commit(failed, patch) as handle:
+        truncate(failed, how, handle, size)
+        failed.server.ask(k.Fsync(handle))
+        assert other.stat(failed.path).size == size
+
+
+@pytest.mark.parametrize(("how", "size"), [*product(["path", "handle"], [0, 5]), ("open", 0)])
+def test_a_truncation_applies_to_a_hidden_tail_that_was_empty_at_first(failed, other, monkeypatch, how, size):
+    assert not failed.warning()
+    failed.server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), b"x" * 300)
+    refuse_large_writes(failed.server, monkeypatch, errors.QuotaExceeded)
+    other.truncate(failed.path, 0)
+    other._ask(m.OpenTail(failed.path), m.OpenTailReply)
+    failed.open(os.O_WRONLY)
+    with other.appender(failed.path) as appender:
+        appender.append(b"A" * 30).result()
+        truncate(failed, how, handle, size)
+        failed.server.ask(k.Fsync(handle))
+        assert other.stat(failed.path).size == size

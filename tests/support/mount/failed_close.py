@@ -72,6 +72,28 @@ def fail_the_rest(failed, between=lambda _: None, *, is_hole=False):
         server.ask(k.Release(handle))
 
 
+def close_without_reply(failed, *, is_applied=True, is_released=True):
+    """Return a handle that is open after the `close`."""
+
+    def lose_reply(_journal, send, _operation, call, deadline, **_):
+        if is_applied:
+            send(call.message, deadline)
+        raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+
+    server = failed.server
+    server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), b"first", 0)
+    server.ask(k.Fsync(handle))
+    server.write(handle, b"rest", 5)
+    with failed.monkeypatch.context() as patch:
+        patch.setattr("dfs.mount.handover.calls.CallJournal._send", lose_reply)
+        with pytest.raises(errors.DeadlineExceeded):
+            server.ask(k.Flush(handle))
+        if not is_released:
+            return handle
+        server.ask(k.Release(handle))
+        return failed.open(os.O_RDWR)
+
+
 def open_without_room(failed):
     with failed.monkeypatch.context() as patch:
         patch.setattr(failed.server.client.committer, "apply", refuse)
