@@ -503,7 +503,7 @@ class Content:
             commit.settle()
         if layout is not None and is_distant(layers.base, layout.status):
             self.check_lost()
-        hidden = self._hidden_version() if size <= layers.size else None
+        hidden = self._hidden_version(layout) if size <= layers.size else None
         may_commit = is_immediate or hidden is not None
         with commit.truncating(size, is_immediate=may_commit):
             self.require_usable()
@@ -540,10 +540,10 @@ class Content:
                     raise
             self.take_in(status)  # also after an error: a replayed commit returns an earlier version
 
-    def _hidden_version(self) -> FileStatus | None:
+    def _hidden_version(self, layout: Layout | None) -> FileStatus | None:
         """Return a later version with data that the uncommitted changes have kept from becoming the base."""
         with self._lock:
-            ahead, base = self._layers.ahead, self._layers.base
+            ahead, base = self._layers.ahead if layout is None else layout.status, self._layers.base
             return ahead if ahead is not None and ahead.size and version_of(ahead) > version_of(base) else None
 
     def record_empty(self) -> None:

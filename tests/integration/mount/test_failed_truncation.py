@@ -12,7 +12,14 @@ from dfs import errors
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.testing.cluster import WAIT_S, wait_until
-from tests.support.mount.failed_close import close_without_reply, fail_the_rest, open_without_room, resize
+from tests.support.mount.failed_close import (
+    close_without_reply,
+    fail_the_rest,
+    open_without_room,
+    refuse_large_writes,
+    resize,
+    truncate,
+)
 from tests.support.mount.machine import refuse
 from tests.support.mount.requests import setattr_
 
@@ -261,25 +268,6 @@ def test_a_rewrite_that_hides_a_version_is_shortened_only_with_it(failed, other,
             server.ask(resize(handle, 50), failed.node)
     server.ask(k.Flush(handle))
     assert other.read_file(failed.path)[1] == (b"x" * 50 if obstacle == "quota" else b"x" * 300 + b"later")
-
-
-def refuse_large_writes(server, patch, error):
-    store = server.client.committer._store
-
-    def store_little(target, parts, base):
-        parts = list(parts)
-        if sum(part.length for part in parts if not part.is_zero) > 100:
-            raise error("refused")
-        return store(target, parts, base)
-
-    patch.setattr(server.client.committer, "_store", store_little)
-
-
-def truncate(failed, how, handle, size):
-    if how in ("path", "handle"):
-        failed.server.ask(setattr_(k.SET_SIZE, size=size) if how == "path" else resize(handle, size), failed.node)
-    else:
-        failed.open(os.O_TRUNC | (os.O_WRONLY if how == "open" else os.O_RDONLY))
 
 
 @pytest.mark.parametrize("size", [0, 50, 300, 400])

@@ -72,20 +72,23 @@ def fail_the_rest(failed, between=lambda _: None, *, is_hole=False):
         server.ask(k.Release(handle))
 
 
-def close_without_reply(failed, *, is_applied=True, is_released=True):
-    """Return a handle that is open after the `close`."""
-
+def lose_replies(patch, *, is_applied):
     def lose_reply(_journal, send, _operation, call, deadline, **_):
         if is_applied:
             send(call.message, deadline)
         raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
 
+    patch.setattr("dfs.mount.handover.calls.CallJournal._send", lose_reply)
+
+
+def close_without_reply(failed, *, is_applied=True, is_released=True):
+    """Return a handle that is open after the `close`."""
     server = failed.server
     server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), b"first", 0)
     server.ask(k.Fsync(handle))
     server.write(handle, b"rest", 5)
     with failed.monkeypatch.context() as patch:
-        patch.setattr("dfs.mount.handover.calls.CallJournal._send", lose_reply)
+        lose_replies(patch, is_applied=is_applied)
         with pytest.raises(errors.DeadlineExceeded):
             server.ask(k.Flush(handle))
         if not is_released:
@@ -102,3 +105,22 @@ def open_without_room(failed):
 
 def resize(handle, size):
     return setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=size)
+
+
+def refuse_large_writes(server, patch, error, size_max=100):
+    store = server.client.committer._store
+
+    def store_little(target, parts, base):
+        parts = list(parts)
+        if sum(part.length for part in parts if not part.is_zero) > size_max:
+            raise error("refused")
+        return store(target, parts, base)
+
+    patch.setattr(server.client.committer, "_store", store_little)
+
+
+def truncate(failed, how, handle, size):
+    if how in ("path", "handle"):
+        failed.server.ask(setattr_(k.SET_SIZE, size=size) if how == "path" else resize(handle, size), failed.node)
+    else:
+        failed.open(os.O_TRUNC | (os.O_WRONLY if how == "open" else os.O_RDONLY))
