@@ -28,9 +28,9 @@ demo: $(VENV)/.run ## store real files in a temporary cluster, kill the leader, 
 test: $(VENV)/.dev ## run the quick tests, JOBS=4 at a time; skipped tests are listed with the reason
 	@$(PYTEST) -n $(or $(JOBS),4) -m 'not long' $(ARGS)
 
-# Many of these tests wait for real timeouts, so more workers are needed to keep two cores busy.
-test-long: $(VENV)/.dev ## run the tests that `make test` leaves out, JOBS=6 at a time
-	@$(PYTEST) -n $(or $(JOBS),6) -m long $(ARGS)
+# Four workers and their daemons keep two cores busy. More only bring each test closer to its timeouts.
+test-long: $(VENV)/.dev ## run the tests that `make test` leaves out, JOBS=4 at a time
+	@$(PYTEST) -n $(or $(JOBS),4) -m long $(ARGS)
 
 durations: $(VENV)/.dev ## update tests/durations.txt, which orders the tests, from the reports of .ci/run in JUNIT=build/junit
 	@$(BIN)/python -m tests.support.durations $(JUNIT)
