@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from dfs.mount.device import mounts
+from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.mount.fuse_mounts import TIMEOUT_S, MountPair, end_server, servers, why_not_mountable
+from tests.support.mount.fuse_mounts import GUARD_S, TIMEOUT_S, MountPair, end_server, servers, why_not_mountable
 
 CALL_TIMEOUT_S = 8  # of the mount whose masters are paused
 
@@ -249,26 +250,27 @@ def test_a_waiting_mount_works_as_soon_as_the_cluster_responds(pair: MountPair) 
 
 
 @pytest.mark.long
+def test_a_process_that_waits_for_unresponsive_masters_can_be_killed(pair: MountPair) -> None:
+    place = pair.first.parent / "patient"
+    pair.mount(place, int(GUARD_S))  # so that only the signal can end the call
+    with stopped(pair.cluster):
+        killed = subprocess.Popen(["bash", "-c", 'echo; read < "$0"', str(place / "nothing")], stdout=subprocess.PIPE)
+        with killed.stdout as stdout:
+            stdout.readline()
+        wait_until(lambda: is_asleep(killed.pid), TIMEOUT_S, "the process is blocked on the mount")
+        killed.kill()
+        assert killed.wait(TIMEOUT_S) == -signal.SIGKILL
+    pair.dfs("umount", str(place))
+
+
+@pytest.mark.long
 def test_nothing_hangs_while_the_masters_are_unresponsive(pair: MountPair) -> None:
     """Must run last, because it leaves the masters paused."""
     place = pair.first.parent / "third"
     pair.mount(place, CALL_TIMEOUT_S)
     with stopped(pair.cluster):
         waiting = subprocess.Popen(["cat", str(place / "nothing")], stderr=subprocess.PIPE, text=True)
-        killed = subprocess.Popen(
-            ["bash", "-c", 'echo; read < "$0"', str(place / "nothing too")], stdout=subprocess.PIPE
-        )
-        assert killed.stdout is not None
-        with killed.stdout as stdout:
-            stdout.readline()
-        while not is_asleep(killed.pid):  # it is blocked on the mount
-            time.sleep(0.01)
-        began_s = time.monotonic()
-        killed.kill()
-        assert killed.wait(TIMEOUT_S) == -9
-        assert time.monotonic() - began_s < CALL_TIMEOUT_S
-        said = waiting.communicate(timeout=TIMEOUT_S)[1]
-        assert "timed out" in said
+        assert "timed out" in waiting.communicate(timeout=TIMEOUT_S)[1]
         pair.dfs("umount", str(place))
     assert place not in [found.mount_point for found in mounts()]
 
