@@ -458,9 +458,12 @@ class Commit:
     @contextmanager
     def truncating(self, size: int, *, is_immediate: bool) -> Iterator[None]:
         """Hold the layers' lock for a truncation. If it is immediate, or removes stored or frozen bytes, finish the
-        running commit, or raise: behind an unanswered one it would fail, and yet take effect later."""
+        running commit, or raise: behind an unanswered one it would fail, and yet take effect later.
+
+        The same holds for size 0, which must record its version so that the next writes precede later appends.
+        """
         with self._layers.lock:
-            if size >= self._layers.dirty.kept and not is_immediate:
+            if size >= self._layers.dirty.kept and not is_immediate and (size or self._layers.frozen is None):
                 yield
                 return
         with self.lock:

@@ -17,11 +17,17 @@ from tests.support.mount.machine import refuse
 
 FLAGS = {"empty": os.O_TRUNC, "rewrite": os.O_TRUNC, "synced rewrite": os.O_TRUNC, "write": 0, "append": os.O_APPEND}
 COMMITS = ("none", "refused", "refused and closed", "request lost", "reply lost", "reply lost and closed")
-CHANGES = ("records", "append", "long put", "short put", "truncation")
+CHANGES = ("none", "records", "append", "long put", "short put", "truncation")
 CALLS = (*product(["path", "handle"], [0, 8, 22, 350]), ("open", 0))
 ALL = [(*case, *call) for *case, call in product(FLAGS, COMMITS, [0, 275], CHANGES, [False, True], CALLS)]
 REGRESSIONS = [("empty", commit, 0, "append", True, "handle", 0) for commit in ("request lost", "reply lost")]
 CASES = ALL if os.environ.get("MOUNT") == "all" else [*REGRESSIONS, *Random(1).sample(ALL, 100)]
+ALL_EMPTYINGS = list(product(FLAGS, COMMITS, [0, 275], ["none", "append", "truncation"], ["path", "handle", "open"]))
+EMPTYINGS = (
+    ALL_EMPTYINGS
+    if CASES is ALL
+    else [("empty", "request lost", 0, "none", "handle"), *Random(1).sample(ALL_EMPTYINGS, 30)]
+)
 
 
 def leave_uncommitted(failed, start, commit, more_size):
@@ -61,7 +67,7 @@ def change_elsewhere(failed, change, stack):
         other.append(b"L" * 30, path)
     elif change == "truncation":
         other.truncate(path, 0)
-    else:
+    elif change != "none":
         other.put(b"L" * (400 if change == "long put" else 3), path, overwrite=True)
 
 
@@ -87,3 +93,18 @@ def test_a_truncation_sets_the_size_or_is_refused_for_lack_of_room(
                 failed.server.ask(k.Fsync(handle))
         failed.server.ask(k.Fsync(handle))
         assert other.stat(failed.path).size == size
+
+
+@pytest.mark.parametrize(("start", "commit", "more_size", "change", "how"), EMPTYINGS)
+def test_the_writes_to_an_emptied_file_precede_the_appends_of_another_client(
+    failed, other, start, commit, more_size, change, how
+):
+    assert not failed.warning()
+    handle = leave_uncommitted(failed, start, commit, more_size)
+    change_elsewhere(failed, change, None)
+    truncate(failed, how, handle, 0)
+    writer = failed.open(os.O_WRONLY) if start == "append" else handle
+    failed.server.write(writer, b"new", 0)
+    other.append(b"AFTER", failed.path)
+    failed.server.ask(k.Fsync(writer))
+    assert other.read_file(failed.path)[1] == b"newAFTER"
