@@ -73,6 +73,7 @@ class FullQueue:
     def __init__(self, stack):
         self.queue, self.served, self._waiting = HandshakeQueue("m:1"), [], []
         self._threads = stack.enter_context(ThreadPoolExecutor(4))
+        stack.callback(lambda: [waiter.has_turn.set() for waiter in list(self.queue._waiters)])  # if a turn was lost
         self._turn = stack.enter_context(ExitStack())
         for owner in [self._turn] + [stack] * (HANDSHAKES_MAX - 1):
             owner.enter_context(self.queue.turn(WAIT_S, NEVER))
