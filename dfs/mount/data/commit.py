@@ -582,6 +582,10 @@ class Commit:
         layers.frozen, layers.dirty = layers.dirty, DirtyRanges(layers.dirty.size)
         layers.dirty_since_s = 0.0
 
+    def _unfreeze(self, frozen: DirtyRanges) -> None:
+        frozen.add(self._layers.dirty)
+        self._layers.dirty, self._layers.frozen = frozen, None
+
     def _commit_frozen(self, access: NewAttributes | None = None) -> None:
         """Commit the frozen ranges, if any. The caller holds `lock`."""
         if self.clears_set_ids and self._layers.has_changes:
@@ -635,8 +639,7 @@ class Commit:
             tried_size=max(before.tried_size, frozen.size), is_uncertain=before.is_uncertain or not is_certain
         )
         self._journal.save_state()
-        frozen.add(self._layers.dirty)
-        self._layers.dirty, self._layers.frozen = frozen, None
+        self._unfreeze(frozen)
         if own is None:
             self._journal.abort_commit(frozen)
             return
@@ -655,6 +658,12 @@ class Commit:
         """Continue from the result of committing `frozen` and `new`. After a replay, `new` stays queued."""
         layers, node = self._layers, self._node
         with layers.lock:
+            is_only_emptied = not frozen.size and (self.history.emptied or self.history.empty_version)
+            if is_only_emptied and done.status.size and layers.dirty.written:
+                # The later writes would replace the appends that it has kept. Repeat it with them, which moves those.
+                self._unfreeze(frozen)
+                self._journal.abort_commit(frozen)
+                return
             file = self._file_after(frozen, done)
             if done.is_alone:
                 layers.keep_ctime(done.status)

@@ -108,3 +108,38 @@ def test_the_writes_to_an_emptied_file_precede_the_appends_of_another_client(
     other.append(b"AFTER", failed.path)
     failed.server.ask(k.Fsync(writer))
     assert other.read_file(failed.path)[1] == b"newAFTER"
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+@pytest.mark.parametrize("is_handed_over", [False, True])
+def test_a_write_behind_a_failed_truncation_precedes_later_appends(failed, other, commit, is_handed_over):
+    assert not failed.warning()
+    handle = leave_uncommitted(failed, "empty", commit, 0)
+    failed.server.write(handle, b"new", 0)
+    if is_handed_over:
+        failed.server = failed.server.successor()
+    other.append(b"AFTER", failed.path)
+    failed.server.ask(k.Fsync(handle))
+    assert other.read_file(failed.path)[1] == b"newAFTER"
+
+
+@pytest.mark.parametrize("is_handed_over", [False, True])
+def test_a_write_during_the_commit_of_a_truncation_precedes_later_appends(failed, other, monkeypatch, is_handed_over):
+    assert not failed.warning()
+    handle, committer = failed.open(os.O_WRONLY | os.O_TRUNC), failed.server.client.committer
+
+    def write_and_apply(*arguments):
+        patch.undo()
+        failed.server.write(handle, b"new", 0)
+        other.append(b"AFTER", failed.path)
+        return committer.apply(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(committer, "apply", write_and_apply)
+        failed.server.ask(k.Fsync(handle))
+    assert other.read_file(failed.path)[1] == b"AFTER"
+    if is_handed_over:
+        failed.server = failed.server.successor()
+    other.append(b"MORE", failed.path)
+    failed.server.ask(k.Fsync(handle))
+    assert other.read_file(failed.path)[1] == b"newAFTERMORE"
