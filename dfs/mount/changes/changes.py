@@ -22,6 +22,9 @@ class History(NamedTuple):
     precede what was appended since. `is_uncertain` means that a failed attempt may have made a version after the base.
     `may_keep_old` allows a truncation without data to miss old bytes that another client's commit has copied.
     `is_overtaken` means that the base has moved to another client's version since an attempt failed.
+
+    `truncated` is the result of the truncation if that was committed ahead of the writes and has kept data of other
+    clients. It has extents only if the mount has copied appends itself, which the masters take for a put.
     """
 
     tried_size: int = 0
@@ -32,6 +35,7 @@ class History(NamedTuple):
     is_uncertain: bool = False
     may_keep_old: bool = False
     is_overtaken: bool = False
+    truncated: Layout | None = None
 
 
 NO_HISTORY: Final = History()

@@ -56,6 +56,7 @@ class Yielding(NamedTuple):
     footprint: Footprint | None = None
     is_overtaken: bool = False  # their base is such a version already
     is_partial: bool = False  # they keep bytes of their base, which an empty version would turn into zeros
+    own: FileStatus | None = None  # a version after their base that their own truncation has made
 
 
 class Facts(NamedTuple):
@@ -81,6 +82,8 @@ def outcome_of(facts: Facts) -> Outcome:
         return Outcome.LOST
     if now is None or not (is_changed(base, now) or (yields and yields.is_overtaken)):
         return Outcome.APPLIED
+    if yields and yields.own is not None and not is_changed(yields.own, now):
+        return Outcome.MERGED
     if yields and now.link_count and (now.size or yields.is_partial):  # otherwise a merge damages nothing
         return Outcome.SUPERSEDED
     return Outcome.MERGED

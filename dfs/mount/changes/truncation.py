@@ -13,7 +13,8 @@ from typing import NamedTuple
 import msgspec
 
 from dfs.mount.changes.dirty_ranges import Range
-from dfs.net.parts import FileStatus, LocatedExtent
+from dfs.net.messages import CommitFile
+from dfs.net.parts import HOLE_NUMBER, FileStatus, LocatedExtent
 
 
 class Extent(NamedTuple):
@@ -35,6 +36,15 @@ def layout_of(status: FileStatus, extents: Iterable[LocatedExtent]) -> Layout:
     """Return the layout of a version from its located extents."""
     found = (Extent(one.handle if any(one.handle) else b"", one.chunk_offset, one.length) for one in extents)
     return Layout(status, tuple(found))
+
+
+def layout_after(commit: CommitFile, status: FileStatus) -> Layout:
+    """Return the extents that a commit has sent, with the status in its reply."""
+    sent = (
+        Extent(b"" if one.chunk == HOLE_NUMBER else commit.chunks[one.chunk].handle, one.offset, one.length)
+        for one in commit.extents
+    )
+    return Layout(status, tuple(sent))
 
 
 class Replace(NamedTuple):
@@ -68,6 +78,12 @@ def resolve(old: Layout, now: Layout) -> Replace | Erase:
         if start + length == size and holes[-1][0] >= start:  # nothing was written after `start`
             return Erase([hole for hole in holes if hole[0] < start], start)
     return Erase(holes, size)
+
+
+def resolve_again(copied: Layout, now: Layout) -> Replace | Erase:
+    """Return how to repeat a truncation whose result `copied` consists of appends. No byte is left to remove."""
+    size = now.status.size
+    return Replace((0, size)) if isinstance(resolve(copied, now), Replace) else Erase([], size)
 
 
 def _placed(layout: Layout) -> Iterator[tuple[int, int, Extent]]:

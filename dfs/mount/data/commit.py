@@ -35,7 +35,7 @@ from dfs.mount.changes.access import may_join_commit, without_set_ids
 from dfs.mount.changes.changes import NO_HISTORY, Changes, History
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, is_changed, outcome_of
-from dfs.mount.changes.truncation import Layout
+from dfs.mount.changes.truncation import Layout, layout_after
 from dfs.mount.data.append_sender import AppendSender
 from dfs.mount.data.base_version import BaseVersion
 from dfs.mount.data.layers import NOTHING_NEW, Layers, merged
@@ -48,6 +48,7 @@ from dfs.mount.remote.committer import Committed
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
+from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
 
 COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
@@ -152,6 +153,7 @@ class Commit:
             has_failed=self.state is State.FAILED and layers.has_ranges,
             own_version=self._own_version,
             is_overtaken=history.is_overtaken,
+            truncated=history.truncated,
         )
 
     def resume(self, record: FileState, packs: dict[int, Pack]) -> None:
@@ -167,6 +169,7 @@ class Commit:
             record.empty_version,
             record.is_uncertain,
             is_overtaken=record.is_overtaken,
+            truncated=record.truncated,
         )
         self._enter(State.LATE if record.is_late else State.FAILED if record.has_failed else State.NORMAL)
         self.base.tail_serial, self._appends.uncertain = record.tail_serial, record.uncertain
@@ -281,9 +284,11 @@ class Commit:
             return None
         ranges = self._layers.frozen or self._layers.dirty
         is_partial = ranges.is_dirty and ranges.kept > 0 and ranges.written < ranges.size
+        own = None if self.history.truncated is None else self.history.truncated.status
+        yields = Yielding(is_partial=is_partial, own=own)
         if self._is_unmounted or self.history.is_guarded or ranges.is_whole:
-            return Yielding(is_overtaken=self._is_unmounted and self.history.is_overtaken, is_partial=is_partial)
-        return Yielding(Footprint.of(ranges), is_partial=is_partial) if self._is_rewrite() else None
+            return yields._replace(is_overtaken=self._is_unmounted and self.history.is_overtaken)
+        return yields._replace(footprint=Footprint.of(ranges)) if self._is_rewrite() else None
 
     def _is_rewrite(self) -> bool:
         """Whether these and earlier commits write the whole content. The caller holds the layers' lock."""
@@ -458,12 +463,9 @@ class Commit:
     @contextmanager
     def truncating(self, size: int, *, is_immediate: bool) -> Iterator[None]:
         """Hold the layers' lock for a truncation. If it is immediate, or removes stored or frozen bytes, finish the
-        running commit, or raise: behind an unanswered one it would fail, and yet take effect later.
-
-        The same holds for size 0, which must record its version so that the next writes precede later appends.
-        """
+        running commit, or raise: behind an unanswered one it would fail, and yet take effect later."""
         with self._layers.lock:
-            if size >= self._layers.dirty.kept and not is_immediate and (size or self._layers.frozen is None):
+            if size >= self._layers.dirty.kept and not is_immediate:
                 yield
                 return
         with self.lock:
@@ -648,7 +650,9 @@ class Commit:
         if self.is_cut:  # the first of them has committed the truncation
             frozen.forget_truncation()
         self._journal.replace(frozen)
-        self.history = self.history._replace(emptied=None, is_cut_refused=False, is_uncertain=not is_certain)
+        self.history = self.history._replace(
+            emptied=None, truncated=None, is_cut_refused=False, is_uncertain=not is_certain
+        )
         self._set_base(own)
         self._journal.end_commit()  # one record sets the base and ends the replay of the calls
 
@@ -658,11 +662,7 @@ class Commit:
         """Continue from the result of committing `frozen` and `new`. After a replay, `new` stays queued."""
         layers, node = self._layers, self._node
         with layers.lock:
-            is_only_emptied = not frozen.size and (self.history.emptied or self.history.empty_version)
-            if is_only_emptied and done.status.size and layers.dirty.written:
-                # The later writes would replace the appends that it has kept. Repeat it with them, which moves those.
-                self._unfreeze(frozen)
-                self._journal.abort_commit(frozen)
+            if self._keep_truncation(frozen, done.status):
                 return
             file = self._file_after(frozen, done)
             if done.is_alone:
@@ -684,6 +684,19 @@ class Commit:
             self._set_base(done.status, file)
             self._journal.end_commit()
         self._services.nodes.cache_change(node, done.status, asked_s)
+
+    def _keep_truncation(self, frozen: DirtyRanges, status: FileStatus) -> bool:
+        """Keep a committed truncation dirty if the writes behind it could replace appends that it has kept. Its repeat
+        with those writes moves the appends. Return whether it is kept. The caller holds both locks."""
+        if frozen.size or not (status.size and self._layers.dirty.written):
+            return False
+        if not isinstance(call := self._calls.last_success, m.CommitFile):  # it has only erased bytes in place
+            return False
+        self.history = self.history._replace(truncated=layout_after(call, status))
+        self._journal.save_state()
+        self._unfreeze(frozen)
+        self._journal.abort_commit(frozen)
+        return True
 
     def _file_after(self, frozen: DirtyRanges, done: Committed) -> DfsFile | None:
         """Return the committed version with the extents that are still valid, if any. The caller holds both locks."""

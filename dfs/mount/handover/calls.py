@@ -216,8 +216,18 @@ class CallJournal(Interceptor):
     @property
     def last_status(self) -> FileStatus | None:
         """The status in the last reply of the current operation that has one."""
-        replies = [] if (operation := self._local.operation) is None else [call.reply for call in operation.sent]
-        return next((reply.status for reply in reversed(replies) if isinstance(reply, m.StatReply)), None)
+        return self._last_success()[1]
+
+    @property
+    def last_success(self) -> m.Message | None:
+        """The call that has returned `last_status`."""
+        return self._last_success()[0]
+
+    def _last_success(self) -> tuple[m.Message | None, FileStatus | None]:
+        for call in reversed([] if (operation := self._local.operation) is None else operation.sent):
+            if isinstance(call.reply, m.StatReply):
+                return call.message, call.reply.status
+        return None, None
 
     @property
     def pending(self) -> list[m.Message]:

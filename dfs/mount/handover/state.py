@@ -168,6 +168,7 @@ class FileState(msgspec.Struct, array_like=True):
     has_failed: bool = False
     own_version: int = 0  # the last version of a rewrite, which began when the writers created or emptied the file
     is_overtaken: bool = False
+    truncated: Layout | None = None
 
 
 class RecoveredFile(NamedTuple):

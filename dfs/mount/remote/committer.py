@@ -32,7 +32,7 @@ from dfs.mount.changes.commit_plan import (
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, outcome_of
 from dfs.mount.changes.shared_chunks import store_parts
-from dfs.mount.changes.truncation import Erase, Layout, resolve
+from dfs.mount.changes.truncation import Erase, Layout, Replace, resolve, resolve_again
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.legacy.late_truncation import has_only_grown, punch_holes, read_parts, traced_layout
@@ -288,7 +288,13 @@ class Committer:
         for sent in self._unreplayed(m.CommitFile):
             with contextlib.suppress(errors.Conflict, errors.LimitExceeded, errors.Unsupported, errors.AccessDenied):
                 return self._resend(replace(sent, attributes=new), target.path), is_complete
-        now = self._refreshed(target, base)
+        now, truncated = self._refreshed(target, base), wanted.history.truncated
+        if truncated is not None and truncated.extents:
+            status, has_parts = self._truncate_by_extents(target, base, truncated, parts, new, resolver=resolve_again)
+            if not has_parts and self._core.has_feature_level(LEVEL_EDITS):
+                self._save_overwritten(target, wanted.ranges)
+            return status, has_parts and is_complete
+        old = emptied if truncated is None else None  # the bytes that are still to be removed
         if self._core.has_feature_level(LEVEL_EDITS):
             emptied_version = emptied.status.version if emptied else wanted.history.empty_version
             sparse = target._replace(rules=target.rules._replace(gap_size_max=0))
@@ -303,17 +309,24 @@ class Committer:
                 if "too_late" not in error.details:
                     raise
                 may_keep_old = wanted.history.may_keep_old and not wanted.ranges.size
-                if emptied is None:
+                if old is None:
                     self._save_overwritten(target, wanted.ranges)  # the file may have been appended to
-                elif not (may_keep_old or has_only_grown(self._core, target.path, emptied)):
+                elif not (may_keep_old or has_only_grown(self._core, target.path, old)):
                     raise
-        if emptied is None:
+        if old is None:
             return now, False
-        status, has_parts = self._truncate_by_extents(target, base, emptied, parts, new)
+        status, has_parts = self._truncate_by_extents(target, base, old, parts, new, resolver=resolve)
         return status, has_parts and is_complete
 
     def _truncate_by_extents(
-        self, target: _Target, base: FileStatus, emptied: Layout, parts: list[Part], new: NewAttributes
+        self,
+        target: _Target,
+        base: FileStatus,
+        emptied: Layout,
+        parts: list[Part],
+        new: NewAttributes,
+        *,
+        resolver: Callable[[Layout, Layout], Replace | Erase],
     ) -> tuple[FileStatus, bool]:
         """Do the same without the masters' edits. Return the status, and whether `parts` and `new` were committed."""
         size = sum(part.length for part in parts)
@@ -321,7 +334,7 @@ class Committer:
             try:
                 now = traced_layout(self._core, target.path, emptied)
                 self._refreshed(target, base)
-                if isinstance(plan := resolve(emptied, now), Erase):
+                if isinstance(plan := resolver(emptied, now), Erase):
                     with self._unrecorded():
                         status = punch_holes(self._core, target.path, now.status, plan)
                         is_longer = status.size > plan.size

@@ -121,25 +121,3 @@ def test_a_write_behind_a_failed_truncation_precedes_later_appends(failed, other
     other.append(b"AFTER", failed.path)
     failed.server.ask(k.Fsync(handle))
     assert other.read_file(failed.path)[1] == b"newAFTER"
-
-
-@pytest.mark.parametrize("is_handed_over", [False, True])
-def test_a_write_during_the_commit_of_a_truncation_precedes_later_appends(failed, other, monkeypatch, is_handed_over):
-    assert not failed.warning()
-    handle, committer = failed.open(os.O_WRONLY | os.O_TRUNC), failed.server.client.committer
-
-    def write_and_apply(*arguments):
-        patch.undo()
-        failed.server.write(handle, b"new", 0)
-        other.append(b"AFTER", failed.path)
-        return committer.apply(*arguments)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(committer, "apply", write_and_apply)
-        failed.server.ask(k.Fsync(handle))
-    assert other.read_file(failed.path)[1] == b"AFTER"
-    if is_handed_over:
-        failed.server = failed.server.successor()
-    other.append(b"MORE", failed.path)
-    failed.server.ask(k.Fsync(handle))
-    assert other.read_file(failed.path)[1] == b"newAFTERMORE"

@@ -1,0 +1,179 @@
+"""Writes that arrive while a delayed truncation is being committed without data."""
+
+import os
+from itertools import product
+
+import pytest
+
+from dfs import errors
+from dfs.client.core import Core
+from dfs.feature_level import LEVEL_EDITS
+from dfs.mount.fuse import protocol as k
+from tests.support.mount.failed_close import lose_replies, truncate
+
+EDITS = ("known", "level 4", "dropped")
+COMMITS = ("running", "request lost", "last reply lost")
+ENDS = ("fsync", "handover", "failed close", "failed close and handover")
+CHANGES = {
+    "append": (lambda other, path: other.append(b"AFTER", path), b"newAFTER"),
+    "put": (lambda other, path: other.put(b"12345678", path, overwrite=True), b"new45678"),
+    "write": (lambda other, path: other.write_at(path, 2, b"34"), b"new4"),
+}
+
+
+@pytest.fixture(autouse=True)
+def store_the_draft(failed):
+    assert not failed.warning()
+
+
+def limit_edits(monkeypatch, edits):
+    if edits == "level 4":
+        monkeypatch.setattr(Core, "has_feature_level", lambda _, level: level < LEVEL_EDITS)
+    elif edits == "dropped":
+        monkeypatch.setattr("dfs.master.state.content.delayed_truncation.STEPS_MAX", -1)
+
+
+def write_behind_truncation(failed, commit, change, handle=None):
+    """Write during the commit of a truncation, before another client's change. Return the handle."""
+    server, committer = failed.server, failed.server.client.committer
+    handle = handle or failed.open(os.O_WRONLY | os.O_TRUNC)
+    apply, truncate_late = committer.apply, committer._truncate_late
+
+    def write_and_change():
+        server.write(handle, b"new", 0)
+        CHANGES[change][0](failed.other, failed.path)
+
+    def apply_afterwards(*arguments):
+        write_and_change()
+        return apply(*arguments)
+
+    def truncate_without_reply(*arguments):
+        lose_replies(patch, is_applied=True)
+        return truncate_late(*arguments)
+
+    with failed.monkeypatch.context() as patch:
+        patch.setattr(committer, "apply", apply_afterwards)
+        if commit == "running":
+            server.ask(k.Fsync(handle))
+            return handle
+        if commit == "request lost":
+            lose_replies(patch, is_applied=False)
+        else:
+            patch.setattr(committer, "_truncate_late", truncate_without_reply)
+        with pytest.raises(errors.DeadlineExceeded):
+            server.ask(k.Fsync(handle))
+    return handle
+
+
+def fail_close(failed, handle):
+    apply = failed.server.client.committer.apply
+
+    def refuse_writes(path, changes, chunk_size):
+        if changes.ranges.written:
+            raise errors.NotEnoughServers("refused")
+        return apply(path, changes, chunk_size)
+
+    with failed.monkeypatch.context() as patch:
+        patch.setattr(failed.server.client.committer, "apply", refuse_writes)
+        with pytest.raises(errors.NotEnoughServers):
+            failed.server.ask(k.Flush(handle))
+        failed.server.ask(k.Release(handle))
+
+
+def stored(failed):
+    """Return the content of the file, and that of each of its copies in the trash by label."""
+    other, copies = failed.other, {}
+    for entry in list(other.list_trash()):
+        if entry.path.startswith(f"{failed.path}."):
+            other.undelete(entry.path)
+            copies[entry.path.split(".")[1].split("-")[0]] = other.read_file(entry.path)[1]
+    return other.read_file(failed.path)[1], copies
+
+
+@pytest.mark.parametrize(
+    ("edits", "commit", "change", "end"),
+    [
+        *product(EDITS, COMMITS, ["append"], ENDS),
+        *product(["known"], COMMITS, ["put", "write"], ENDS),
+        *product(["level 4"], COMMITS[:2], ["put", "write"], ENDS),
+    ],
+)
+def test_the_write_is_merged_with_what_the_truncation_has_kept(failed, monkeypatch, edits, commit, change, end):
+    limit_edits(monkeypatch, edits)
+    handle = write_behind_truncation(failed, commit, change)
+    if "close" in end:
+        fail_close(failed, handle)
+    if "handover" in end:
+        failed.server = failed.server.successor()
+    if "close" not in end:
+        failed.server.ask(k.Fsync(handle))
+    assert not failed.warning()
+    assert stored(failed) == (CHANGES[change][1], {})
+
+
+@pytest.mark.parametrize(("edits", "commit"), list(product(EDITS, COMMITS)))
+def test_the_write_also_precedes_appends_after_the_truncation(failed, other, monkeypatch, edits, commit):
+    limit_edits(monkeypatch, edits)
+    handle = write_behind_truncation(failed, commit, "append")
+    other.append(b"MORE", failed.path)
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (b"newAFTERMORE", {})
+
+
+def test_the_write_precedes_appends_if_the_truncation_has_removed_only_dirty_data(failed, monkeypatch):
+    handle = failed.open(os.O_WRONLY | os.O_TRUNC)
+    failed.server.ask(k.Fsync(handle))
+    failed.server.write(handle, b"dirty", 0)
+    (content,) = failed.server.filesystem._contents.values()
+    content.truncate(0)
+    write_behind_truncation(failed, "running", "append", handle)
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (b"newAFTER", {})
+
+
+def test_the_write_precedes_appends_after_an_upgrade(failed, monkeypatch):
+    with monkeypatch.context() as patch:
+        limit_edits(patch, "level 4")
+        handle = write_behind_truncation(failed, "running", "append")
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (b"newAFTER", {})
+
+
+@pytest.mark.parametrize(("change", "content", "copy"), [("append", b"newER", b"AFT"), ("put", b"new45678", b"123")])
+def test_the_write_saves_what_it_replaces_if_the_edits_are_dropped_meanwhile(failed, change, content, copy):
+    handle = write_behind_truncation(failed, "running", change)
+    limit_edits(failed.monkeypatch, "dropped")
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (content, {"overwritten": copy})
+
+
+@pytest.mark.parametrize("edits", EDITS)
+def test_appends_stay_in_place_once_another_client_has_written_into_them(failed, other, monkeypatch, edits):
+    limit_edits(monkeypatch, edits)
+    handle = write_behind_truncation(failed, "running", "append")
+    other.write_at(failed.path, 3, b"4")
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (b"new4R", {"overwritten": b"AFT"} if edits == "dropped" else {})
+
+
+@pytest.mark.parametrize("edits", EDITS)
+def test_a_put_after_a_failed_close_supersedes_the_write(failed, other, monkeypatch, edits):
+    limit_edits(monkeypatch, edits)
+    fail_close(failed, write_behind_truncation(failed, "running", "append"))
+    other.put(b"later", failed.path, overwrite=True)
+    assert failed.warning()
+    assert stored(failed) == (b"later", {"superseded": b"new"})
+
+
+@pytest.mark.parametrize(("how", "is_applied"), list(product(["handle", "open"], [False, True])))
+def test_a_second_truncation_needs_no_reply_to_the_first(failed, other, monkeypatch, how, is_applied):
+    handle = failed.open(os.O_WRONLY | os.O_TRUNC)
+    with monkeypatch.context() as patch:
+        lose_replies(patch, is_applied=is_applied)
+        with pytest.raises(errors.DeadlineExceeded):
+            failed.server.ask(k.Fsync(handle))
+        truncate(failed, how, handle, 0)
+        failed.server.write(handle, b"new", 0)
+    other.append(b"AFTER", failed.path)
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (b"newAFTER", {})
