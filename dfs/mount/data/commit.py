@@ -274,6 +274,11 @@ class Commit:
         """Whether the commit of an empty file will move the appends of others. The caller holds the layers' lock."""
         return bool(self.history.empty_version) and self._layers.has_ranges
 
+    def is_past(self, status: FileStatus) -> bool:
+        """Return whether a version precedes the base or a committed truncation. The caller holds the layers' lock."""
+        truncated = self.history.truncated
+        return version_of(status) < version_of(self._layers.base if truncated is None else truncated.status)
+
     def yields_to(self, status: FileStatus) -> bool:
         """Return whether a later version may supersede the changes. The caller holds the layers' lock."""
         return version_of(status) > self._mergeable and self._yielding() is not None
@@ -285,15 +290,17 @@ class Commit:
         ranges = self._layers.frozen or self._layers.dirty
         is_partial = ranges.is_dirty and ranges.kept > 0 and ranges.written < ranges.size
         own = None if self.history.truncated is None else self.history.truncated.status
-        yields = Yielding(is_partial=is_partial, own=own)
-        if self._is_unmounted or self.history.is_guarded or ranges.is_whole:
-            return yields._replace(is_overtaken=self._is_unmounted and self.history.is_overtaken)
-        return yields._replace(footprint=Footprint.of(ranges)) if self._is_rewrite() else None
+        if self._is_unmounted or self.history.is_guarded or (ranges.is_whole and own is None):
+            is_overtaken = self._is_unmounted and self.history.is_overtaken
+            return Yielding(is_overtaken=is_overtaken, is_partial=is_partial, own=own)
+        return Yielding(Footprint.of(ranges), is_partial=is_partial) if self._is_rewrite() else None
 
     def _is_rewrite(self) -> bool:
         """Whether these and earlier commits write the whole content. The caller holds the layers' lock."""
         layers = self._layers
         ranges = layers.frozen or layers.dirty
+        if self.history.truncated is not None:  # it has kept data of other clients
+            return False
         if ranges.is_whole or (not ranges.kept and self.history.emptied is not None):
             return True
         return self._own_version == layers.base.version and not layers.appended.data

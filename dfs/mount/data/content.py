@@ -556,7 +556,7 @@ class Content:
         """Discard dirty data and continue from the version that is about to be emptied. Return False if a commit may be
         in flight, or `layout` is outdated. The caller holds the lock."""
         layers, status = self._layers, layout.status
-        if commit.is_in_flight or layers.appended.data or version_of(status) < version_of(layers.base):
+        if commit.is_in_flight or layers.appended.data or commit.is_past(status):
             return False
         was_dirty = layers.dirty.is_dirty
         if version_of(status) > version_of(layers.base) or status.ctime_us > layers.base.ctime_us:

@@ -300,7 +300,7 @@ class OpenFiles:
         if flags & os.O_TRUNC and not is_read_only:  # with O_RDONLY no data follows, so the truncation is not delayed
             layout = self.layout(node)
             known = None if layout is None else layout.status
-        content, status, version = self.acquire(node, known, asked_s, is_read=not is_write_only)
+        content, status, version = self.acquire(node, known, asked_s, is_read=not is_write_only and layout is None)
         try:
             if is_checked:
                 if not (is_write_only or flags & os.O_TRUNC):

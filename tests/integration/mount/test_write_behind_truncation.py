@@ -9,10 +9,12 @@ from dfs import errors
 from dfs.client.core import Core
 from dfs.feature_level import LEVEL_EDITS
 from dfs.mount.fuse import protocol as k
+from dfs.mount.handover.calls import CallJournal
+from dfs.net import messages as m
 from tests.support.mount.failed_close import lose_replies, truncate
 
 EDITS = ("known", "level 4", "dropped")
-COMMITS = ("running", "request lost", "last reply lost")
+COMMITS = ("running", "request lost", "reply lost")
 ENDS = ("fsync", "handover", "failed close", "failed close and handover")
 CHANGES = {
     "append": (lambda other, path: other.append(b"AFTER", path), b"newAFTER"),
@@ -37,7 +39,7 @@ def write_behind_truncation(failed, commit, change, handle=None):
     """Write during the commit of a truncation, before another client's change. Return the handle."""
     server, committer = failed.server, failed.server.client.committer
     handle = handle or failed.open(os.O_WRONLY | os.O_TRUNC)
-    apply, truncate_late = committer.apply, committer._truncate_late
+    apply, send = committer.apply, CallJournal._send
 
     def write_and_change():
         server.write(handle, b"new", 0)
@@ -47,9 +49,14 @@ def write_behind_truncation(failed, commit, change, handle=None):
         write_and_change()
         return apply(*arguments)
 
-    def truncate_without_reply(*arguments):
-        lose_replies(patch, is_applied=True)
-        return truncate_late(*arguments)
+    def lose_success(journal, sender, *arguments, **options):
+        def send_without_success(message, deadline):
+            reply, was_resent = sender(message, deadline)
+            if isinstance(reply, m.StatReply):
+                raise errors.DeadlineExceeded("no reply", may_have_happened="yes")
+            return reply, was_resent
+
+        return send(journal, send_without_success, *arguments, **options)
 
     with failed.monkeypatch.context() as patch:
         patch.setattr(committer, "apply", apply_afterwards)
@@ -59,7 +66,7 @@ def write_behind_truncation(failed, commit, change, handle=None):
         if commit == "request lost":
             lose_replies(patch, is_applied=False)
         else:
-            patch.setattr(committer, "_truncate_late", truncate_without_reply)
+            patch.setattr(CallJournal, "_send", lose_success)
         with pytest.raises(errors.DeadlineExceeded):
             server.ask(k.Fsync(handle))
     return handle
@@ -156,13 +163,47 @@ def test_appends_stay_in_place_once_another_client_has_written_into_them(failed,
     assert stored(failed) == (b"new4R", {"overwritten": b"AFT"} if edits == "dropped" else {})
 
 
-@pytest.mark.parametrize("edits", EDITS)
-def test_a_put_after_a_failed_close_supersedes_the_write(failed, other, monkeypatch, edits):
+@pytest.mark.parametrize(("edits", "change"), [*product(EDITS, ["append"]), *product(EDITS[:2], ["put", "write"])])
+def test_an_append_after_a_failed_close_does_not_supersede_the_write(failed, other, monkeypatch, edits, change):
     limit_edits(monkeypatch, edits)
+    fail_close(failed, write_behind_truncation(failed, "running", change))
+    other.append(b"MORE", failed.path)
+    assert not failed.warning()
+    assert stored(failed) == (CHANGES[change][1] + b"MORE", {})
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_write_under_a_lock_yields_only_to_a_version_after_the_truncation(failed, other, is_changed):
     fail_close(failed, write_behind_truncation(failed, "running", "append"))
-    other.put(b"later", failed.path, overwrite=True)
-    assert failed.warning()
-    assert stored(failed) == (b"later", {"superseded": b"new"})
+    (content,) = failed.server.filesystem._contents.values()
+    content._commit.history = content._commit.history._replace(is_guarded=True)
+    if is_changed:
+        other.put(b"later", failed.path, overwrite=True)
+    assert bool(failed.warning()) == is_changed
+    assert stored(failed) == ((b"later", {"superseded": b"new"}) if is_changed else (b"newAFTER", {}))
+
+
+@pytest.mark.parametrize(
+    ("edits", "commit", "how", "data"), list(product(EDITS, COMMITS, ["path", "handle", "open"], [b"", b"x"]))
+)
+def test_a_second_truncation_removes_what_the_first_has_kept(failed, monkeypatch, edits, commit, how, data):
+    limit_edits(monkeypatch, edits)
+    handle = write_behind_truncation(failed, commit, "append")
+    truncate(failed, how, handle, 0)
+    if data:
+        failed.server.write(handle, data, 0)
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (data, {})
+
+
+@pytest.mark.parametrize(("edits", "access"), list(product(EDITS, [os.O_WRONLY, os.O_RDWR])))
+def test_a_second_rewrite_precedes_later_appends(failed, other, monkeypatch, edits, access):
+    limit_edits(monkeypatch, edits)
+    write_behind_truncation(failed, "running", "append")
+    failed.server.write(handle := failed.open(access | os.O_TRUNC), b"x", 0)
+    other.append(b"MORE", failed.path)
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (b"xMORE", {})
 
 
 @pytest.mark.parametrize(("how", "is_applied"), list(product(["handle", "open"], [False, True])))
