@@ -468,11 +468,16 @@ class Commit:
             return self.precedes_appends and not self.yields_to(later)
 
     @contextmanager
-    def truncating(self, size: int, *, is_immediate: bool) -> Iterator[None]:
+    def truncating(self, size: int, layout: Layout | None, *, is_immediate: bool) -> Iterator[None]:
         """Hold the layers' lock for a truncation. If it is immediate, or removes stored or frozen bytes, finish the
-        running commit, or raise: behind an unanswered one it would fail, and yet take effect later."""
+        running commit, or raise: behind an unanswered one it would fail, and yet take effect later.
+
+        If `layout` has a later version than the base, try to finish it, so that the truncation can start from there.
+        """
         with self._layers.lock:
-            if size >= self._layers.dirty.kept and not is_immediate:
+            must_finish = is_immediate or size < self._layers.dirty.kept
+            is_behind = layout is not None and version_of(layout.status) > version_of(self._layers.base)
+            if not (must_finish or is_behind):
                 yield
                 return
         with self.lock:
@@ -480,7 +485,7 @@ class Commit:
                 if self._layers.frozen is not None:
                     self._commit_frozen()
             except DfsError:
-                if self._layers.frozen is not None:
+                if must_finish and self._layers.frozen is not None:
                     raise
             with self._layers.lock:
                 yield

@@ -505,7 +505,7 @@ class Content:
             self.check_lost()
         hidden = self._hidden_version(layout) if size <= layers.size else None
         may_commit = is_immediate or hidden is not None
-        with commit.truncating(size, is_immediate=may_commit):
+        with commit.truncating(size, layout, is_immediate=may_commit):
             self.require_usable()
             saved = commit.savepoint() if (may_commit or size < layers.dirty.kept) and not is_resent else None
             is_delayed = not size and layout is not None and self._start_from(layout, commit)

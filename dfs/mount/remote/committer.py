@@ -171,7 +171,7 @@ class Committer:
             if changes.kept or not (emptied or empty_version):
                 done = Committed(self._refreshed(target, base), is_alone=False)
             else:
-                status, is_complete = self._truncate_late(target, base, wanted)
+                status, is_complete = self._truncate_late(target, base, wanted, committed)
                 done = Committed(status, is_alone=False)
                 if is_complete:
                     return done
@@ -278,16 +278,23 @@ class Committer:
             saved = self.store_in_trash(file.status.path, "overwritten", file.status, old, target.chunk_size)
             log.warning("mount_bytes_overwritten", path=file.status.path, saved_as=saved)
 
-    def _truncate_late(self, target: _Target, base: FileStatus, wanted: Changes) -> tuple[FileStatus, bool]:
+    def _truncate_late(
+        self, target: _Target, base: FileStatus, wanted: Changes, committed: list[Range]
+    ) -> tuple[FileStatus, bool]:
         """Commit a truncation to size 0 of a file that another client has changed since.
 
-        Return the new status, and whether all of `wanted` was committed in the same step.
+        Return the new status, and whether all of `wanted` was committed in the same step. Add the ranges of replayed
+        writes to `committed`.
         """
         (parts, is_complete), emptied = plan_delayed_truncation(wanted.ranges), wanted.history.emptied
         new = wanted.attributes if is_complete else NewAttributes()
         for sent in self._unreplayed(m.CommitFile):
             with contextlib.suppress(errors.Conflict, errors.LimitExceeded, errors.Unsupported, errors.AccessDenied):
                 return self._resend(replace(sent, attributes=new), target.path), is_complete
+        done, replayed = self._replay_writes(target, Committed(base, is_alone=False))
+        if replayed:  # the truncation has preceded them, and its repeat would take them for another client's data
+            committed += replayed
+            return done.status, False
         now, truncated = self._refreshed(target, base), wanted.history.truncated
         if truncated is not None and truncated.extents:
             status, has_parts = self._truncate_by_extents(target, base, truncated, parts, new, resolver=resolve_again)

@@ -35,19 +35,8 @@ def limit_edits(monkeypatch, edits):
         monkeypatch.setattr("dfs.master.state.content.delayed_truncation.STEPS_MAX", -1)
 
 
-def write_behind_truncation(failed, commit, change, handle=None):
-    """Write during the commit of a truncation, before another client's change. Return the handle."""
-    server, committer = failed.server, failed.server.client.committer
-    handle = handle or failed.open(os.O_WRONLY | os.O_TRUNC)
-    apply, send = committer.apply, CallJournal._send
-
-    def write_and_change():
-        server.write(handle, b"new", 0)
-        CHANGES[change][0](failed.other, failed.path)
-
-    def apply_afterwards(*arguments):
-        write_and_change()
-        return apply(*arguments)
+def lose_successes(patch):
+    send = CallJournal._send
 
     def lose_success(journal, sender, *arguments, **options):
         def send_without_success(message, deadline):
@@ -58,6 +47,23 @@ def write_behind_truncation(failed, commit, change, handle=None):
 
         return send(journal, send_without_success, *arguments, **options)
 
+    patch.setattr(CallJournal, "_send", lose_success)
+
+
+def write_behind_truncation(failed, commit, change, handle=None, offset=0):
+    """Write during the commit of a truncation, before another client's change. Return the handle."""
+    server, committer = failed.server, failed.server.client.committer
+    handle = handle or failed.open(os.O_WRONLY | os.O_TRUNC)
+    apply = committer.apply
+
+    def write_and_change():
+        server.write(handle, b"new", offset)
+        CHANGES[change][0](failed.other, failed.path)
+
+    def apply_afterwards(*arguments):
+        write_and_change()
+        return apply(*arguments)
+
     with failed.monkeypatch.context() as patch:
         patch.setattr(committer, "apply", apply_afterwards)
         if commit == "running":
@@ -66,7 +72,7 @@ def write_behind_truncation(failed, commit, change, handle=None):
         if commit == "request lost":
             lose_replies(patch, is_applied=False)
         else:
-            patch.setattr(CallJournal, "_send", lose_success)
+            lose_successes(patch)
         with pytest.raises(errors.DeadlineExceeded):
             server.ask(k.Fsync(handle))
     return handle
@@ -218,3 +224,26 @@ def test_a_second_truncation_needs_no_reply_to_the_first(failed, other, monkeypa
     other.append(b"AFTER", failed.path)
     failed.server.ask(k.Fsync(handle))
     assert stored(failed) == (b"newAFTER", {})
+
+
+@pytest.mark.parametrize("edits", EDITS)
+def test_a_second_truncation_starts_from_a_version_that_another_client_has_emptied(failed, other, monkeypatch, edits):
+    limit_edits(monkeypatch, edits)
+    write_behind_truncation(failed, "request lost", "append")
+    other.truncate(failed.path, 0)
+    failed.server.write(handle := failed.open(os.O_RDWR | os.O_TRUNC), b"x", 0)
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (b"x", {})
+
+
+@pytest.mark.parametrize("edits", EDITS)
+def test_a_replay_does_not_take_its_own_write_for_an_append(failed, other, monkeypatch, edits):
+    limit_edits(monkeypatch, edits)
+    handle = write_behind_truncation(failed, "running", "append", offset=5)
+    other.truncate(failed.path, 9)
+    with monkeypatch.context() as patch:
+        lose_successes(patch)
+        with pytest.raises(errors.DeadlineExceeded):
+            failed.server.ask(k.Fsync(handle))
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (b"AFTERnew\0", {})
