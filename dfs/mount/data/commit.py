@@ -488,6 +488,10 @@ class Commit:
                 if must_finish and self._layers.frozen is not None:
                     raise
             with self._layers.lock:
+                is_delayed = self.history.emptied or self.history.empty_version
+                if layout is not None and is_delayed and self._layers.frozen is not None:  # see `_keep_truncation`
+                    self.history = self.history._replace(empty_version=layout.status.version)
+                    self._journal.save_state()
                 yield
 
     def savepoint(self) -> Savepoint | None:
@@ -700,7 +704,8 @@ class Commit:
     def _keep_truncation(self, frozen: DirtyRanges, status: FileStatus) -> bool:
         """Keep a committed truncation dirty if the writes behind it could replace appends that it has kept. Its repeat
         with those writes moves the appends. Return whether it is kept. The caller holds both locks."""
-        if frozen.size or not (status.size and self._layers.dirty.written):
+        is_emptied_since = self.history.empty_version > status.version  # a replay returns an earlier version
+        if frozen.size or not (status.size and (self._layers.dirty.written or is_emptied_since)):
             return False
         if not isinstance(call := self._calls.last_success, m.CommitFile):  # it has only erased bytes in place
             return False

@@ -267,10 +267,11 @@ class Committer:
                 return saved
             number += 1
 
-    def _save_overwritten(self, target: _Target, changes: DirtyRanges) -> None:
+    def _save_overwritten(self, target: _Target, changes: DirtyRanges, committed: Sequence[Range] = ()) -> None:
         """Store the bytes that `changes` are about to replace in the trash, at their offsets, unless all are zeros."""
         file, old = self._core.download.open(target.path), DirtyRanges(0)
-        spans = [(offset, len(run)) for offset, run in changes.runs() if offset < file.status.size]
+        parts = (part for part in uncommitted(changes, committed) if not part.is_zero)
+        spans = [(part.offset, part.length) for part in parts if part.offset < file.status.size]
         for (offset, _), data in zip(spans, file.read_ranges(spans), strict=True):
             if data.count(0) < len(data):
                 old.write(offset, memoryview(data))
@@ -294,6 +295,8 @@ class Committer:
         done, replayed = self._replay_writes(target, Committed(base, is_alone=False))
         if replayed:  # the truncation has preceded them, and its repeat would take them for another client's data
             committed += replayed
+            if self._core.has_feature_level(LEVEL_EDITS):
+                self._save_overwritten(target, wanted.ranges, committed)
             return done.status, False
         now, truncated = self._refreshed(target, base), wanted.history.truncated
         if truncated is not None and truncated.extents:

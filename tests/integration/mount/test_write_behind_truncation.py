@@ -247,3 +247,41 @@ def test_a_replay_does_not_take_its_own_write_for_an_append(failed, other, monke
             failed.server.ask(k.Fsync(handle))
     failed.server.ask(k.Fsync(handle))
     assert stored(failed) == (b"AFTERnew\0", {})
+
+
+def test_a_replay_saves_what_its_remaining_writes_replace(failed, other, monkeypatch):
+    limit_edits(monkeypatch, "dropped")
+    failed.server.ask(k.Fsync(handle := failed.open(os.O_WRONLY | os.O_TRUNC)))
+    offsets = range(100_000, 8_000_000, 100_000)
+    for offset in offsets:
+        failed.server.write(handle, b"x", offset)
+    other.append(b"AFTER", failed.path)
+    other.truncate(failed.path, offsets.stop)
+    with monkeypatch.context() as patch:
+        lose_successes(patch)
+        with pytest.raises(errors.DeadlineExceeded):
+            failed.server.ask(k.Fsync(handle))
+    other.write_at(failed.path, offsets[-1], b"Q")
+    failed.server.ask(k.Fsync(handle))
+    content, copies = stored(failed)
+    assert content.replace(b"\0", b"") == b"AFTER" + b"x" * len(offsets)
+    assert copies["overwritten"].lstrip(b"\0") == b"Q"
+
+
+@pytest.mark.parametrize(("how", "is_handed_over"), list(product(["handle", "open"], [False, True])))
+def test_a_second_truncation_outlasts_the_replayed_result_of_the_first(failed, other, monkeypatch, how, is_handed_over):
+    handle = failed.open(os.O_WRONLY | os.O_TRUNC)
+    other.append(b"AFTER", failed.path)
+    with monkeypatch.context() as patch:
+        lose_successes(patch)
+        with pytest.raises(errors.DeadlineExceeded):
+            failed.server.ask(k.Fsync(handle))
+        other.truncate(failed.path, 0)
+        truncate(failed, how, handle, 0)
+    if is_handed_over:
+        failed.server = failed.server.successor()
+    failed.server.ask(k.Fsync(handle))
+    failed.server.write(handle, b"x", 0)
+    other.append(b"MORE", failed.path)
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (b"xMORE", {})
