@@ -30,6 +30,15 @@ EMPTYINGS = (
 )
 
 
+@pytest.fixture(autouse=True)
+def delete_replicas(cluster):
+    """Each replica holds a descriptor and this cluster collects no garbage, so a full run would exhaust them."""
+    yield
+    for server in cluster.chunk_servers:
+        for handle in server.store.handles():
+            server.store.delete(handle)
+
+
 def leave_uncommitted(failed, start, commit, more_size):
     """Change the file, let its commit fail, and write `more_size` bytes. Return an open handle."""
     server, handle = failed.server, failed.open(os.O_WRONLY | FLAGS[start])
