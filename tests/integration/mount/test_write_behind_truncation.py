@@ -56,12 +56,9 @@ def write_behind_truncation(failed, commit, change, handle=None, offset=0):
     handle = handle or failed.open(os.O_WRONLY | os.O_TRUNC)
     apply = committer.apply
 
-    def write_and_change():
+    def apply_afterwards(*arguments):
         server.write(handle, b"new", offset)
         CHANGES[change][0](failed.other, failed.path)
-
-    def apply_afterwards(*arguments):
-        write_and_change()
         return apply(*arguments)
 
     with failed.monkeypatch.context() as patch:
@@ -124,16 +121,19 @@ def test_the_write_is_merged_with_what_the_truncation_has_kept(failed, monkeypat
     assert stored(failed) == (CHANGES[change][1], {})
 
 
-@pytest.mark.parametrize(("edits", "commit"), list(product(EDITS, COMMITS)))
-def test_the_write_also_precedes_appends_after_the_truncation(failed, other, monkeypatch, edits, commit):
-    limit_edits(monkeypatch, edits)
+@pytest.mark.parametrize(("edits", "commit", "is_handed_over"), list(product(EDITS, COMMITS, [False, True])))
+def test_the_write_also_precedes_appends_after_the_truncation(failed, other, edits, commit, is_handed_over):
+    limit_edits(failed.monkeypatch, edits)
     handle = write_behind_truncation(failed, commit, "append")
+    assert other.read_file(failed.path)[1] == (b"draftAFTER" if commit == "request lost" else b"AFTER")
+    if is_handed_over:
+        failed.server = failed.server.successor()
     other.append(b"MORE", failed.path)
     failed.server.ask(k.Fsync(handle))
     assert stored(failed) == (b"newAFTERMORE", {})
 
 
-def test_the_write_precedes_appends_if_the_truncation_has_removed_only_dirty_data(failed, monkeypatch):
+def test_the_write_precedes_appends_if_the_truncation_has_removed_only_dirty_data(failed):
     handle = failed.open(os.O_WRONLY | os.O_TRUNC)
     failed.server.ask(k.Fsync(handle))
     failed.server.write(handle, b"dirty", 0)
