@@ -10,14 +10,14 @@ LOCK := constraints.txt
 INSTALL = $(PIP) install --no-build-isolation --constraint $(LOCK)
 # Checks of the source and the docs; `make check` runs them.
 STATIC_TESTS := tests/test_tidy.py tests/unit/docs
-# A run without ARGS leaves its JUnit report here.
+# A run without ARGS and AREA leaves its JUnit report here.
 JUNIT ?= build/junit
 # All tests of a module go to one worker, so that its cluster starts once.
 PYTEST = $(BIN)/python -m pytest -q --dist loadscope --no-loadscope-reorder \
-	$(addprefix --ignore=,$(STATIC_TESTS)) $(if $(ARGS),,--junitxml=$(JUNIT)/$@.xml)
+	$(addprefix --ignore=,$(STATIC_TESTS)) $(if $(ARGS)$(AREA),,--junitxml=$(JUNIT)/$@.xml)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long durations programs compat flaky sim sim-raft chaos swarm deployment container kubernetes tools fuzz report check format docs bench performance newest clean
+.PHONY: help demo test test-long test-full durations programs compat flaky sim sim-raft chaos swarm deployment container kubernetes tools fuzz report check format docs bench performance newest clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-11s %s\n' "$$word" "$$text"; done
@@ -26,14 +26,18 @@ demo: $(VENV)/.run ## store real files in a temporary cluster, kill the leader, 
 	@$(BIN)/python -m bench.demo
 
 test: $(VENV)/.dev ## run the quick tests, JOBS=4 at a time; skipped tests are listed with the reason
-	@$(PYTEST) -n $(or $(JOBS),4) -m 'not long' $(ARGS)
+	@$(PYTEST) -n $(or $(JOBS),4) --tier quick $(ARGS)
 
 # Four workers and their daemons keep two cores busy. More only bring each test closer to its timeouts.
-test-long: $(VENV)/.dev ## run the tests that `make test` leaves out, JOBS=4 at a time
-	@$(PYTEST) -n $(or $(JOBS),4) -m long $(ARGS)
+test-long: $(VENV)/.dev ## run the other tests of continuous integration (CI), JOBS=4 at a time
+	@$(PYTEST) -n $(or $(JOBS),4) --tier long $(ARGS)
 
-durations: $(VENV)/.dev ## update tests/durations.txt, which orders the tests, from the reports of .ci/run in JUNIT=build/junit
-	@$(BIN)/python -m tests.support.durations $(JUNIT)
+test-full: $(VENV)/.dev ## run the tests that CI leaves out, or only those with a word of AREA='mount s3' in their path or name
+	@$(PYTEST) -n $(or $(JOBS),4) --tier full $(if $(AREA),-k '$(subst $() , or ,$(strip $(AREA)))') $(ARGS)
+
+durations: $(VENV)/.dev ## update tests/durations.txt from the reports of complete runs in JUNIT=build/junit, or by running the modules in ARGS
+	@$(if $(ARGS),$(PYTEST) -n $(or $(JOBS),4) --junitxml=$(JUNIT)/$@.xml $(ARGS))
+	@$(BIN)/python -m tests.support.durations $(JUNIT)/$(if $(ARGS),$@,*).xml
 
 programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm and the AWS SDK for JavaScript for the tests, with micromamba and npm
 	@if ! command -v micromamba >/dev/null; then echo 'micromamba is not installed: skipping MinIO, mc, s5cmd and Helm'; else \
@@ -109,7 +113,7 @@ performance: $(VENV)/.run ## regenerate the library sections of docs/reference/p
 	@$(BIN)/python -m bench $(if $(QUICK),--preset quick) --page $(or $(PAGE),docs/reference/performance.md) $(ARGS)
 
 newest: ## try the newest dependency versions in .venv-newest, and pin them if all checks and tests pass
-	@$(MAKE) --no-print-directory check test test-long VENV=.venv-newest LOCK=/dev/null
+	@$(MAKE) --no-print-directory check test test-long test-full VENV=.venv-newest LOCK=/dev/null
 	@{ echo '# Versions that all checks and tests are known to pass with; written by `make newest`.'; \
 		.venv-newest/bin/python -m pip freeze --disable-pip-version-check --exclude-editable --all --exclude pip; } >$(LOCK)
 	@rm -r .venv-newest

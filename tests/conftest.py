@@ -6,18 +6,17 @@ import gc
 import itertools
 import math
 import os
-import re
 import shutil
 import sys
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.support.credentials import use_keys
-from tests.support.durations import Duration, read_record
+from tests.support.durations import read_record
+from tests.support.tiers import ROOT, TIERS, possible_tiers, tier_of
 from tests.support.timeouts import patient_cluster_ini
 
 # Hypothesis's time limits would cause failures on a busy machine.
@@ -32,47 +31,8 @@ sys.dont_write_bytecode = False
 # The programs that `make programs` installs.
 os.environ["PATH"] = f"{Path(sys.prefix, 'programs', 'bin')}{os.pathsep}{os.environ['PATH']}"
 
-ROOT = Path(__file__).parent.parent
-
-# Node ID prefixes of the tests that `make test-long` runs instead of `make test`.
-LONG = (
-    "bench/tests/",
-    "tests/chaos/",
-    "tests/compat/",
-    "tests/contract/test_chunk_store.py",
-    "tests/contract/test_replicated_log.py",
-    "tests/differential/",
-    "tests/integration/",
-    "tests/sim/",
-    "tests/unit/chunk/storage/test_power_cuts.py::test_drain_",
-    "tests/unit/cli/test_attributes.py::test_mode_expressions_match_chmod",
-    "tests/unit/master/erasure/test_conversion_plans.py::test_files_of_mixed_sizes_",
-    "tests/unit/master/state/checkpoint/test_canonical.py::test_checksum_does_not_depend_on_loaded",
-    "tests/unit/master/state/checkpoint/test_shared_nodes.py::test_snapshots_cost_what_changed",
-    "tests/unit/master/state/content/test_extent_pages.py::test_paged_lists_match_a_plain_model",
-    "tests/unit/master/state/handlers/test_objects.py::test_listing_equals_the_sorted_keys",
-    "tests/unit/master/state/test_compaction.py::test_random_writes_",
-    "tests/unit/master/state/test_interactions.py::test_mixed_commands_",
-    "tests/unit/master/state/test_model.py",
-    "tests/unit/master/state/tree/test_inodes.py::test_every_step_",
-    "tests/unit/master/state/tree/test_names.py::test_move_is_refused_exactly_",
-    "tests/unit/master/test_linear_cost.py",
-    "tests/unit/mirror/test_costs.py",
-    "tests/unit/mirror/test_histories.py",
-    "tests/unit/mirror/test_pull.py",
-    "tests/unit/mount/test_supervisor.py",
-    "tests/unit/raft/test_stock.py",
-    "tests/unit/support/test_fuzzed_parsers.py",
-    "tests/unit/support/test_pauses.py",
-)
-# Exceptions, so that `make test` also kills the leader of one real cluster and uses a real mount.
-QUICK = (
-    "tests/chaos/test_leader_killed.py::test_leader_killed_in_every_phase_of_put",
-    "tests/integration/mount/test_end_to_end.py::test_an_ordinary_session_works",
-)
+TIER = pytest.StashKey[str]()
 LONG_TIMEOUT_S = 400  # the least for a long test; the timeout detects a hang, and must not fail a slow machine
-# `make test-long` collects a module that `LONG` does not name only if its source matches this.
-MARKS_LONG = re.compile(r"\bmark\.long\b|\b(both_credentials|credential)\b")
 # Modules that wait for many failovers, and so keep the short timeouts of `ClusterUnderTest`.
 FAILOVER = ("tests/chaos/",)
 # Name prefixes of the temporary directories that several modules use: see tests/integration/web and tests/compat.
@@ -80,65 +40,58 @@ SHARED_DIRECTORIES = ("browser", "release-")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier")
     parser.addoption(
         "--guarantee", metavar="TEXT", help="run only the tests of the guarantees whose name contains TEXT, in any case"
     )
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import a module whose tests `-m long` or `-m 'not long'` would all deselect."""
-    has_selected = {"long": may_have_long_tests, "not long": may_have_quick_tests}.get(config.getoption("markexpr"))
-    if has_selected and collection_path.match("test_*.py") and not has_selected(name_of(collection_path)):
-        return True
+    """Do not import a module that has no test in the selected tier."""
+    tier = config.getoption("tier")
+    if tier and collection_path.match("test_*.py"):
+        return tier not in possible_tiers(collection_path.relative_to(ROOT).as_posix()) or None
     return None  # pytest's own rules apply
-
-
-def name_of(module: Path) -> str:
-    return module.relative_to(ROOT).as_posix()
-
-
-def may_have_quick_tests(module: str) -> bool:
-    return not module.startswith(LONG) or any(prefix.startswith(module) for prefix in QUICK)
-
-
-@cache
-def may_have_long_tests(module: str) -> bool:
-    is_listed = module.startswith(LONG) or any(prefix.startswith(module) for prefix in LONG)
-    return is_listed or bool(MARKS_LONG.search((ROOT / module).read_text(encoding="utf-8")))
 
 
 def checks_guarantee(item: pytest.Item, text: str) -> bool:
     return any(text.casefold() in marker.args[0].casefold() for marker in item.iter_markers("guarantee"))
 
 
+def is_selected(item: pytest.Item, config: pytest.Config) -> bool:
+    tier, text = config.getoption("tier"), config.getoption("guarantee")
+    return tier in (None, item.stash[TIER]) and (text is None or checks_guarantee(item, text))
+
+
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if (text := config.getoption("guarantee")) is not None:
-        config.hook.pytest_deselected(items=[item for item in items if not checks_guarantee(item, text)])
-        items[:] = [item for item in items if checks_guarantee(item, text)]
     for item in items:
-        if item.nodeid.startswith(LONG) and not item.nodeid.startswith(QUICK):
-            item.add_marker(pytest.mark.long)
-        if item.get_closest_marker("long") and not may_have_long_tests(module_of(item)):
-            raise pytest.UsageError(f"{item.nodeid}: `make test-long` would miss this long test; add it to LONG")
+        tier = item.stash[TIER] = tier_of(item.nodeid, {marker.name for marker in item.iter_markers()})
+        if tier not in possible_tiers(module_of(item)):
+            raise pytest.UsageError(f"{item.nodeid}: the {tier} tier would miss this test; see tests/support/tiers.py")
+        item.user_properties.append(("tier", tier))  # for tests/support/durations.py
+        if tier != "quick":
+            item.add_marker(tier)
         timeout = item.get_closest_marker("timeout")
-        if item.get_closest_marker("long") and (timeout is None or timeout.args[0] < LONG_TIMEOUT_S):
+        if tier != "quick" and (timeout is None or timeout.args[0] < LONG_TIMEOUT_S):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S), append=False)
         if (marker := item.get_closest_marker("no_pauses")) and not marker.kwargs.get("reason"):
             raise pytest.UsageError(f"{item.nodeid}: no_pauses needs a reason")
-    sort_slowest_first(items, config.getoption("markexpr"))
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item, config)])
+    items[:] = [item for item in items if is_selected(item, config)]
+    sort_slowest_first(items, config.getoption("tier"))
 
 
 def module_of(item: pytest.Item) -> str:
     return item.nodeid.partition("::")[0]
 
 
-def sort_slowest_first(items: list[pytest.Item], markexpr: str) -> None:
+def sort_slowest_first(items: list[pytest.Item], tier: str | None) -> None:
     """Order the modules so that no slow one keeps a worker busy at the end. One without a record may be slow."""
 
     def seconds(item: pytest.Item) -> float:
-        quick_s, long_s = durations.get(module_of(item), Duration(math.inf, math.inf))
-        return {"long": long_s, "not long": quick_s}.get(markexpr, quick_s + long_s)
+        recorded = durations.get(module_of(item), dict.fromkeys(TIERS, math.inf))
+        return recorded[tier] if tier else sum(recorded.values())
 
     durations = read_record()
     items.sort(key=seconds, reverse=True)  # stable, so the tests of a module stay together and in order

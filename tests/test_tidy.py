@@ -11,6 +11,7 @@ from pathlib import Path
 
 from dfs.config import DEFAULT_CONFIG
 from tests import conftest
+from tests.support import tiers
 
 ROOT = Path(__file__).parent.parent
 ALL = sorted(ROOT.glob("[a-z]*/**/*.py"))
@@ -62,7 +63,7 @@ def test_no_source_directory_has_too_many_modules() -> None:
 
 def test_test_lists_in_conftest_name_existing_files() -> None:
     """Otherwise a slow module that is moved would silently become part of `make test`."""
-    prefixes = (*conftest.LONG, *conftest.QUICK, *conftest.FAILOVER)
+    prefixes = (*tiers.PREFIXES, *conftest.FAILOVER)
     assert not [prefix for prefix in prefixes if not any(ROOT.glob(prefix.partition("::")[0] + "*"))]
 
 

@@ -1,6 +1,7 @@
-"""The recorded duration of each test module, by which tests/conftest.py starts the slowest modules first.
+"""The recorded duration of each test module in each tier, and the budgets of the tiers.
 
-`make durations` rewrites tests/durations.txt from the JUnit reports of `make test` and `make test-long`.
+tests/conftest.py starts the slowest modules first, and `make check` enforces the budgets. `make durations` updates
+tests/durations.txt from JUnit reports.
 """
 
 from __future__ import annotations
@@ -8,50 +9,72 @@ from __future__ import annotations
 import argparse
 import itertools
 from collections import defaultdict
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 from xml.etree import ElementTree as ET
 
-RECORD: Final = Path(__file__).parent.parent / "durations.txt"
-HEADING: Final = "# Seconds per module in `make test` and in `make test-long`. Written by `make durations`.\n"
+from tests.support.tiers import ROOT, TIERS, possible_tiers
+
+RECORD: Final = ROOT / "tests" / "durations.txt"
+HEADING: Final = (
+    "# Seconds per module in `make test`, `make test-long` and `make test-full`. Written by `make durations`.\n"
+)
+# Sums over four workers on two cores, so a run takes a quarter of this.
+BUDGETS_S: Final = {"quick": 500, "long": 5_200, "full": 21_600}
+
+Durations = dict[str, dict[str, float]]  # seconds by the module's path in the repository, and by tier
 
 
-class Duration(NamedTuple):
-    quick_s: float
-    long_s: float
-
-
-def read_record(record: Path = RECORD) -> dict[str, Duration]:
-    """Return the durations by the path of the module, relative to the repository."""
+def read_record(record: Path = RECORD) -> Durations:
     rows = (line.split() for line in record.read_text(encoding="utf-8").splitlines() if not line.startswith("#"))
-    return {module: Duration(float(quick), float(long)) for quick, long, module in rows}
+    return {module: dict(zip(TIERS, map(float, seconds), strict=True)) for *seconds, module in rows}
 
 
-def write_record(quick_report: Path, long_report: Path, record: Path = RECORD) -> None:
-    quick, long = seconds_by_module(quick_report), seconds_by_module(long_report)
-    lines = (f"{quick[module]:3.0f} {long[module]:4.0f} {module}\n" for module in sorted({*quick, *long}))
+def update_record(reports: Iterable[Path], record: Path = RECORD) -> None:
+    """Replace the durations that the reports contain, and drop those of modules that were deleted or left a tier."""
+    durations = read_record(record)
+    for report in reports:
+        for (module, tier), seconds in read_report(report).items():
+            durations.setdefault(module, dict.fromkeys(TIERS, 0))[tier] = seconds
+    lines = [
+        "".join(f"{row[tier] if tier in possible_tiers(module) else 0:6.1f} " for tier in TIERS) + f"{module}\n"
+        for module, row in sorted(durations.items())
+        if (ROOT / module).exists()
+    ]
     record.write_text(HEADING + "".join(lines), encoding="utf-8")
 
 
-def seconds_by_module(report: Path) -> defaultdict[str, float]:
-    """Sum the times in a JUnit report, which include the setup and teardown of fixtures."""
-    seconds: defaultdict[str, float] = defaultdict(float)
+def read_report(report: Path) -> dict[tuple[str, str], float]:
+    """Sum the times in a JUnit report by module and tier. They include the setup and teardown of fixtures."""
+    seconds: defaultdict[tuple[str, str], float] = defaultdict(float)
     for case in ET.parse(report).iter("testcase"):
-        # A module that was skipped during collection has no class name, and its own name is that of the test.
-        dotted = case.get("classname") or case.attrib["name"]
-        names = itertools.takewhile(str.islower, dotted.split("."))  # without the test's class
-        seconds["/".join(names) + ".py"] += float(case.attrib["time"])
+        # A module that was skipped during collection has no tier.
+        if (tier := case.find("properties/property[@name='tier']")) is not None:
+            names = itertools.takewhile(str.islower, case.attrib["classname"].split("."))  # without the test's class
+            seconds["/".join(names) + ".py", tier.attrib["value"]] += float(case.attrib["time"])
     return seconds
+
+
+def budget_problems(durations: Durations, modules: Iterable[str]) -> list[str]:
+    """Describe each tier that exceeds its budget, and the `modules` whose duration is unknown."""
+    problems = [
+        f"the {tier} tier takes {total_s:.0f} s, and its budget is {budget_s} s; speed up or move some of its tests"
+        for tier, budget_s in BUDGETS_S.items()
+        if (total_s := sum(row[tier] for row in durations.values())) > budget_s
+    ]
+    if missing := sorted(set(modules) - durations.keys()):
+        problems.append(f"some modules have no recorded duration; run: make durations ARGS='{' '.join(missing)}'")
+    return problems
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", type=Path, help="contains test.xml and test-long.xml")
-    directory = parser.parse_args().directory
+    parser.add_argument("reports", type=Path, nargs="+", help="JUnit reports; the newest duration of a module counts")
     try:
-        write_record(directory / "test.xml", directory / "test-long.xml")
+        update_record(sorted(parser.parse_args().reports, key=lambda report: report.stat().st_mtime))
     except FileNotFoundError as error:
-        parser.error(f"{error.filename} does not exist; run `make test` and `make test-long` without ARGS first")
+        parser.error(f"{error.filename} does not exist; run a tier without ARGS first, or name the modules in ARGS")
     print(f"wrote {RECORD}")
 
 

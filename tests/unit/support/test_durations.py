@@ -1,48 +1,83 @@
-"""The record of test durations, and the collection and order of modules in tests/conftest.py."""
+"""The tiers of the tests, their recorded durations and budgets, and the order of the modules."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from tests import conftest
-from tests.support.durations import Duration, read_record, write_record
+from tests.support import tiers
+from tests.support.durations import BUDGETS_S, budget_problems, read_record, update_record
+
+KILLED, CHECKSUM = "tests/chaos/test_leader_killed.py", "tests/unit/test_checksum.py"
 
 
-def report(path: Path, *cases: tuple[str, str, float]) -> Path:
-    body = "".join(f'<testcase classname="{owner}" name="{name}" time="{time}"/>' for owner, name, time in cases)
-    path.write_text(f"<testsuites><testsuite>{body}</testsuite></testsuites>")
+def row(*seconds):
+    return dict(zip(tiers.TIERS, seconds, strict=True))
+
+
+def report(path, *cases):
+    case = '<testcase classname="{}" time="{}"><properties><property name="tier" value="{}"/></properties></testcase>'
+    skipped = '<testcase classname="" name="tests.chaos.test_skipped" time="0"/>'
+    path.write_text(f"<testsuite>{skipped}{''.join(case.format(*values) for values in cases)}</testsuite>")
     return path
 
 
-def test_record_sums_the_tests_of_each_module_in_each_run(tmp_path: Path) -> None:
-    quick = report(tmp_path / "quick.xml", ("tests.test_s3", "test_a", 1.4), ("tests.test_s3.TestB", "test_b", 1.4))
-    long = report(tmp_path / "long.xml", ("tests.test_s3", "test_c[1.5]", 60), ("", "tests.chaos.test_skipped", 0))
-    write_record(quick, long, tmp_path / "record")
-    assert read_record(tmp_path / "record") == {"tests/chaos/test_skipped.py": (0, 0), "tests/test_s3.py": (3, 60)}
+def test_reports_replace_only_the_durations_that_they_contain(tmp_path):
+    record, owner = tmp_path / "record", "tests.chaos.test_leader_killed"
+    record.write_text(f"9 60 0 {KILLED}\n")
+    older = report(tmp_path / "older.xml", (owner, 7, "quick"), ("tests.unit.test_checksum", 0.3, "quick"))
+    newer = report(tmp_path / "newer.xml", (owner, 1.4, "quick"), (f"{owner}.TestB", 1.4, "quick"))
+    update_record([older, newer], record)
+    assert read_record(record) == {KILLED: row(2.8, 60, 0), CHECKSUM: row(0.3, 0, 0)}
 
 
-@pytest.mark.parametrize(("markexpr", "order"), [("not long", "new a b c"), ("long", "new c b a"), ("", "new b c a")])
-def test_unrecorded_and_slow_modules_run_first(monkeypatch: pytest.MonkeyPatch, markexpr: str, order: str) -> None:
-    record = {"a": Duration(9, 0), "b": Duration(8, 20), "c": Duration(0, 21)}
-    monkeypatch.setattr(conftest, "read_record", lambda: record)
+def test_record_forgets_modules_that_were_deleted_or_left_a_tier(tmp_path):
+    record = tmp_path / "record"
+    record.write_text(f"1 2 3 {CHECKSUM}\n1 0 0 tests/test_deleted.py\n")
+    update_record([], record)
+    assert read_record(record) == {CHECKSUM: row(1, 0, 0)}
+
+
+@pytest.mark.parametrize("tier", tiers.TIERS)
+def test_tier_may_use_its_budget_and_no_more(tier):
+    assert not budget_problems({"a": BUDGETS_S}, ["a"])
+    [problem] = budget_problems({"a": BUDGETS_S, "b": row(0, 0, 0) | {tier: 1}}, ["a", "b"])
+    assert f"the {tier} tier takes {BUDGETS_S[tier] + 1} s" in problem
+
+
+def test_unrecorded_module_cannot_escape_the_budget():
+    [problem] = budget_problems({"a": row(0, 0, 0)}, ["a", "new"])
+    assert "make durations ARGS='new'" in problem
+
+
+@pytest.mark.parametrize(("tier", "order"), [("quick", "new a b c"), ("long", "new c b a"), (None, "new b c a")])
+def test_unrecorded_and_slow_modules_run_first(monkeypatch, tier, order):
+    monkeypatch.setattr(conftest, "read_record", lambda: {"a": row(9, 0, 0), "b": row(8, 20, 0), "c": row(0, 21, 0)})
     items = [SimpleNamespace(nodeid=f"{module}::{test}") for module in ("a", "b", "c", "new") for test in "yx"]
-    conftest.sort_slowest_first(items, markexpr)
+    conftest.sort_slowest_first(items, tier)
     assert [item.nodeid for item in items] == [f"{module}::{test}" for module in order.split() for test in "yx"]
 
 
 @pytest.mark.parametrize(
-    ("module", "is_in_quick_run", "is_in_long_run"),
+    ("module", "expected"),
     [
-        ("tests/unit/test_checksum.py", True, False),
-        ("tests/chaos/test_swarm.py", False, True),
-        ("tests/chaos/test_leader_killed.py", True, True),  # QUICK names one test
-        ("tests/unit/cli/test_attributes.py", True, True),  # LONG names one test
-        ("tests/unit/chunk/replication/test_salvage.py", True, True),  # one test is marked
+        (CHECKSUM, {"quick"}),
+        ("tests/chaos/test_masters_lost.py", {"long"}),
+        (KILLED, {"quick", "long"}),  # QUICK names one test
+        ("tests/unit/cli/test_attributes.py", {"quick", "long"}),  # LONG names one test
+        ("tests/unit/chunk/replication/test_salvage.py", {"quick", "long"}),  # one test is marked
     ],
 )
-def test_run_collects_only_modules_with_its_tests(module: str, is_in_quick_run: bool, is_in_long_run: bool) -> None:
-    assert conftest.may_have_quick_tests(module) == is_in_quick_run
-    assert conftest.may_have_long_tests(module) == is_in_long_run
+def test_run_collects_only_modules_with_its_tests(module, expected):
+    assert tiers.possible_tiers(module) == expected
+
+
+def test_slowest_mark_decides_the_tier():
+    assert [tiers.tier_of(CHECKSUM, marks) for marks in (["timeout"], ["long"], ["full", "long"])] == [*tiers.TIERS]
+
+
+def test_cases_outside_the_sample_are_in_the_full_tier():
+    cases = tiers.sampled(["ab", (1, 2)], ["ab"])
+    assert [(case.values, [mark.name for mark in case.marks]) for case in cases] == [(("ab",), []), ((1, 2), ["full"])]

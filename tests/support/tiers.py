@@ -1,0 +1,87 @@
+"""Assigns each test to one tier: quick (`make test`), long (`make test-long`) or full (`make test-full`).
+
+Continuous integration runs the first two. A test gets its tier from its `long` or `full` mark, or from the lists here.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+TIERS = ("quick", "long", "full")
+
+# Node ID prefixes of the tests that `make test-long` runs instead of `make test`.
+LONG = (
+    "bench/tests/",
+    "tests/chaos/",
+    "tests/compat/",
+    "tests/contract/test_chunk_store.py",
+    "tests/contract/test_replicated_log.py",
+    "tests/differential/",
+    "tests/integration/",
+    "tests/sim/",
+    "tests/unit/chunk/storage/test_power_cuts.py::test_drain_",
+    "tests/unit/cli/test_attributes.py::test_mode_expressions_match_chmod",
+    "tests/unit/master/erasure/test_conversion_plans.py::test_files_of_mixed_sizes_",
+    "tests/unit/master/state/checkpoint/test_canonical.py::test_checksum_does_not_depend_on_loaded",
+    "tests/unit/master/state/checkpoint/test_shared_nodes.py::test_snapshots_cost_what_changed",
+    "tests/unit/master/state/content/test_extent_pages.py::test_paged_lists_match_a_plain_model",
+    "tests/unit/master/state/handlers/test_objects.py::test_listing_equals_the_sorted_keys",
+    "tests/unit/master/state/test_compaction.py::test_random_writes_",
+    "tests/unit/master/state/test_interactions.py::test_mixed_commands_",
+    "tests/unit/master/state/test_model.py",
+    "tests/unit/master/state/tree/test_inodes.py::test_every_step_",
+    "tests/unit/master/state/tree/test_names.py::test_move_is_refused_exactly_",
+    "tests/unit/master/test_linear_cost.py",
+    "tests/unit/mirror/test_costs.py",
+    "tests/unit/mirror/test_histories.py",
+    "tests/unit/mirror/test_pull.py",
+    "tests/unit/mount/test_supervisor.py",
+    "tests/unit/raft/test_stock.py",
+    "tests/unit/support/test_fuzzed_parsers.py",
+    "tests/unit/support/test_pauses.py",
+)
+# Exceptions, so that `make test` also kills the leader of one real cluster and uses a real mount.
+QUICK = (
+    "tests/chaos/test_leader_killed.py::test_leader_killed_in_every_phase_of_put",
+    "tests/integration/mount/test_end_to_end.py::test_an_ordinary_session_works",
+)
+# Node ID prefixes of the tests that `make test-full` runs instead of continuous integration.
+FULL = ()
+# Exceptions, which `make test-long` runs.
+KEPT = ()
+# A run of one tier imports a module that the lists do not name only if its source matches.
+MARKS = {
+    "long": re.compile(r"\bmark\.long\b|\b(both_credentials|credential)\b"),
+    "full": re.compile(r"\bmark\.full\b|\b(sampled|seeds)\("),
+}
+_RULES = ((QUICK, "quick"), (KEPT, "long"), (FULL, "full"), (LONG, "long"))  # the first match applies
+PREFIXES = tuple(prefix for prefixes, _ in _RULES for prefix in prefixes)
+
+
+def tier_of(node_id: str, marks: Collection[str] = ()) -> str:
+    """Return the tier of a test. A mark can only move it to a slower one."""
+    listed = next((tier for prefixes, tier in _RULES if node_id.startswith(prefixes)), "quick")
+    return max([listed, *(tier for tier in TIERS if tier in marks)], key=TIERS.index)
+
+
+@cache
+def possible_tiers(module: str) -> set[str]:
+    """Return the tiers in which a module may have tests, without importing it."""
+    source = (ROOT / module).read_text(encoding="utf-8")
+    listed = {tier_of(prefix) for prefix in (module, *PREFIXES) if prefix.startswith(module)}
+    return listed | {tier_of(module, [mark]) for mark, pattern in MARKS.items() if pattern.search(source)}
+
+
+def sampled(cases: Iterable[Any], ci_cases: Collection[Any]) -> list[Any]:
+    """Return `cases` for `parametrize`, with all but `ci_cases` in the full tier. A tuple holds several arguments."""
+    return [
+        pytest.param(*case if isinstance(case, tuple) else [case], marks=() if case in ci_cases else pytest.mark.full)
+        for case in cases
+    ]
