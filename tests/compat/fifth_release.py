@@ -19,6 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any, Final
+from unittest import mock
 
 import msgspec
 import pytest
@@ -30,10 +31,11 @@ from dfs.client.write.upload import inline_chunk
 from dfs.config import load_config
 from dfs.local.cluster import LocalCluster
 from dfs.master.state import commands
+from dfs.master.state.content.edits import EDITS_SIZE_MAX
 from dfs.mirror import pull
 from dfs.mount.fuse import protocol as k
-from dfs.mount.handover.saved import SavedState
-from dfs.mount.handover.state import CLUSTER_IDENTITY, HandoverState
+from dfs.mount.handover.saved import STATE, SavedState
+from dfs.mount.handover.state import ABANDONED_FILE, CLUSTER_IDENTITY, WAITING_COPY, HandoverState
 from dfs.mount.options import MountOptions
 from dfs.mount.remote.client import MountClient
 from dfs.mount.supervisor import Held
@@ -81,6 +83,7 @@ TABLES: Final = (
     "mirror_repair",
     "edit_bounds",
     "edit",
+    "dropped_edits",
 )
 KEY_FILE, SETTINGS_FILE, UNSENT = "data/app.key", "data/settings.json", "data/unsent"
 WRITTEN = b"written through a mount"
@@ -141,6 +144,7 @@ def store_level5_features(dfs: Commands) -> None:
     with _without_backups(dfs.cluster_ini) as client:
         client.put(b"at the limit", LONGEST, parents=True)
         client.snapshots.create("/long", "kept")
+        _overflow_edits(client)
         _compact_coded_file(client)
         _store_mirror(client)
         _reject_deferred_change(client)
@@ -214,6 +218,18 @@ def _enable_key_after_rollback(dfs: Commands) -> None:
         dfs.do("key", "enable", "app")
 
 
+def _overflow_edits(client: DfsClient) -> None:
+    """Make the masters drop their oldest edits. Writes of many spans at a large offset need the fewest commands."""
+    offset, size = 1 << 32, 4096
+    filled = tuple((offset + gap, 1) for gap in range(1, size, 2))
+    edit_size = len(filled) * len(msgspec.msgpack.encode((offset, offset)))
+    chunks, extents = (inline_chunk(DATA[:size]),), (NewExtent(0, 0, size),)
+    client.put(b"", "/edited")
+    for _ in range(EDITS_SIZE_MAX // edit_size + 2):
+        client._change(lambda call: m.WriteRange(call, "/edited", offset, chunks, extents, filled=filled), m.StatReply)
+    client.delete("/edited", skip_trash=True)
+
+
 def _compact_coded_file(client: DfsClient) -> None:
     client.put(DATA, "/coded/file", parents=True, replication=1)
     client.erasure.set("/coded", "2+1", after_s=0)
@@ -274,6 +290,9 @@ def _reject_deferred_change(client: DfsClient) -> None:
 def _leave_mount(client: DfsClient, cluster_ini: Path) -> None:
     """Commit writes with filled gaps. Save a file as unsent, with an append of unknown outcome."""
     client.put(b"old ", "/mounted/log", parents=True)
+    client.put(b"", "/mounted/empty")
+    for name in ("emptied-2", "emptied-5", "truncated"):  # before the mount can cache their absence
+        client.put(b"older", f"/mounted/{name}")
     mount = Server(load_config(cluster_ini), "/mounted")
     identity = mount.handover.cluster_identity()
     with contextlib.closing(MountClient(client.access, timeout_s=WAIT_S, identity=identity)) as identified:
@@ -290,17 +309,17 @@ def _leave_mount(client: DfsClient, cluster_ini: Path) -> None:
         mount.write(handle, WRITTEN[offset : offset + 1], offset)
     mount.ask(k.Flush(handle))
     for offset in (2, 5):  # another client overwrites, or appends, during a truncation
-        client.put(b"older", f"/mounted/emptied-{offset}")
-        node = int.from_bytes(mount.ask(k.Lookup(f"emptied-{offset}"))[:8], "little")
-        handle = int.from_bytes(mount.ask(k.Open(os.O_WRONLY | os.O_TRUNC), node)[:8], "little")
+        _, handle = mount.open(f"emptied-{offset}", os.O_WRONLY | os.O_TRUNC)
         mount.write(handle, b"n", 0)
         client.write_at(f"/mounted/emptied-{offset}", offset, b"x")
         mount.ask(k.Flush(handle))
     version = client.put(b"older", "/mounted/shortened").version
     client.append(b" still", "/mounted/shortened")
     client._change(lambda call: m.Truncate(call, "/mounted/shortened", 3, version, accepts_later=True), m.StatReply)
-    log = int.from_bytes(mount.ask(k.Lookup("log"))[:8], "little")
-    appender = int.from_bytes(mount.ask(k.Open(os.O_WRONLY | os.O_APPEND), log)[:8], "little")
+    _, appender = mount.open("log", os.O_WRONLY | os.O_APPEND)
+    mount.write(mount.open("empty", os.O_WRONLY | os.O_TRUNC)[1], WRITTEN, 0)
+    _fail_commits(mount, client)
+    _write_during_truncation(mount, client)
     write_with_attributes("unsent")
     mount.client.tap.send = lambda *_: (m.ErrorReply.of(errors.SessionExpired("expired")), True)
     mount.ask(k.Write(appender, 4, memoryview(b"appended"), 0, os.O_APPEND))
@@ -309,6 +328,43 @@ def _leave_mount(client: DfsClient, cluster_ini: Path) -> None:
     with SavedState(cluster_ini.parent / UNSENT) as saved:
         saved.write(_task(client), mount.memory)
     mount.end()
+
+
+def _fail_commits(mount: Server, client: DfsClient) -> None:
+    """Leave a partly committed rewrite, changes that another client has overtaken, and a copy that has no place."""
+    files = {name: mount.create(name) for name in ("partial", "overtaken", "abandoned")}
+    for _, handle in files.values():
+        mount.write(handle, b"first", 0)
+        mount.ask(k.Flush(handle))
+    refusal = m.ErrorReply.of(errors.QuotaExceeded("full")), False
+    with (
+        mock.patch.object(mount.client.tap, "send", return_value=refusal),
+        mock.patch("dfs.mount.data.copies.save_local_copy", return_value=False),
+    ):
+        for name, (_, handle) in files.items():
+            mount.write(handle, WRITTEN, len(b"first") if name == "partial" else 0)
+            assert errno_of(mount, k.Flush(handle))
+        node, handle = files["abandoned"]
+        mount.ask(k.Release(handle), node)
+        for name in ("overtaken", "abandoned"):
+            client.write_at(f"/mounted/{name}", 0, b"later")
+        mount.open("overtaken", os.O_RDONLY)  # the mount sees the new version
+        assert errno_of(mount, k.Fsync(mount.open("abandoned", os.O_RDONLY)[1]), node)
+
+
+def _write_during_truncation(mount: Server, client: DfsClient) -> None:
+    """Leave a write behind a committed truncation, which has kept the append of another client."""
+    _, handle = mount.open("truncated", os.O_WRONLY | os.O_TRUNC)
+    client.append(b", appended", "/mounted/truncated")
+    send = mount.client.tap.send
+
+    def write_and_send(message: m.Message, *arguments: Any) -> Any:
+        if isinstance(message, m.CommitFile) and message.emptied_version:
+            mount.write(handle, WRITTEN, 0)
+        return send(message, *arguments)
+
+    with mock.patch.object(mount.client.tap, "send", write_and_send):
+        mount.ask(k.Fsync(handle))
 
 
 def _task(client: DfsClient) -> str:
@@ -355,8 +411,11 @@ def check_unsent_state_has_level5_fields(cluster_ini: Path) -> None:
         handover = HandoverState(memory := saved.memory())
     os.close(memory)
     files = [file.state for file in handover.files().values()]
-    assert any(file.uncertain for file in files)
-    assert list(handover.latest(CLUSTER_IDENTITY))
+    for field in ("uncertain", "empty_version", "has_failed", "own_version", "is_overtaken", "truncated"):
+        assert any(getattr(file, field) for file in files), field
+    assert not all(file.is_uncertain for file in files)
+    for kind in (CLUSTER_IDENTITY, ABANDONED_FILE, WAITING_COPY):
+        assert list(handover.latest(kind)), kind
 
 
 def check_level5_features(dfs: Commands, client: DfsClient) -> None:
@@ -403,11 +462,18 @@ def _check_unsent_changes(dfs: Commands, client: DfsClient) -> None:
     command = [sys.executable, "-P", "-m", "dfs.mount.unsent", directory, _task(client)]
     subprocess.run(command, env=dfs.environment, check=True)
     try:
-        wait_until(lambda: not directory.exists(), WAIT_S, "the unsent changes are stored")
+        wait_until(lambda: not (directory / STATE).exists(), WAIT_S, "the unsent changes are stored")
     finally:
         shutil.rmtree(directory, ignore_errors=True)  # this stops the sender
     assert client.read_file("/mounted/log")[1] == b"old appended"
     assert [client.read_file(f"/mounted/emptied-{offset}")[1] for offset in (2, 5)] == [b"n\0x", b"nx"]
+    assert client.read_file("/mounted/empty")[1] == WRITTEN
+    assert client.read_file("/mounted/partial")[1] == b"first" + WRITTEN
+    assert client.read_file("/mounted/truncated")[1] == WRITTEN + b", appended"
+    assert [client.read_file(f"/mounted/{name}")[1] for name in ("overtaken", "abandoned")] == [b"later"] * 2
+    (superseded,) = (entry.path for entry in client.list_trash() if entry.path.startswith("/mounted/overtaken"))
+    assert client.read_file(client.undelete(superseded).path)[1] == WRITTEN
+    assert [copy.read_bytes() for copy in Path(dfs.environment["HOME"]).rglob("copies/*abandoned*")] == [WRITTEN]
     for name in ("committed", "unsent"):
         status, data = client.read_file(f"/mounted/{name}")
         assert (data, stat.S_IMODE(status.mode), status.gid) == (WRITTEN, 0o600, 12), name

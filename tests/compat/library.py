@@ -29,9 +29,11 @@ CLASSES = {  # by import path; includes the classes that public methods accept o
     "dfs.client.keys": "Keys",
     "dfs.client.objects": "FileRange KeyPage ObjectTree",
     "dfs.client.calls.erasure": "Erasure",
+    "dfs.client.calls.versions": "Version",
     "dfs.mirror": "Promotion PullEvents PullResult Retention",
     "dfs.net.key_file": "KeyFile",
-    "dfs.net.messages": "ErasurePolicy ErasureStatus ErasureUsage FileRange GroupCount KeyRecord ScheduleStatus",
+    "dfs.net.messages": "ErasurePolicy ErasureStatus ErasureUsage FileRange GroupCount KeyRecord ScheduleStatus"
+    " ChangedRange MirrorStatus SnapshotSpace SnapshotUsage",
     "dfs.testing.clock": "FakeClock",
     "dfs.testing.cluster": "ClusterUnderTest",
     "dfs.testing.memory_client": "MemoryClient",

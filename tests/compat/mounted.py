@@ -67,6 +67,11 @@ class Server:
         answer = self.ask(k.Create(name, os.O_RDWR | os.O_EXCL, 0o100640, 0))
         return int.from_bytes(answer[:8], "little"), int.from_bytes(answer[-16:-8], "little")
 
+    def open(self, name: str, flags: int) -> tuple[int, int]:
+        """Open a file; return its node ID and handle."""
+        node = int.from_bytes(self.ask(k.Lookup(name))[:8], "little")
+        return node, int.from_bytes(self.ask(k.Open(flags), node)[:8], "little")
+
     def write(self, handle: int, data: bytes, offset: int) -> None:
         self.ask(k.Write(handle, offset, memoryview(data), 0, 0))
 

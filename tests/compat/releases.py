@@ -18,6 +18,7 @@ RELEASES = {
     "fbe14630": 2,
     "b8476f0b": 3,
     "79159725": 4,  # 0.4.0
+    "354a3d2e": 5,  # 0.5.0
 }
 LAST_RELEASE = list(RELEASES)[-1]
 

@@ -32,6 +32,9 @@ PACKAGES = {  # package -> its prefix in the list
     "chunk": "chunk",
     "mount.handover.state": "mount",  # the handover state that a mount daemon leaves for its successor
     "mount.handover.records": "mount",
+    "mount.changes.truncation": "mount",
+    "mount.data.copies": "mount",
+    "mount.write_back": "mount",
 }
 SERIALIZED_PACKAGES = tuple(f"dfs.{package}." for package in PACKAGES)
 RETIRED = "retired"

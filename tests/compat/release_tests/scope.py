@@ -34,6 +34,8 @@ LEFT_OUT = (
     "*/test_self_healing.py",  # a chaos test
     "*/test_memory_use.py",  # a benchmark
     "*/test_serve_machines.py",  # a deployment in network namespaces
+    "*/test_packaged_help.py",  # builds a wheel from the release's own source
+    "tests/integration/manual/*",  # compares the wording of all output with the release's pages
     "tests/unit/test_cli_document.py",  # compares the release's reference page with the commands
 )
 
