@@ -1,8 +1,7 @@
 """Rolling upgrade and rollback between an earlier release and this one, while clients of both keep writing.
 
-Releases are taken from the git history, so a shallow clone skips these tests. By default, the last release and the
-last one of the previous feature level are upgraded, on loopback. `COMPAT=all` adds the other releases and one network
-namespace per node, which requires root.
+Releases are taken from the git history, so a shallow clone skips these tests. CI upgrades the last release, on
+loopback. The full tier adds the other releases, and one network namespace per node, which requires root.
 """
 
 from __future__ import annotations
@@ -32,19 +31,20 @@ from tests.compat.commands import ROOT, Commands
 from tests.compat.released_programs import check_program_works
 from tests.compat.releases import LAST_RELEASE, RELEASES, last_release_at, source_of
 from tests.support.chaos.namespaces import Namespaces, is_permitted
+from tests.support.tiers import sampled
 
 pytestmark = [pytest.mark.guarantee("Upgrades are rolling and reversible"), pytest.mark.timeout(300)]
 FIRST, PREVIOUS_LEVEL = last_release_at(1), last_release_at(LEVEL - 1)
-LONG = pytest.mark.skipif(os.environ.get("COMPAT") != "all", reason="long test; set COMPAT=all to run it")
-of_the_first = pytest.mark.parametrize("earlier", [FIRST], indirect=True)
-of_level_3 = pytest.mark.parametrize("earlier", [last_release_at(3)], indirect=True)
-of_the_recent = pytest.mark.parametrize("earlier", sorted({PREVIOUS_LEVEL, LAST_RELEASE}), indirect=True)
-of_all = pytest.mark.parametrize("earlier", list(RELEASES), indirect=True)
 CLUSTER_INI = ROOT / "tests" / "data" / "compat" / "cluster-v1.ini"
 WRITER = ROOT / "tests" / "compat" / "programs" / "steady_writer.py"
 MASTERS, SERVERS = ("m1", "m2", "m3"), ("c1", "c2", "c3", "c4")
 ROUNDS_BETWEEN = 3  # rounds that each writer must complete before the next daemon is replaced
 WAIT_S = 60.0
+
+
+def of_releases(*commits: str) -> pytest.MarkDecorator:
+    """Run a test with each of these releases as `earlier`."""
+    return pytest.mark.parametrize("earlier", sampled(dict.fromkeys(commits), [LAST_RELEASE]), indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -141,13 +141,13 @@ def client_of(cluster: Upgrade) -> DfsClient:
     return DfsClient(ClusterAccess.from_config(cluster.daemons.config))
 
 
-@of_the_recent
+@of_releases(PREVIOUS_LEVEL, LAST_RELEASE)
 def test_upgrade_from_a_recent_release_and_rollback_fail_no_call(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(earlier, tmp_path) as cluster:
         check_upgrade_and_rollback(cluster, earlier, pause_s=0.3)
 
 
-@of_level_3
+@of_releases(last_release_at(3))
 def test_imported_cluster_can_be_upgraded_and_rolled_back(earlier: Path, tmp_path: Path) -> None:
     """This release records the origin of the state on m1 and m2. m3 joins under the earlier one, which records none."""
     with cluster_of(earlier, tmp_path) as cluster:
@@ -172,8 +172,8 @@ def test_imported_cluster_can_be_upgraded_and_rolled_back(earlier: Path, tmp_pat
                 client.stat("/kept")
 
 
-@LONG
-@of_all
+@pytest.mark.full
+@of_releases(*RELEASES)
 def test_multi_host_upgrade_from_any_release_and_rollback_fail_no_call(earlier: Path, tmp_path: Path) -> None:
     if not is_permitted():
         pytest.skip("network namespaces require root and iproute2")
@@ -202,7 +202,7 @@ def check_upgrade_and_rollback(cluster: Upgrade, earlier: Path, *, pause_s: floa
     assert cluster.end_writers() == {}
 
 
-@pytest.mark.parametrize("earlier", [FIRST, PREVIOUS_LEVEL], indirect=True)
+@of_releases(FIRST, PREVIOUS_LEVEL)
 def test_older_master_refuses_to_start_after_finish_upgrade(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(earlier, tmp_path) as cluster, client_of(cluster) as client:
         client.put(io.BytesIO(b"of then"), "/file")
@@ -219,7 +219,7 @@ def test_older_master_refuses_to_start_after_finish_upgrade(earlier: Path, tmp_p
         assert b"".join(client.read("/file")) == b"of then"
 
 
-@of_the_first
+@of_releases(FIRST)
 def test_level_1_client_reads_inline_files(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(ROOT, tmp_path, old_clients=True) as cluster, client_of(cluster) as client:
         wait_until(lambda: not client.admin.finish_upgrade().missing, WAIT_S, "all nodes report the new feature level")
@@ -243,7 +243,7 @@ def test_level_1_client_reads_inline_files(earlier: Path, tmp_path: Path) -> Non
         assert client.cluster_status().space.inline_count == 0, "the files were moved to chunk servers"
 
 
-@of_the_first
+@of_releases(FIRST)
 def test_current_client_works_with_level_1_daemons(earlier: Path, tmp_path: Path) -> None:
     """Clients may be upgraded before their cluster."""
     programs = ROOT / "tests" / "compat" / "programs"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import tarfile
 from pathlib import Path
 
@@ -12,7 +11,7 @@ import pytest
 from tests.compat.store import store
 
 
-@pytest.mark.skipif(os.environ.get("COMPAT") != "all", reason="long test; set COMPAT=all to run it")
+@pytest.mark.full
 @pytest.mark.timeout(600)  # waits for a lock to expire
 def test_archive_is_created_and_never_overwritten(tmp_path: Path) -> None:
     archive = tmp_path / "stored-new.tar.xz"

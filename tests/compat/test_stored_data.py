@@ -22,10 +22,19 @@ from tests.compat.clusters import adopt_as_original, give_free_ports, running
 from tests.compat.commands import ROOT, Commands
 from tests.compat.fourth_release import TABLES, check_mirror_and_removed_quota, check_parity_is_decoded, level4_state
 from tests.compat.mounted import check_later_program_can_take_over, check_programs_go_on, next_server
+from tests.compat.releases import LAST_RELEASE, RELEASES
 from tests.compat.survey import differences, sha256, survey, tree, with_defaults
 from tests.compat.third_release import check_objects_and_key, follow_new_addresses, level3_state, restored_file_count
+from tests.support.tiers import sampled
 
 ARCHIVES = sorted((ROOT / "tests" / "data" / "compat").glob("stored-*.tar.xz"))
+CI_ARCHIVES = ARCHIVES[RELEASES[LAST_RELEASE] - 1 :]  # that of the last release, and of an unreleased format
+
+
+def of_archives(archives: list[Path]) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize(
+        "archive", sampled(archives, CI_ARCHIVES), ids=lambda one: one.name.partition(".")[0]
+    )
 
 
 def unpack(archive: Path, state: str, place: Path) -> tuple[Path, dict[str, Any]]:
@@ -39,9 +48,14 @@ def unpack(archive: Path, state: str, place: Path) -> tuple[Path, dict[str, Any]
     return place / state / "cluster.ini", json.loads((place / "expected.json").read_text())[state]
 
 
+def test_archive_of_the_last_format_was_created_by_a_release() -> None:
+    commit = json.loads(b"".join(export_in(CI_ARCHIVES[0], "expected.json")))["commit"]
+    assert commit.startswith(tuple(RELEASES)), "create it again in a checkout of the release"
+
+
 @pytest.mark.guarantee("Stored data stays readable")
 @pytest.mark.parametrize("state", ["killed", "clean"])
-@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda archive: archive.name.partition(".")[0])
+@of_archives(ARCHIVES)
 def test_archived_cluster_opens_intact_and_is_writable(archive: Path, state: str, tmp_path: Path) -> None:
     cluster_ini, expected = unpack(archive, state, tmp_path)
     level3, level4 = expected.pop("level3", None), expected.pop("level4", None)
@@ -70,7 +84,7 @@ def test_archived_cluster_opens_intact_and_is_writable(archive: Path, state: str
                 check_parity_is_decoded(daemons, expected["files"])
 
 
-@pytest.mark.parametrize("archive", ARCHIVES[2:], ids=lambda archive: archive.name.partition(".")[0])
+@of_archives(ARCHIVES[2:])
 def test_archived_backup_restores_the_masters(archive: Path, tmp_path: Path) -> None:
     cluster_ini, expected = unpack(archive, "clean", tmp_path)
     later = [path for path in expected["files"] if path.startswith("/clean/")]
@@ -80,7 +94,7 @@ def test_archived_backup_restores_the_masters(archive: Path, tmp_path: Path) -> 
 
 @pytest.mark.guarantee("Stored data stays readable")
 @pytest.mark.parametrize("state", fifth_release.STATES)
-@pytest.mark.parametrize("archive", ARCHIVES[4:], ids=lambda archive: archive.name.partition(".")[0])
+@of_archives(ARCHIVES[4:])
 def test_archived_cluster_keeps_the_level_5_features(archive: Path, state: str, tmp_path: Path) -> None:
     cluster_ini, expected = unpack(archive, state, tmp_path)
     with Commands(cluster_ini) as dfs, fifth_release.started(cluster_ini) as (_, client):
@@ -88,7 +102,7 @@ def test_archived_cluster_keeps_the_level_5_features(archive: Path, state: str, 
         fifth_release.check_level5_features(dfs, client)
 
 
-@pytest.mark.parametrize("archive", ARCHIVES[4:], ids=lambda archive: archive.name.partition(".")[0])
+@of_archives(ARCHIVES[4:])
 def test_archive_contains_the_level_5_records(archive: Path, tmp_path: Path) -> None:
     cluster_ini, _ = unpack(archive, fifth_release.STATES[0], tmp_path)
     fifth_release.check_journal_has_level5_commands(cluster_ini)
@@ -107,6 +121,7 @@ def second() -> dict[str, bytes]:
         return {one.name: file.read() for one in tar if one.name in names and (file := tar.extractfile(one))}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "what",
     [
@@ -141,6 +156,7 @@ def test_loss_of_any_level_2_feature_is_detected(second: dict[str, bytes], what:
     assert len(differences(expected, seen)) == 1
 
 
+@pytest.mark.full
 def test_second_archive_contains_inline_files(second: dict[str, bytes]) -> None:
     exported = [json.loads(line) for line in second["./exported.jsonl"].splitlines()]
     inline = {record["chunk"] for record in exported if record["type"] == "inline"}
@@ -150,7 +166,7 @@ def test_second_archive_contains_inline_files(second: dict[str, bytes]) -> None:
         assert chunks[f"{folder}/moved"] not in inline
 
 
-@pytest.mark.parametrize("archive", ARCHIVES[:3], ids=lambda archive: archive.name.partition(".")[0])
+@of_archives(ARCHIVES[:3])
 def test_archived_export_is_imported_completely(archive: Path) -> None:
     lines = export_in(archive)
     state = load_export(lines, archive.name)
@@ -164,7 +180,7 @@ def test_archived_export_is_imported_completely(archive: Path) -> None:
         assert not lost or new["type"] == "writer", "only writer records may differ"
 
 
-@pytest.mark.parametrize("archive", ARCHIVES[3:], ids=lambda archive: archive.name.partition(".")[0])
+@of_archives(ARCHIVES[3:])
 def test_archived_export_keeps_the_level_4_tables(archive: Path) -> None:
     """At this level an import ends all locks and delegations, so the state is compared before that step."""
     lines = export_in(archive)
