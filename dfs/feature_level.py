@@ -4,7 +4,8 @@ Every change that other nodes, or an older release on the same disk, must unders
 state stores the cluster's level, which is raised only when all nodes support the new one. Until then, nothing newer is
 proposed or written to disk, so any node can be rolled back. Afterwards an older release refuses to start.
 
-Each constant below is the level that introduces a feature.
+Levels 1 to 5 are released and frozen: any change to the results of their commands, or to how their state is stored,
+needs a new level. Each constant below is the level that introduces a feature.
 """
 
 from __future__ import annotations
