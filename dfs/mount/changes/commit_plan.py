@@ -28,6 +28,21 @@ DENSE_COUNT_MIN: Final = 5  # the gaps between this many nearby ranges are fille
 HOLES_MAX: Final = COMMIT_CHUNKS_MAX // 4  # in one call, which leaves enough extents for the data between them
 
 
+class Strategy(NamedTuple):
+    """What a commit relies on the masters for. `dfs.mount.legacy.path_adapter` has the strategy for old clusters."""
+
+    may_keep: bool  # see `Rules`
+    may_inline: bool  # a small file's content can be sent with its commit
+    may_accept_later: bool  # a retry can apply to any later version, because its path cannot name another file
+    follows_copies: bool  # a copy for the trash is addressed by its inode
+    detects_loss: bool  # versions only increase, so a lower one reveals a restore of the masters
+
+
+BY_INODE: Final = Strategy(
+    may_keep=True, may_inline=True, may_accept_later=True, follows_copies=True, detects_loss=True
+)
+
+
 class Rules(NamedTuple):
     """How one commit treats gaps. `may_keep`: the masters accept kept extents."""
 

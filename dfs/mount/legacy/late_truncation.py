@@ -5,16 +5,66 @@ From that level on, it only serves a file whose edits the masters have dropped, 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import itertools
+from collections.abc import Callable, Iterator, Sequence
 
 from dfs import errors
 from dfs.client.core import Core
 from dfs.client.write.upload import NO_CALL
 from dfs.feature_level import LEVEL_COMPACTION
+from dfs.mount.changes.commit_plan import CONFLICTS_MAX
 from dfs.mount.changes.dirty_ranges import Part, Range
-from dfs.mount.changes.truncation import Erase, Extent, Layout, layout_of, resolve
+from dfs.mount.changes.layout import Extent, Layout, layout_of
+from dfs.mount.changes.truncation import LateTruncation, Steps, Truncated
+from dfs.mount.legacy.extent_comparison import Erase, Replace, resolve, resolve_again
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewExtent
+
+
+class TruncationByExtents:
+    """Tells the old bytes from those of other clients by comparing the file's extents with the recorded ones."""
+
+    def __init__(self, core: Core, late: LateTruncation, steps: Steps) -> None:
+        self._core, self._late, self._steps = core, late, steps
+        history = late.changes.history
+        self._old = history.emptied if history.truncated is None else None  # the bytes that are still to be removed
+
+    def commit(self, now: FileStatus) -> Truncated:
+        """Apply the truncation to a file whose current status is `now`."""
+        if self._old is None:
+            return Truncated(now)
+        status, has_parts = self._compare_and_commit(self._old, resolve)
+        return Truncated(status, has_parts and self._late.is_complete)
+
+    def repeat(self, copied: Layout) -> Truncated:
+        """Put the data in front of the appends that an earlier commit of the truncation has `copied`."""
+        status, has_parts = self._compare_and_commit(copied, resolve_again)
+        if not has_parts:
+            self.save_overwritten()
+        return Truncated(status, has_parts and self._late.is_complete)
+
+    def save_overwritten(self, committed: Sequence[Range] = ()) -> None:
+        """Do nothing: the bytes that the remaining writes replace are saved only from feature level 5 on."""
+
+    def _compare_and_commit(
+        self, emptied: Layout, resolver: Callable[[Layout, Layout], Replace | Erase]
+    ) -> tuple[FileStatus, bool]:
+        """Return the new status, and whether the parts were committed too."""
+        core, late, steps = self._core, self._late, self._steps
+        size = sum(part.length for part in late.parts)
+        for _ in range(CONFLICTS_MAX):
+            try:
+                now = traced_layout(core, late.path, emptied)
+                steps.refresh()
+                if isinstance(plan := resolver(emptied, now), Erase):
+                    with steps.unrecorded():
+                        status = punch_holes(core, late.path, now.status, plan)
+                        return (steps.truncate(status, plan.size) if status.size > plan.size else status), False
+                moved = read_parts(core, late.path, now.status, plan.appended, size, late.chunk_size)
+                return steps.replace(now.status, itertools.chain(late.parts, moved)), True
+            except errors.Conflict:
+                steps.refresh()
+        raise errors.Conflict(f"{emptied.status.path!r} changes too often to be truncated")
 
 
 def traced_layout(core: Core, path: str, old: Layout) -> Layout:

@@ -28,6 +28,7 @@ from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.changes.commit_plan import BY_INODE, Strategy
 from dfs.mount.fuse.protocol import ROOT
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.state import Orphan
@@ -37,6 +38,9 @@ from dfs.net.parts import CallId, FileStatus, Kind
 
 HIDDEN_PREFIX: Final = ".dfs-unlinked-"
 MOVES_MAX: Final = 20  # how often one request follows a file that keeps moving
+_BY_PATH: Final = Strategy(
+    may_keep=False, may_inline=False, may_accept_later=False, follows_copies=False, detects_loss=False
+)
 _FIELDS: Final = ("path", "source", "target")
 _UNCONDITIONAL: Final = (m.ListDirectory, m.ListQuotas)  # neither the request nor the reply names the inode
 _NEEDS_INODES: Final = (m.Link, m.Exchange, m.CreateTemporary, m.Concat)  # Concat has no conditions
@@ -62,6 +66,11 @@ class PathAdapter(Interceptor):
         self._nodes: Nodes  # no inode path is sent before `attach`
         self._on_switch: Callable[[], None] = lambda: None
         self.has_inodes = False
+
+    @property
+    def strategy(self) -> Strategy:
+        """The strategy for a commit that begins now. Inode paths imply `LEVEL_KEPT_RANGES`."""
+        return BY_INODE if self.has_inodes else _BY_PATH
 
     def wrap_ask(self, ask: Ask) -> Ask:
         self._ask = ask

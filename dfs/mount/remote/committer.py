@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeVar
@@ -17,11 +16,11 @@ from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.clock import Deadline
 from dfs.feature_level import LEVEL_EDITS
-from dfs.log import get_logger
 from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.commit_plan import (
     CONFLICTS_MAX,
     Rules,
+    Strategy,
     Write,
     plan_delayed_truncation,
     plan_safe_writes,
@@ -32,12 +31,12 @@ from dfs.mount.changes.commit_plan import (
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, outcome_of
 from dfs.mount.changes.shared_chunks import store_parts
-from dfs.mount.changes.truncation import Erase, Layout, Replace, resolve, resolve_again
+from dfs.mount.changes.truncation import LateTruncation, Steps, Truncated
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.local_copies import save_local_copy
-from dfs.mount.legacy.late_truncation import has_only_grown, punch_holes, read_parts, traced_layout
 from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.lost_versions import is_lost, is_number_lost, lost_error
+from dfs.mount.remote.truncation import commit_truncation
 from dfs.mount.status import GONE, version_of, with_mtime
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
@@ -50,8 +49,6 @@ from dfs.net.parts import (
 )
 
 T = TypeVar("T", bound=m.Message)
-
-log = get_logger(__name__)
 
 
 class Committed(NamedTuple):
@@ -75,6 +72,7 @@ class _Target(NamedTuple):
     """The file that a commit changes. `mtime_ns` is the time of the last write; 0 means the time of the commit."""
 
     path: str
+    strategy: Strategy
     chunk_size: int = 0
     mtime_ns: int = 0
     rules: Rules = Rules(0, may_keep=False)
@@ -115,9 +113,10 @@ class Committer:
         Concurrent changes by other clients survive outside the written ranges. A complete replacement of the content is
         atomic, unless it has more holes than one call can take. Raise `Conflict` if the file no longer exists.
         """
-        rules = rules_for(wanted.ranges, may_keep=self._adapter.has_inodes)  # which implies `LEVEL_KEPT_RANGES`
+        strategy = self._adapter.strategy
+        rules = rules_for(wanted.ranges, may_keep=strategy.may_keep)
         outcomes: set[Outcome] = set()
-        target = _Target(path, chunk_size, wanted.mtime_ns, rules, outcomes=outcomes)
+        target = _Target(path, strategy, chunk_size, wanted.mtime_ns, rules, outcomes=outcomes)
         try:
             try:
                 done = self._apply(target, wanted)
@@ -156,7 +155,7 @@ class Committer:
         tries, is_cut_skipped = CONFLICTS_MAX if is_forced else 1, False
         try:
             if not changes.kept:
-                is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and self._adapter.has_inodes
+                is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and target.strategy.may_inline
                 done = self._rewrite(target._replace(is_small=is_small), base, changes, whole, tries)
                 if done.status.size >= changes.size:
                     return done
@@ -171,9 +170,10 @@ class Committer:
             if changes.kept or not (emptied or empty_version):
                 done = Committed(self._refreshed(target, base), is_alone=False)
             else:
-                status, is_complete = self._truncate_late(target, base, wanted, committed)
-                done = Committed(status, is_alone=False)
-                if is_complete:
+                truncated = self._truncate_late(target, base, wanted)
+                done = Committed(truncated.status, is_alone=False)
+                committed += truncated.replayed
+                if truncated.is_complete:
                     return done
         done, replayed = self._replay_writes(target, done)
         committed += replayed
@@ -239,14 +239,14 @@ class Committer:
         self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int
     ) -> tuple[str, int]:
         """Store changes in a file of their own, with holes for the unwritten bytes. Return its path and version."""
-        ranges = ranges.without_base()
-        rules = rules_for(ranges, may_keep=self._adapter.has_inodes)
+        ranges, strategy = ranges.without_base(), self._adapter.strategy
+        rules = rules_for(ranges, may_keep=strategy.may_keep)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
         saved = self._free_path(path, label, base)
         self._core.upload.check_quota(saved, ranges.size * base.replication, is_new=True)  # before any upload
-        target = _Target(saved, chunk_size, rules=rules, is_new=True)
+        target = _Target(saved, strategy, chunk_size, rules=rules, is_new=True)
         done = self._replace(target, replace(base, version=0), _first_call(ranges, rules), new, tries=1)
-        if self._adapter.has_inodes:
+        if strategy.follows_copies:
             target = target._replace(path=paths.at_inode(done.status.inode))
         try:
             return saved, self._write_ranges(target, done, ranges, [(0, done.status.size)]).status.version
@@ -267,93 +267,25 @@ class Committer:
                 return saved
             number += 1
 
-    def _save_overwritten(self, target: _Target, changes: DirtyRanges, committed: Sequence[Range] = ()) -> None:
-        """Store the bytes that `changes` are about to replace in the trash, at their offsets, unless all are zeros."""
-        file, old = self._core.download.open(target.path), DirtyRanges(0)
-        parts = (part for part in uncommitted(changes, committed) if not part.is_zero)
-        spans = [(part.offset, part.length) for part in parts if part.offset < file.status.size]
-        for (offset, _), data in zip(spans, file.read_ranges(spans), strict=True):
-            if data.count(0) < len(data):
-                old.write(offset, memoryview(data))
-        if old.written and file.status.link_count:
-            saved = self.store_in_trash(file.status.path, "overwritten", file.status, old, target.chunk_size)
-            log.warning("mount_bytes_overwritten", path=file.status.path, saved_as=saved)
-
-    def _truncate_late(
-        self, target: _Target, base: FileStatus, wanted: Changes, committed: list[Range]
-    ) -> tuple[FileStatus, bool]:
-        """Commit a truncation to size 0 of a file that another client has changed since.
-
-        Return the new status, and whether all of `wanted` was committed in the same step. Add the ranges of replayed
-        writes to `committed`.
-        """
-        (parts, is_complete), emptied = plan_delayed_truncation(wanted.ranges), wanted.history.emptied
+    def _truncate_late(self, target: _Target, base: FileStatus, wanted: Changes) -> Truncated:
+        """Replay or commit a truncation to size 0 of a file that another client has changed since."""
+        parts, is_complete = plan_delayed_truncation(wanted.ranges)
         new = wanted.attributes if is_complete else NewAttributes()
         for sent in self._unreplayed(m.CommitFile):
             with contextlib.suppress(errors.Conflict, errors.LimitExceeded, errors.Unsupported, errors.AccessDenied):
-                return self._resend(replace(sent, attributes=new), target.path), is_complete
+                return Truncated(self._resend(replace(sent, attributes=new), target.path), is_complete)
         done, replayed = self._replay_writes(target, Committed(base, is_alone=False))
-        if replayed:  # the truncation has preceded them, and its repeat would take them for another client's data
-            committed += replayed
-            if self._core.has_feature_level(LEVEL_EDITS):
-                self._save_overwritten(target, wanted.ranges, committed)
-            return done.status, False
-        now, truncated = self._refreshed(target, base), wanted.history.truncated
-        if truncated is not None and truncated.extents:
-            status, has_parts = self._truncate_by_extents(target, base, truncated, parts, new, resolver=resolve_again)
-            if not has_parts and self._core.has_feature_level(LEVEL_EDITS):
-                self._save_overwritten(target, wanted.ranges)
-            return status, has_parts and is_complete
-        old = emptied if truncated is None else None  # the bytes that are still to be removed
-        if self._core.has_feature_level(LEVEL_EDITS):
-            emptied_version = emptied.status.version if emptied else wanted.history.empty_version
-            sparse = target._replace(rules=target.rules._replace(gap_size_max=0))
-            try:
-                return self._replace(sparse, now, parts, new, CONFLICTS_MAX, emptied_version).status, is_complete
-            except errors.Unsupported:
-                pass  # the other client's change precedes that level
-            except errors.AccessDenied:
-                if emptied:  # otherwise an append-only key may still write beyond the end
-                    raise
-            except errors.Conflict as error:
-                if "too_late" not in error.details:
-                    raise
-                may_keep_old = wanted.history.may_keep_old and not wanted.ranges.size
-                if old is None:
-                    self._save_overwritten(target, wanted.ranges)  # the file may have been appended to
-                elif not (may_keep_old or has_only_grown(self._core, target.path, old)):
-                    raise
-        if old is None:
-            return now, False
-        status, has_parts = self._truncate_by_extents(target, base, old, parts, new, resolver=resolve)
-        return status, has_parts and is_complete
-
-    def _truncate_by_extents(
-        self,
-        target: _Target,
-        base: FileStatus,
-        emptied: Layout,
-        parts: list[Part],
-        new: NewAttributes,
-        *,
-        resolver: Callable[[Layout, Layout], Replace | Erase],
-    ) -> tuple[FileStatus, bool]:
-        """Do the same without the masters' edits. Return the status, and whether `parts` and `new` were committed."""
-        size = sum(part.length for part in parts)
-        for _ in range(CONFLICTS_MAX):
-            try:
-                now = traced_layout(self._core, target.path, emptied)
-                self._refreshed(target, base)
-                if isinstance(plan := resolver(emptied, now), Erase):
-                    with self._unrecorded():
-                        status = punch_holes(self._core, target.path, now.status, plan)
-                        is_longer = status.size > plan.size
-                        return (self._truncate(target, status, plan.size, tries=1) if is_longer else status), False
-                moved = read_parts(self._core, target.path, now.status, plan.appended, size, target.chunk_size)
-                return self._replace(target, now.status, itertools.chain(parts, moved), new, tries=1).status, True
-            except errors.Conflict:
-                self._refreshed(target, base)
-        raise errors.Conflict(f"{emptied.status.path!r} changes too often to be truncated")
+        sparse = target._replace(rules=target.rules._replace(gap_size_max=0))
+        steps = Steps(
+            refresh=lambda: self._refreshed(target, base),
+            merge=lambda now, version: self._replace(sparse, now, parts, new, CONFLICTS_MAX, version).status,
+            replace=lambda now, content: self._replace(target, now, content, new, tries=1).status,
+            truncate=lambda now, size: self._truncate(target, now, size, tries=1),
+            store_in_trash=self.store_in_trash,
+            unrecorded=self._unrecorded,
+        )
+        late = LateTruncation(target.path, target.chunk_size, wanted, parts, is_complete)
+        return commit_truncation(self._core, late, steps, Truncated(done.status, replayed=replayed))
 
     def _replace(
         self,
@@ -497,7 +429,7 @@ class Committer:
 
     def truncate_version(self, path: str, base: FileStatus, size: int) -> None:
         """Truncate a file that still has the version of `base`; raise `Conflict` otherwise."""
-        self._truncate(_Target(path), base, size, tries=1)
+        self._truncate(_Target(path, self._adapter.strategy), base, size, tries=1)
 
     def free_range(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
         """Turn a range of a file into a hole."""
@@ -508,7 +440,7 @@ class Committer:
                 lambda call: replace(message, call=call, accepts_later=accepts_later), m.StatReply
             ).status
 
-        return self._commit(_Target(path), base, commit).status
+        return self._commit(_Target(path, self._adapter.strategy), base, commit).status
 
     def _commit(
         self,
@@ -522,7 +454,7 @@ class Committer:
         A retry also accepts any later version, so that a faster client cannot make all of them fail.
         """
         for attempt in range(tries):
-            accepts_later = attempt > 0 and self._adapter.has_inodes and not target.yields
+            accepts_later = attempt > 0 and target.strategy.may_accept_later and not target.yields
             try:
                 return Committed(commit(base, accepts_later), is_alone=not attempt)
             except errors.Conflict as error:  # also with the current version: a replayed call gets its recorded reply
@@ -560,12 +492,12 @@ class Committer:
         """Ask the masters what has become of a version. The file may be gone."""
         now = None
         with contextlib.suppress(*GONE):
-            now = self._lookup(path) if self._adapter.has_inodes else None
+            now = self._lookup(path) if self._adapter.strategy.detects_loss else None
         return self._facts(base, now, yields=None)
 
     def _facts(self, base: FileStatus, now: FileStatus | None, *, yields: Yielding | None) -> Facts:
         is_rejected = self._write_back.is_rejected(base.version)
-        was_lost = not is_rejected and self._adapter.has_inodes and is_lost(self._core, base, now)
+        was_lost = not is_rejected and self._adapter.strategy.detects_loss and is_lost(self._core, base, now)
         return Facts(base, now, is_rejected=is_rejected, is_lost=was_lost, yields=yields)
 
     def is_tail_lost(self, serial: int) -> bool:
@@ -574,7 +506,7 @@ class Committer:
 
     def append_to(self, path: str, base: FileStatus, data: bytes, mtime_ns: int) -> FileStatus:
         """Append bytes atomically, as new extents."""
-        mtime_ns = _Target(path, mtime_ns=mtime_ns).mtime_after(base)
+        mtime_ns = _Target(path, self._adapter.strategy, mtime_ns=mtime_ns).mtime_after(base)
         commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns, seen=version_of(base))
         is_small = len(data) <= self._write_back.file_size_max
         if is_small and isinstance(reply := self._write_back.defer(commit, data), m.StatReply):

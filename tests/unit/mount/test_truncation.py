@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.mount.changes.truncation import Erase, Extent, Layout, Replace, resolve
+from dfs.mount.changes.layout import Extent, Layout
+from dfs.mount.legacy.extent_comparison import Erase, Replace, resolve
 from dfs.net.parts import FileStatus, Kind
 
 A, B, NEW, HOLE = Extent(b"a", 0, 10), Extent(b"b", 5, 10), Extent(b"n", 0, 10), Extent(b"", 0, 10)

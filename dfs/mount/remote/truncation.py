@@ -1,0 +1,65 @@
+"""Commits a delayed truncation to size 0 of a file that another client has changed since."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dfs import errors
+from dfs.client.core import Core
+from dfs.feature_level import LEVEL_EDITS
+from dfs.log import get_logger
+from dfs.mount.changes.commit_plan import uncommitted
+from dfs.mount.changes.dirty_ranges import DirtyRanges, Range
+from dfs.mount.changes.truncation import LateTruncation, Steps, Truncated
+from dfs.mount.legacy.late_truncation import TruncationByExtents, has_only_grown
+from dfs.net.parts import FileStatus
+
+log = get_logger(__name__)
+
+
+def commit_truncation(core: Core, late: LateTruncation, steps: Steps, earlier: Truncated) -> Truncated:
+    """Commit a truncation in the way that the cluster supports. `earlier` has the writes of an earlier attempt."""
+    now = earlier.status if earlier.replayed else steps.refresh()
+    strategy = (TruncationByEdits if core.has_feature_level(LEVEL_EDITS) else TruncationByExtents)(core, late, steps)
+    if earlier.replayed:  # the truncation has preceded them, and its repeat would take them for another client's data
+        strategy.save_overwritten(earlier.replayed)
+        return earlier
+    if (truncated := late.changes.history.truncated) is not None and truncated.extents:
+        return strategy.repeat(truncated)
+    return strategy.commit(now)
+
+
+class TruncationByEdits(TruncationByExtents):
+    """Lets the masters merge the truncation with the file's edits, and compares extents only if they cannot."""
+
+    def commit(self, now: FileStatus) -> Truncated:
+        history = self._late.changes.history
+        emptied_version = history.emptied.status.version if history.emptied else history.empty_version
+        try:
+            return Truncated(self._steps.merge(now, emptied_version), self._late.is_complete)
+        except errors.Unsupported:
+            pass  # the other client's change precedes `LEVEL_EDITS`
+        except errors.AccessDenied:
+            if history.emptied:  # otherwise an append-only key may still write beyond the end
+                raise
+        except errors.Conflict as error:
+            if "too_late" not in error.details:
+                raise
+            may_keep_old = history.may_keep_old and not self._late.changes.ranges.size
+            if self._old is None:
+                self.save_overwritten()  # the file may have been appended to
+            elif not (may_keep_old or has_only_grown(self._core, self._late.path, self._old)):
+                raise
+        return super().commit(now)
+
+    def save_overwritten(self, committed: Sequence[Range] = ()) -> None:
+        """Store the bytes that the remaining writes replace in the trash, at their offsets, unless all are zeros."""
+        file, old = self._core.download.open(self._late.path), DirtyRanges(0)
+        parts = (part for part in uncommitted(self._late.changes.ranges, committed) if not part.is_zero)
+        spans = [(part.offset, part.length) for part in parts if part.offset < file.status.size]
+        for (offset, _), data in zip(spans, file.read_ranges(spans), strict=True):
+            if data.count(0) < len(data):
+                old.write(offset, memoryview(data))
+        if old.written and file.status.link_count:
+            saved = self._steps.store_in_trash(file.status.path, "overwritten", file.status, old, self._late.chunk_size)
+            log.warning("mount_bytes_overwritten", path=file.status.path, saved_as=saved)
