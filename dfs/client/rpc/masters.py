@@ -573,7 +573,7 @@ def _brief(error: DfsError) -> str:
 class ClientSession:
     """A client session, which makes retries idempotent. Calls run one at a time until the masters confirm it.
 
-    The first reply is that confirmation, and sets `is_open`.
+    Their reply to call 1 is that confirmation, and sets `is_open`. No later call can open a session.
     """
 
     id: SessionId
@@ -598,7 +598,8 @@ class Calls:
     """Assigns call IDs to mutations, and starts a new session when the current one expires. Thread-safe."""
 
     def __init__(self, masters: Masters, interceptors: Sequence[Interceptor] = ()) -> None:
-        send: Send = masters.call_reporting_resends
+        self._call_masters = masters.call_reporting_resends
+        send: Send = self._send
         self.send = chain([one.wrap_send for one in interceptors], send)  # for a mutation that has its call ID
         self._intercepted: Mutate | None = None
         if interceptors:
@@ -646,7 +647,6 @@ class Calls:
         self, build: Callable[[CallId], m.Mutation], deadline: Deadline
     ) -> tuple[m.Message, ClientSession, bool]:
         session, call_id = self._begin(deadline)
-        answer: m.Message | None = None
         try:
             answer, was_resent = self.send(build(call_id), deadline)
             return answer, session, was_resent
@@ -655,12 +655,20 @@ class Calls:
                 self._renew(session)
             raise
         finally:
+            if not session.is_open:  # call 1 has failed, or an interceptor has replayed an earlier call in its place
+                self._renew(session)
             with self._lock:
                 session.unfinished.discard(call_id.sequence)
-                if not session.is_open:
-                    session.is_open = answer is not None and not _is_expired(answer)
                 if self._waiter_count:
                     self._changed.notify_all()
+
+    def _send(self, message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
+        """Send the mutation that the interceptors pass on, and note whether it has opened the current session."""
+        answer, was_resent = self._call_masters(message, deadline)
+        session = self._session
+        if not session.is_open and isinstance(message, m.Mutation) and message.call.session == session.id:
+            session.is_open = not _is_expired(answer)
+        return answer, was_resent
 
     def _begin(self, deadline: Deadline) -> tuple[ClientSession, CallId]:
         with self._lock:
