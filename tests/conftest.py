@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import itertools
 import math
 import os
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,6 +18,8 @@ from hypothesis import HealthCheck, settings
 
 from tests.support.credentials import use_keys
 from tests.support.durations import read_record
+from tests.support.forking import ForkServer, real_starts
+from tests.support.isolation import can_isolate, isolate
 from tests.support.tiers import ROOT, TIERS, possible_tiers, tier_of
 from tests.support.timeouts import patient_cluster_ini
 
@@ -35,6 +39,14 @@ TIER = pytest.StashKey[str]()
 LONG_TIMEOUT_S = 400  # the least for a long test; the timeout detects a hang, and must not fail a slow machine
 # Modules that wait for many failovers, and so keep the short timeouts of `ClusterUnderTest`.
 FAILOVER = ("tests/chaos/",)
+# Modules whose `python -m dfs` is not forked, because they test the start, the signals or the resources of a process.
+REAL_STARTS = (
+    "tests/integration/cli/test_locales.py",
+    "tests/integration/local/test_local_cluster.py",
+    "tests/integration/test_memory_use.py",
+    "tests/integration/test_secrecy.py",
+    "tests/unit/",
+)
 # Name prefixes of the temporary directories that several modules use: see tests/integration/web and tests/compat.
 SHARED_DIRECTORIES = ("browser", "release-")
 
@@ -44,6 +56,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--guarantee", metavar="TEXT", help="run only the tests of the guarantees whose name contains TEXT, in any case"
     )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if hasattr(config, "workerinput") and can_isolate():
+        isolate()
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print one line per reason for skipping. pytest's `-rs` prints one per place in the source."""
+    reasons = Counter(report.longrepr[2] for report in terminalreporter.stats.get("skipped", ()))
+    for reason, count in reasons.most_common():
+        terminalreporter.write_line(f"SKIPPED [{count}] {reason.removeprefix('Skipped: ')}")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -124,6 +148,18 @@ def patient_clusters(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if not request.node.nodeid.startswith(FAILOVER):
             patch.setattr("dfs.testing.cluster.cluster_ini", patient_cluster_ini)
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def fork_server() -> Iterator[None]:
+    with ForkServer(os.environ):
+        yield
+
+
+@pytest.fixture(autouse=True, scope="module")
+def process_starts(request: pytest.FixtureRequest) -> Iterator[None]:
+    with real_starts() if request.node.nodeid.startswith(REAL_STARTS) else contextlib.nullcontext():
         yield
 
 

@@ -63,7 +63,7 @@ def test_no_source_directory_has_too_many_modules() -> None:
 
 def test_test_lists_in_conftest_name_existing_files() -> None:
     """Otherwise a slow module that is moved would silently become part of `make test`."""
-    prefixes = (*tiers.PREFIXES, *conftest.FAILOVER)
+    prefixes = (*tiers.PREFIXES, *conftest.FAILOVER, *conftest.REAL_STARTS)
     assert not [prefix for prefix in prefixes if not any(ROOT.glob(prefix.partition("::")[0] + "*"))]
 
 

@@ -22,9 +22,9 @@ DAEMON: Final = re.compile(
 )
 
 
-def adopt_orphans() -> None:
+def adopt_orphans(*, is_enabled: bool = True) -> None:
     """Keep daemons among this process's descendants when their parent exits. The caller must reap them."""
-    if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
+    if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, int(is_enabled), 0, 0, 0):
         raise OSError(ctypes.get_errno(), "cannot become a subreaper")
 
 

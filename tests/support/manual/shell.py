@@ -17,12 +17,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support.isolation import PREPARE
 from tests.support.manual.pages import PAGES, ROOT, Example, examples_in
 from tests.support.manual.shape import has_shape
 
 UNSHARE = ("unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc")
-# The namespace's copies of other dfs mounts would be listed, and would keep their daemons from exiting.
-ENTER = 'umount --all --types fuse.dfs --lazy --no-canonicalize; ip link set lo up && exec bash "$0"'
+ENTER = f'{PREPARE} && exec bash "$0"'
 TIMEOUT_S = 360
 SKIPPED = 77  # the exit code of `needs` in prelude.sh
 _RESULT = re.compile("\x02(.*?)\x03(\\d+)\n", re.DOTALL)
