@@ -1,6 +1,6 @@
 """Conversion, repair and deletion of 4+2 groups survive crashes, corruption and full disks.
 
-`ERASURE=all` kills each of the leader, a source and the target at every step of a conversion.
+`make test-full` kills each of the leader, a source and the target at every step of a conversion.
 The leader's decisions are tested in tests/sim/test_healing_scenarios.py.
 """
 
@@ -23,19 +23,18 @@ from dfs.testing.cluster import wait_until
 from tests.support.erasure.breakpoints import STEPS
 from tests.support.erasure.cluster import (
     CHUNK_SIZE,
-    IS_EXHAUSTIVE,
     POLL_S,
     RACKS,
     SERVERS,
     WAIT_S,
     CodedCluster,
 )
+from tests.support.tiers import sampled
 from tests.support.waiting import wait_for_error
 
-KILLS = (
-    list(itertools.product(STEPS, ("leader", "source", "target")))
-    if IS_EXHAUSTIVE
-    else [("during EncodeParity", "source")]  # the simulation writes a parity chunk in one step
+KILLS = sampled(
+    itertools.product(STEPS, ("leader", "source", "target")),
+    [("during EncodeParity", "source")],  # the simulation writes a parity chunk in one step
 )
 DISK_SIZE, RESERVE = 32 * MIB, 4 * MIB
 

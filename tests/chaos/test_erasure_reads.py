@@ -1,6 +1,6 @@
 """A mount, S3, an access key and a format 3 client read 4+2 data while servers, racks and masters fail.
 
-`ERASURE=all` stores more data, and tries all pairs of servers and all moments for the loss of the masters.
+`make test-full` stores more data, and tries all pairs of servers and all moments for the loss of the masters.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from dfs.small_data import INLINE_SIZE_MAX
 from dfs.testing.cluster import wait_until
 from tests.compat.commands import ROOT
 from tests.compat.releases import last_release_at, source_of
-from tests.support.erasure.cluster import CHUNK_SIZE, IS_EXHAUSTIVE, RACKS, SERVERS, WAIT_S, CodedCluster, exhaustive
+from tests.support.erasure.cluster import CHUNK_SIZE, RACKS, SERVERS, WAIT_S, CodedCluster
 from tests.support.erasure.layout import layout_of
 from tests.support.erasure.readers import BUCKET, Readers
+from tests.support.tiers import sampled
 
 pytestmark = pytest.mark.guarantee("Coded data survives m failures")
 MASTERS = ("m1", "m2", "m3")
@@ -32,15 +33,15 @@ REAL = f"/{BUCKET}/real"
 CODED_SHARE = 0.7  # the last chunk of a file, or the last pack, may find no group
 
 
-def real_files(release: Path) -> dict[str, bytes]:
+def real_files(release: Path, is_large: bool) -> dict[str, bytes]:
     """Return a source tree, its archive, and compressed files."""
     sources = sorted((release / "dfs").rglob("*.py"), key=lambda path: (-path.stat().st_size, path))
     with tarfile.open(fileobj=(archive := io.BytesIO()), mode="w") as tar:
         for path in sources:
             tar.add(path, path.relative_to(release))
-    files = {f"source/{it.relative_to(release)}": it.read_bytes() for it in sources[: None if IS_EXHAUSTIVE else 50]}
+    files = {f"source/{it.relative_to(release)}": it.read_bytes() for it in sources[: None if is_large else 50]}
     files["large/source.tar"] = archive.getvalue()
-    for path in sorted((ROOT / "tests" / "data" / "compat").glob("*.xz"))[: None if IS_EXHAUSTIVE else 1]:
+    for path in sorted((ROOT / "tests" / "data" / "compat").glob("*.xz"))[: None if is_large else 1]:
         files[f"large/{path.name}"] = path.read_bytes()
     return {f"{REAL}/{name}": content for name, content in files.items()}
 
@@ -53,10 +54,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CodedCluster]:
 
 
 @pytest.fixture(scope="module")
-def readers(cluster: CodedCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Readers]:
+def readers(
+    cluster: CodedCluster, pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Readers]:
     """Convert the files while the readers read them."""
+    is_large = pytestconfig.getoption("tier") == "full"
     release = source_of(last_release_at(LEVEL_ERASURE - 1), tmp_path_factory)
-    with Readers(cluster, release, real_files(release)) as readers:
+    with Readers(cluster, release, real_files(release, is_large)) as readers:
         for path, content in readers.files.items():
             cluster.admin.put(content, path, parents=True)
         readers.start()
@@ -85,16 +89,14 @@ def test_converted_files_are_read_from_the_servers_each_time(cluster: CodedClust
         wait_until(lambda wanted=wanted: read_size() >= wanted, WAIT_S, f"the servers have sent all bytes to {name}")
 
 
-@pytest.mark.parametrize(
-    "pair", list(itertools.combinations(SERVERS, 2)) if IS_EXHAUSTIVE else [("c2", "c5")], ids="-".join
-)
-def test_any_two_servers_can_fail(cluster: CodedCluster, readers: Readers, pair: tuple[str, str]) -> None:
+@pytest.mark.parametrize("pair", sampled(map("-".join, itertools.combinations(SERVERS, 2)), ["c2-c5"]))
+def test_any_two_servers_can_fail(cluster: CodedCluster, readers: Readers, pair: str) -> None:
     cluster.wait_converted(REAL, CODED_SHARE)
-    with cluster.without(*pair):
+    with cluster.without(*pair.split("-")):
         readers.check()
 
 
-@pytest.mark.parametrize("rack", range(3) if IS_EXHAUSTIVE else [1])
+@pytest.mark.parametrize("rack", sampled(range(3), [1]))
 def test_a_rack_can_fail_with_its_master(cluster: CodedCluster, readers: Readers, rack: int) -> None:
     cluster.wait_converted(REAL, CODED_SHARE)
     with cluster.without(cluster.leader(), *RACKS[rack]):
@@ -103,7 +105,7 @@ def test_a_rack_can_fail_with_its_master(cluster: CodedCluster, readers: Readers
         readers.check()
 
 
-@exhaustive
+@pytest.mark.full
 def test_a_rack_can_stop_responding(cluster: CodedCluster, readers: Readers) -> None:
     cluster.wait_converted(REAL, CODED_SHARE)
     try:
@@ -116,6 +118,7 @@ def test_a_rack_can_stop_responding(cluster: CodedCluster, readers: Readers) -> 
 
 
 @pytest.mark.guarantee("A rolling restart fails no request")
+@pytest.mark.full
 def test_rolling_restart_of_the_racks_fails_no_read(cluster: CodedCluster, readers: Readers) -> None:
     cluster.wait_converted(REAL, CODED_SHARE)
     with readers.reading() as wait_for_pass:
@@ -126,7 +129,7 @@ def test_rolling_restart_of_the_racks_fails_no_read(cluster: CodedCluster, reade
             cluster.up()
 
 
-@exhaustive
+@pytest.mark.full
 def test_dfs_chaos_runs_on_a_coded_cluster(cluster: CodedCluster, readers: Readers, tmp_path: Path) -> None:
     cluster.wait_converted(REAL, CODED_SHARE)
     faults = "--fault", "kill-server", "--servers-down", "2", "--seed", "1"
@@ -142,8 +145,7 @@ def test_dfs_chaos_runs_on_a_coded_cluster(cluster: CodedCluster, readers: Reade
 
 @pytest.mark.guarantee("Every file of the newest backup can be restored")
 @pytest.mark.parametrize(
-    "step",
-    ["before backup", *(pytest.param(f"{when} TrimReplicas", marks=exhaustive) for when in ("before", "after")), "end"],
+    "step", sampled(["before backup", "before TrimReplicas", "after TrimReplicas", "end"], ["end"])
 )
 def test_all_masters_and_one_server_can_be_lost(cluster: CodedCluster, readers: Readers, step: str) -> None:
     """A new file is at this step of its conversion. The others are trimmed."""

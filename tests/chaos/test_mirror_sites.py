@@ -1,7 +1,7 @@
 """`dfs snapshot pull` between two clusters in network namespaces: the copy equals the original after every fault.
 
-By default, the main faults hit one step of a pull each. SITES=all kills the pull and the leaders at every step, injects
-more faults at more steps, and generates more histories. SEED=7 selects other histories.
+CI kills each site's leader at one step of a pull. `make test-full` kills the pull and the leaders at every step, and
+injects the other faults. SEED=7 selects other histories.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from tests.support.sites.clusters import CHUNK_SIZE, Sites, two_sites
 from tests.support.sites.mirror import Mirror, differences
 from tests.support.sites.pulls import Step
 
-IS_LONG = os.environ.get("SITES") == "all"
 SEED = os.environ.get("SEED") or "0"
 KIB = 1024
 REPEATS_MAX = 3  # "every step" includes this many requests of each type to each site
@@ -30,13 +29,13 @@ FINISH = Step("during", "target", "FinishPull")
 
 pytestmark = [
     pytest.mark.guarantee("A pulled snapshot equals its original"),
-    pytest.mark.timeout(1800 if IS_LONG else 400),
+    pytest.mark.timeout(1800),
 ]
 
 
 @pytest.fixture(scope="class")
 def sites(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sites]:
-    settings = dict(request.cls.settings, compaction_interval="2 s" if IS_LONG else "15 s")
+    settings = dict(request.cls.settings, compaction_interval="2 s")
     with two_sites(tmp_path_factory.mktemp("sites"), settings) as running:
         yield running
 
@@ -58,8 +57,8 @@ def mirror(new_mirror: Mirror) -> Mirror:
     return new_mirror
 
 
-def inject(fault: faults.Fault, steps: Sequence[Step], *, long: Sequence[Step] = ()) -> None:
-    for step in (*steps, *(long if IS_LONG else ())):
+def inject(fault: faults.Fault, steps: Sequence[Step]) -> None:
+    for step in steps:
         assert fault.run(step.__eq__), f"the pull has no step {step}"
 
 
@@ -87,9 +86,9 @@ class TestWithoutBackups:
 
     settings = (("garbage_grace", "0 s"), ("backup_interval", "0 s"))
 
-    @pytest.mark.parametrize("history", range(3 if IS_LONG else 1))
+    @pytest.mark.parametrize("history", range(3))
     def test_generated_history_is_mirrored(self, mirror: Mirror, history: int) -> None:
-        for _ in range(4 if IS_LONG else 1):
+        for _ in range(4):
             mirror.advance()
             mirror.advance()
             mirror.pull("--verify")
@@ -118,36 +117,35 @@ class TestWithoutBackups:
     def test_killed_pull_resumes(self, new_mirror: Mirror) -> None:
         fault = faults.PullKilled(new_mirror)
         inject(fault, [APPLY, APPLY])  # the first pull, and an incremental one
-        inject(faults.PullKilledAndSnapshotExpired(new_mirror), [], long=[APPLY, READ, FINISH._replace(phase="before")])
-        if IS_LONG:
-            inject_at_every_step(fault, "source", "target")
+        inject(faults.PullKilledAndSnapshotExpired(new_mirror), [APPLY, READ, FINISH._replace(phase="before")])
+        inject_at_every_step(fault, "source", "target")
 
     @pytest.mark.parametrize("step", [DIFF_FILE, APPLY], ids=["source", "target"])
     def test_pull_survives_a_killed_leader(self, mirror: Mirror, step: Step) -> None:
-        fault = faults.LeaderKilled(mirror, step.site)
-        if IS_LONG:
-            inject_at_every_step(fault, step.site)
-        else:
-            inject(fault, [step])
+        inject(faults.LeaderKilled(mirror, step.site), [step])
+
+    @pytest.mark.parametrize("site", ["source", "target"])
+    def test_leader_can_be_killed_at_every_step(self, mirror: Mirror, site: str) -> None:
+        inject_at_every_step(faults.LeaderKilled(mirror, site), site)
 
     def test_pull_resumes_after_the_link_is_cut(self, mirror: Mirror) -> None:
-        inject(faults.LinkCutUntilTimeout(mirror), [DIFF_FILE], long=[READ, APPLY])
-        inject(faults.LinkCutBriefly(mirror), [], long=[READ, DIFF])
+        inject(faults.LinkCutUntilTimeout(mirror), [DIFF_FILE, READ, APPLY])
+        inject(faults.LinkCutBriefly(mirror), [READ, DIFF])
 
     def test_expired_base_causes_a_full_comparison(self, mirror: Mirror) -> None:
         fault = faults.BaseExpired(mirror)
         mirror.advance()
         fault.expire()
         assert mirror.pull()["base"] == ""
-        inject(fault, [DIFF_FILE], long=[BEGIN, DIFF, APPLY])
-        inject(faults.BaseExpired(mirror, "target"), [], long=[DIFF, READ, APPLY])
+        inject(fault, [DIFF_FILE, BEGIN, DIFF, APPLY])
+        inject(faults.BaseExpired(mirror, "target"), [DIFF, READ, APPLY])
 
     def test_compaction_at_both_sites_is_invisible(self, mirror: Mirror) -> None:
-        inject(faults.Compaction(mirror), [READ], long=[DIFF_FILE, APPLY])
+        inject(faults.Compaction(mirror), [READ, DIFF_FILE, APPLY])
 
 
 class TestWithBackups:
     settings = ()
 
     def test_mirror_follows_a_restored_source(self, mirror: Mirror) -> None:
-        inject(faults.SourceRestored(mirror), [APPLY], long=[DIFF_FILE])
+        inject(faults.SourceRestored(mirror), [APPLY, DIFF_FILE])

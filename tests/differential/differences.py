@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+from typing import Any
+
+from tests.support.tiers import sampled
 
 
 def seeds(count: int) -> list[int]:
@@ -13,6 +16,11 @@ def seeds(count: int) -> list[int]:
     first = os.environ.get("SEED")
     total = int(os.environ.get("SEEDS") or (1 if first else count))
     return list(range(int(first or 0), int(first or 0) + total))
+
+
+def sampled_seeds(count: int) -> list[Any]:
+    """Return `seeds` for `parametrize`. CI runs only the first two."""
+    return sampled(seeds(count), seeds(count)[:2])
 
 
 def intended(difference: str) -> bool:

@@ -21,7 +21,7 @@ from fsspec.spec import AbstractFileSystem
 from dfs.client import DfsClient, Kind
 from dfs.fsspec import DfsFileSystem
 from dfs.fsspec.clients import close_clients
-from tests.differential.differences import intended, seeds
+from tests.differential.differences import intended, sampled_seeds
 from tests.differential.fsspec_calls import ALIASES, NAMES, Call, Generator, Local, Remote
 from tests.differential.fsspec_reference import Reference
 from tests.support.in_process.cluster import MemoryCluster
@@ -217,7 +217,7 @@ def files_of(trees: tuple[Tree, ...]) -> list[Tree]:
     return [{name: content for name, content in tree.items() if content is not None} for tree in trees]
 
 
-@pytest.mark.parametrize("seed", seeds(6))
+@pytest.mark.parametrize("seed", sampled_seeds(6))
 def test_generated_calls_match_the_local_file_system(seed: int, options: dict[str, Any], tmp_path: Path) -> None:
     auto_mkdir, root = seed % 3 != 2, f"{tmp_path}/tree"
     reference = Side(Reference(auto_mkdir=auto_mkdir), tmp_path / "reference")

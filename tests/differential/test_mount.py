@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from tests.differential.differences import intended, seeds
+from tests.differential.differences import intended, sampled_seeds, seeds
 from tests.differential.mount_faults import WRITE_BACK, FaultyMount, master_launcher
 from tests.differential.mount_runner import MOUNTS, WAIT_S, Runner
 from tests.differential.mount_steps import (
@@ -129,7 +129,7 @@ def check(runner: Runner, case: Case, seed: int) -> None:
         pytest.fail(f"SEED={seed} differs:\n{shrunk}\n\nBefore shrinking:\n{difference}", pytrace=False)
 
 
-@pytest.mark.parametrize("seed", seeds(35))
+@pytest.mark.parametrize("seed", sampled_seeds(35))
 def test_system_calls_match_a_local_directory(runner: Runner, seed: int) -> None:
     check(runner, generate(seed, SETUPS[seed % len(SETUPS)]), seed)
 
@@ -141,13 +141,13 @@ def require_programs(runner: Runner) -> None:
         pytest.skip(f"moves between file systems require {TMPFS} to differ from that of {runner.base.parent}")
 
 
-@pytest.mark.parametrize("seed", seeds(10))
+@pytest.mark.parametrize("seed", sampled_seeds(10))
 def test_programs_match_a_local_directory(runner: Runner, seed: int) -> None:
     require_programs(runner)
     check(runner, generate(seed, SETUPS[seed % len(SETUPS)], with_programs=True), seed)
 
 
-@pytest.mark.parametrize("seed", seeds(6))
+@pytest.mark.parametrize("seed", sampled_seeds(6))
 def test_write_back_matches_a_local_directory_under_faults(runner: Runner, faulty: FaultyMount, seed: int) -> None:
     if with_programs := seed % 3 == 2:
         require_programs(runner)

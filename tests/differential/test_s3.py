@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from dfs.testing.cluster import ClusterUnderTest
-from tests.differential.differences import seeds
+from tests.differential.differences import sampled_seeds
 from tests.differential.s3_calls import Generator
 from tests.differential.s3_comparison import Comparison
 from tests.differential.s3_endpoint import Endpoint
@@ -36,7 +36,7 @@ def endpoints(tmp_path_factory):
             yield Endpoint(*reference), Endpoint(gateway.address, credentials)
 
 
-@pytest.mark.parametrize("seed", seeds(10))
+@pytest.mark.parametrize("seed", sampled_seeds(10))
 def test_the_gateway_answers_like_minio(endpoints, seed):
     comparison, transcript = Comparison(*endpoints), []
     for call in Generator(seed, f"bucket-{seed}").calls(STEPS):

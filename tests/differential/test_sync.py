@@ -32,7 +32,7 @@ from dfs.client.namespace import core_of
 from dfs.net.parts import NewAttributes
 from dfs.paths import from_local, to_local
 from dfs.sync.patterns import Rule, Rules
-from tests.differential.differences import intended, seeds
+from tests.differential.differences import intended, sampled_seeds
 from tests.support.in_process.cluster import MemoryCluster
 
 pytestmark = pytest.mark.skipif(shutil.which("rsync") is None, reason="rsync is not installed")
@@ -417,7 +417,7 @@ def rsync(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("direction", ["upload", "download"])
-@pytest.mark.parametrize("seed", seeds(20))
+@pytest.mark.parametrize("seed", sampled_seeds(20))
 def test_sync_matches_rsync(
     client: DfsClient, owners: list[tuple[int, int]], directory: Path, seed: int, direction: str
 ) -> None:
@@ -425,7 +425,7 @@ def test_sync_matches_rsync(
 
 
 @pytest.mark.parametrize("direction", ["upload", "download"])
-@pytest.mark.parametrize("seed", seeds(10))
+@pytest.mark.parametrize("seed", sampled_seeds(10))
 def test_hard_links_match_rsync(
     client: DfsClient, owners: list[tuple[int, int]], directory: Path, seed: int, direction: str
 ) -> None:
@@ -433,7 +433,7 @@ def test_hard_links_match_rsync(
 
 
 @pytest.mark.parametrize("direction", ["upload", "download"])
-@pytest.mark.parametrize("seed", seeds(5))
+@pytest.mark.parametrize("seed", sampled_seeds(5))
 def test_extended_attributes_and_acls_match_rsync(
     client: DfsClient, owners: list[tuple[int, int]], directory: Path, seed: int, direction: str
 ) -> None:
@@ -480,7 +480,7 @@ def compare_with_rsync(client: DfsClient, directory: Path, case: Case, remote: s
         assert sync("--dry-run", "--quiet").stdout == "", "a second sync has nothing to do"
 
 
-@pytest.mark.parametrize("seed", seeds(5))
+@pytest.mark.parametrize("seed", sampled_seeds(5))
 def test_patterns_match_the_same_paths_as_in_rsync(directory: Path, seed: int) -> None:
     rng = random.Random(seed)
     tree, level = {}, [""]  # whether each path is a directory

@@ -4,14 +4,13 @@ Both before and after garbage collection, every acknowledged byte must be readab
 visible, and usage counters must be exact. No unreferenced chunk may remain afterwards. To cover a new operation, add a
 line to tests/support/sim/crash_points/operations.py.
 
-By default, the client dies before each step and loses each reply, and the other faults are injected at every third
-step. (Dying after a step leaves the same state as dying before the next.) `CRASH_POINTS=all` injects every fault at
+In CI, the client dies before each step and loses each reply, and the other faults are injected at every third
+step. (Dying after a step leaves the same state as dying before the next.) `make test-full` injects every fault at
 every step and collects garbage after each run.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -23,9 +22,9 @@ from dfs.master.state.clients.sessions import SessionTable
 from dfs.master.state.tree.tails import TailTable
 from tests.support.sim.crash_points.operations import OPERATIONS
 from tests.support.sim.crash_points.world import CrashPoints, CrashWorld, Fault
+from tests.support.tiers import sampled
 
 pytestmark = pytest.mark.timeout(240)
-IS_WHOLE = os.environ.get("CRASH_POINTS") == "all"
 AT_EVERY_STEP = (Fault.ANSWER_LOST, Fault.DIES_BEFORE)
 OTHERS_EVERY = 3  # steps, counted back from the last one
 
@@ -39,12 +38,13 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CrashWorld]:
 
 @pytest.mark.guarantee("Interrupted operations leave no partial state")
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_interrupted_operation_loses_and_leaks_nothing(world: CrashWorld, name: str) -> None:
-    points = CrashPoints(world, name, OPERATIONS[name])
+@pytest.mark.parametrize("is_whole", sampled([False, True], [False]), ids=["sample", "whole"])
+def test_interrupted_operation_loses_and_leaks_nothing(world: CrashWorld, name: str, is_whole: bool) -> None:
+    points = CrashPoints(world, f"{name}-whole" if is_whole else name, OPERATIONS[name])
     for fault in Fault:
-        every = 1 if IS_WHOLE or fault in AT_EVERY_STEP else OTHERS_EVERY
+        every = 1 if is_whole or fault in AT_EVERY_STEP else OTHERS_EVERY
         for step in range(points.steps - 1, -1, -every):
-            points.run(fault, step, collects=IS_WHOLE)
+            points.run(fault, step, collects=is_whole)
     points.collect()
     assert not world.leaks()
 

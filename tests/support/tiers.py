@@ -53,13 +53,39 @@ QUICK = (
     "tests/integration/mount/test_end_to_end.py::test_an_ordinary_session_works",
 )
 # Node ID prefixes of the tests that `make test-full` runs instead of continuous integration.
-FULL = ()
+FULL = (
+    "bench/tests/test_benchmarks.py",
+    "bench/tests/test_job_costs.py",
+    "tests/chaos/test_coordination.py",
+    "tests/chaos/test_mirror_sites.py",
+    "tests/chaos/test_seeded_bugs.py",
+    "tests/chaos/test_seeded_bugs_of_users.py",
+    "tests/chaos/test_short_runs.py",
+    "tests/integration/recovery/test_recovery.py",
+    "tests/integration/recovery/test_restore_drill.py",
+    "tests/integration/s3/test_s3_clients.py",
+    "tests/integration/serve/test_serve_machines.py",
+    "tests/integration/web/test_file_browser.py",
+    "tests/integration/web/test_web_administration.py",
+    "tests/integration/web/test_web_browser.py",
+    "tests/integration/web/test_web_buckets.py",
+    "tests/integration/web/test_web_sharing.py",
+    "tests/sim/test_raft_mutations.py",
+)
 # Exceptions, which `make test-long` runs.
-KEPT = ()
+KEPT = (
+    "tests/chaos/test_mirror_sites.py::TestWithoutBackups::test_pull_survives_a_killed_leader",
+    "tests/chaos/test_short_runs.py::test_guarantees_hold_under_process_faults",
+    "tests/integration/recovery/test_recovery.py::test_an_older_survivor_",
+    "tests/integration/s3/test_s3_clients.py::test_a_library_survives_the_death_of_the_leader[boto3]",
+    "tests/integration/web/test_web_browser.py::test_dropped_files_",
+    "tests/integration/web/test_web_browser.py::test_file_names_are_text_",
+    "tests/integration/web/test_web_browser.py::test_user_logs_in_",
+)
 # A run of one tier imports a module that the lists do not name only if its source matches.
 MARKS = {
     "long": re.compile(r"\bmark\.long\b|\b(both_credentials|credential)\b"),
-    "full": re.compile(r"\bmark\.full\b|\b(sampled|seeds)\("),
+    "full": re.compile(r"\bmark\.full\b|\bsampled\w*\("),
 }
 _RULES = ((QUICK, "quick"), (KEPT, "long"), (FULL, "full"), (LONG, "long"))  # the first match applies
 PREFIXES = tuple(prefix for prefixes, _ in _RULES for prefix in prefixes)

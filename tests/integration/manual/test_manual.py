@@ -4,12 +4,13 @@ import pytest
 
 from tests.support.manual.pages import PAGES
 from tests.support.manual.shell import Unavailable, run_page
+from tests.support.tiers import sampled
 
 NEEDS_OTHER_MACHINES = {"kubernetes"}  # `make kubernetes` tests these procedures
 
 
 @pytest.mark.no_pauses(reason="the pages show the output of a healthy cluster")
-@pytest.mark.parametrize("topic", sorted(PAGES.keys() - NEEDS_OTHER_MACHINES))
+@pytest.mark.parametrize("topic", sampled(sorted(PAGES.keys() - NEEDS_OTHER_MACHINES), ["readme", "tutorial"]))
 def test_examples_print_what_the_page_shows(topic, tmp_path_factory):
     try:
         results = run_page(topic, tmp_path_factory.mktemp("page"))

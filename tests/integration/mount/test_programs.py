@@ -1,11 +1,10 @@
 """Real programs work on a mount as on a local disk.
 
-`MOUNT=all` runs each for minutes, and those that take long anyway.
+`make test-full` runs each for minutes, and those that take long anyway.
 """
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -14,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.mount.fuse_mounts import TIMEOUT_S, MountPair, mounted_pair
+from tests.support.mount.fuse_mounts import MountPair, mounted_pair
+from tests.support.tiers import sampled
 
-IS_LONG = os.environ.get("MOUNT") == "all"
-LONG_S = 3600.0
-pytestmark = [pytest.mark.timeout(LONG_S)] if IS_LONG else []
+LONG_S = 1800.0
+pytestmark = pytest.mark.timeout(LONG_S)
 
 GIT = """
     export GIT_CONFIG_GLOBAL=/dev/null EMAIL=a@a GIT_AUTHOR_NAME=a GIT_COMMITTER_NAME=a
@@ -70,7 +69,7 @@ STRESS = """
     stress-ng --temp-path . --timeout ${SIZE}s --verify --rename 1 --dentry 1 --dentries 64 --dir 1 --seek 1 --hdd 1 \\
         --hdd-bytes 4m --chmod 1 --utime 1 --lockf 1 --flock 1 --symlink 1 --open 1 2>&1 | grep -E 'fail|error' || true
 """
-PROGRAMS = {  # name: script, expected output, default size and size with MOUNT=all (0: skipped)
+PROGRAMS = {  # name: script, expected output, size in CI (0: left out) and size in `make test-full`
     "git": (GIT, "c\n", 3, 300),
     "make": (MAKE, "1\n", 4, 100),
     "rsync": (RSYNC, "3\n", 10, 1000),
@@ -78,22 +77,21 @@ PROGRAMS = {  # name: script, expected output, default size and size with MOUNT=
     "fio": (FIO, "", 0, 32),
     "stress-ng": (STRESS, "", 0, 20),
 }
+SHORT = [(name, short) for name, (_, _, short, _) in PROGRAMS.items() if short]
+LONG = [(name, long) for name, (*_, long) in PROGRAMS.items()]
 
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MountPair]:
     base = tmp_path_factory.mktemp("programs").resolve()
-    with mounted_pair(base, *([LONG_S] if IS_LONG else [])) as found:
-        found.timeout_s = LONG_S if IS_LONG else TIMEOUT_S
+    with mounted_pair(base, LONG_S) as found:
+        found.timeout_s = LONG_S
         yield found
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
-def test_a_program_works_on_a_mount(pair: MountPair, name: str) -> None:
-    script, expected, short, long = PROGRAMS[name]
-    size = long if IS_LONG else short
-    if not size:
-        pytest.skip("the long variant; MOUNT=all runs it")
+@pytest.mark.parametrize(("name", "size"), sampled(SHORT + LONG, SHORT))
+def test_a_program_works_on_a_mount(pair: MountPair, name: str, size: int) -> None:
+    script, expected, *_ = PROGRAMS[name]
     if name != "sqlite3" and shutil.which(name) is None:  # sqlite3 is part of Python
         pytest.skip(f"{name} is not installed")
     place = pair.first / name
@@ -102,9 +100,9 @@ def test_a_program_works_on_a_mount(pair: MountPair, name: str) -> None:
     pair.shell(f"rm -r {name}")
 
 
-def test_random_operations_preserve_every_byte(pair: MountPair) -> None:
+@pytest.mark.parametrize("count", sampled(["200", "2000"], ["200"]))  # each commit costs this process a descriptor
+def test_random_operations_preserve_every_byte(pair: MountPair, count: str) -> None:
     program = Path(__file__).parents[2] / "support" / "models" / "random_file_operations.py"
-    count = "2000" if IS_LONG else "200"  # each commit costs this process a descriptor
     commands = [
         [sys.executable, str(program), str(place), count, str(seed)]
         for seed, place in enumerate((pair.first, pair.second))

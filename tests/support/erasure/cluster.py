@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import os
 import re
 import shutil
 from collections.abc import Iterator, Mapping
 from functools import cached_property
 from pathlib import Path
-
-import pytest
 
 from dfs.client import DfsClient
 from dfs.config import load_config
@@ -21,9 +18,6 @@ from dfs.local.cluster import LocalCluster
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.erasure.breakpoints import Breakpoints
 from tests.support.erasure.layout import Group, layout_of
-
-IS_EXHAUSTIVE = os.environ.get("ERASURE") == "all"
-exhaustive = pytest.mark.skipif(not IS_EXHAUSTIVE, reason="long test; set ERASURE=all to run it")
 
 CODE = "4+2"
 RACKS = (("c1", "c2"), ("c3", "c4"), ("c5", "c6"))

@@ -20,8 +20,9 @@ from dfs.master.state.tree import nodes
 from dfs.mirror import PullEvents, attempt, items, promote
 from dfs.net import messages as m
 from tests.support.in_process.mirror import Killed, Sites, change_randomly, picture, refused_files, start_cluster
+from tests.support.tiers import sampled
 
-SEEDS = range(int(os.environ.get("SEEDS", "4")))
+SEEDS = sampled(range(int(os.environ.get("SEEDS", "4"))), [0])
 
 
 def lower_limits(monkeypatch, rng):
