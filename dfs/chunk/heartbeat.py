@@ -181,20 +181,8 @@ class Heartbeats:
             self.replicator.limit_rate(reply.copy_rate_max)
         if reply.mark is not None:
             self.marks.mark = reply.mark
-        self._delete(reply.orders)
-        self.orders.add_damaged([(order, partial(self._is_kept, order)) for order in reply.damaged_orders])
-        self.orders.cancel(order.handle for order in reply.copies)
-        self.replicator.queue.add(reply.copies)
+        queue_orders(reply, self.orders, self.replicator)
         return reply, len(batch.entries) < self.changes_max
-
-    def _delete(self, orders: Sequence[DeleteReplica]) -> None:
-        self.replicator.queue.cancel(order.handle for order in orders)
-        for order in orders:
-            self.orders.add([order.handle], partial(self._is_kept, order))
-
-    def _is_kept(self, order: DeleteReplica | m.DeleteDamaged) -> bool:
-        """Return whether the replica that a deletion relies on is intact. This waits for that replica's server."""
-        return not order.keeper or self.replicator.verify_on(order.keeper, order.handle, order.token)
 
     def _register(self) -> str:
         """Register with the leader. Return the reason for a rejection, or `""` on success."""
@@ -262,7 +250,7 @@ class Heartbeats:
                 m.ChunkReportReply,
                 REPORT_TIMEOUT_S,
             )
-            self._delete(reply.orders)
+            queue_orders(reply, self.orders, self.replicator)
         log.info("reported", report=self._report_id, replicas=len(handles))
 
 
@@ -460,6 +448,24 @@ class DeletionOrders:
             with self._changed:
                 if not (self._waiting or self._damaged or stop.is_set()):
                     self._changed.wait(IDLE_WAIT_S)
+
+
+def queue_orders(
+    reply: m.HeartbeatReply | m.ChunkReportReply, deletions: DeletionOrders, replicator: Replicator
+) -> None:
+    """Queue the orders in a reply of the leader. An order to copy a chunk cancels its deletion, and vice versa."""
+    replicator.queue.cancel(order.handle for order in reply.orders)
+    for order in reply.orders:
+        deletions.add([order.handle], partial(_is_kept, replicator, order))
+    if isinstance(reply, m.HeartbeatReply):
+        deletions.add_damaged([(order, partial(_is_kept, replicator, order)) for order in reply.damaged_orders])
+        deletions.cancel(order.handle for order in reply.copies)
+        replicator.queue.add(reply.copies)
+
+
+def _is_kept(replicator: Replicator, order: DeleteReplica | m.DeleteDamaged) -> bool:
+    """Return whether the replica that a deletion relies on is intact. This waits for that replica's server."""
+    return not order.keeper or replicator.verify_on(order.keeper, order.handle, order.token)
 
 
 REPLY_AGE_MAX_S = 30.0  # the time in a slower reply is ignored: the machine may have been suspended meanwhile
