@@ -13,7 +13,8 @@ from dfs.master.healing.reports import Reports
 from dfs.master.servers.chunk_report import classify
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
-from tests.support.sim.cluster.scenarios import simulated
+from tests.support.sim.cluster.regressions import REGRESSIONS
+from tests.support.sim.cluster.scenarios import simulated, wait_for_leader
 from tests.support.sim.source_mutations import Mutations
 
 pytestmark = pytest.mark.guarantee("Every file of the newest backup can be restored")
@@ -94,6 +95,31 @@ async def test_restore_finds_replicas_that_moved_after_the_backup(cluster):
     await cluster.recovery.restore(backup.newest)
     assert set(unreadable(cluster, handles)) == set(moved)
     await cluster.settle(lambda: unreadable(cluster, handles))
+
+
+@detects(*REGRESSIONS["a pin omits its newest chunk"])
+@simulated("abc")
+async def test_a_backup_pins_the_last_chunk_that_was_written_before_it(cluster):
+    (handle,) = await cluster.put("/file", [10])
+    await take_backup(cluster)
+    await cluster.change(m.Delete, "/file", skip_trash=True)
+    await cluster.step(3 * cluster.config.garbage_grace_s)
+    assert len(cluster.holders(handle)) == 3
+
+
+@detects(*REGRESSIONS["the backup of another incarnation is obsolete"])
+@simulated("abc")
+async def test_a_new_backup_does_not_replace_that_of_a_lost_state(cluster):
+    await cluster.put("/file", [10])
+    lost = (await take_backup(cluster)).newest
+    await cluster.recovery.start_empty()
+    await wait_for_leader(cluster)
+    await cluster.step(5)
+    await cluster.ask(m.AcceptRollback())
+    await cluster.put("/new", [10])
+    await take_backup(cluster)
+    await cluster.step(5)
+    assert lost in cluster.recovery.stored_backups()
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=str)

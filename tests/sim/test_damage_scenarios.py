@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from dfs.chunk import heartbeat
 from dfs.errors import ChunkCorrupt, Conflict
 from dfs.ids import new_chunk_handle
 from dfs.net import messages as m
@@ -125,7 +126,7 @@ async def test_backup_pins_the_damaged_replica_of_a_deleted_file(cluster):
 @simulated("abc")
 async def test_every_trim_verifies_a_remaining_replica(cluster):
     (handle,) = await cluster.put("/f", [MIB])
-    with patch.object(SimServer, "_is_kept", autospec=True, side_effect=SimServer._is_kept) as checks:
+    with patch.object(heartbeat, "_is_kept", wraps=heartbeat._is_kept) as checks:
         await cluster.change(m.SetReplication, "/f", 2)
         await cluster.settle(lambda: len(cluster.holders(handle)) > 2)
     orders = [call.args[1] for call in checks.call_args_list]

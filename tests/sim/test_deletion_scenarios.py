@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
+from dfs.chunk.heartbeat import DeletionOrders
 from dfs.errors import ChunkExists, Conflict, DfsError, Overloaded
 from dfs.ids import id_text
 from dfs.master.admin.administration import ServerAdministration
@@ -27,6 +28,7 @@ from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import WHOLE
 from tests.support.sim.cluster.regressions import REGRESSIONS
 from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, simulated, unguarded, wait_until
+from tests.support.sim.cluster.servers import SimServer
 from tests.support.sim.source_mutations import Mutations
 
 pytestmark = pytest.mark.guarantee("Needed replicas are never removed")
@@ -84,6 +86,18 @@ async def test_a_tail_stays_if_the_sealed_replicas_are_corrupt(cluster):
     absent.start()
     await cluster.settle(lambda: [it for it in cluster.oracle.copies(handle) if it.intact != WHOLE])
     assert len(cluster.holders(handle)) == 3
+
+
+@detects_that("a draining server counts as reliable")
+@simulated("abcd")
+async def test_a_tail_is_not_dropped_in_favour_of_a_replica_on_a_draining_server(cluster):
+    handle, absent = await seal_without_one_server(cluster)
+    await cluster.settle(lambda: len(cluster.chunks.view(handle).servers) < 3)
+    await cluster.ask(m.DecommissionServer(cluster.holders(handle)[0].name))
+    with patch.object(SimServer, "_run_copy"):  # the drain makes no progress
+        absent.start()
+        await cluster.step(15)
+    assert absent.disk.copies(handle)
 
 
 @detects(Reports.correct, "session.recent.was_removed(handle)", "False")
@@ -765,6 +779,42 @@ async def test_a_loss_is_found_if_its_chunk_is_committed_after_a_restore(cluster
     await writer
     assert handle in cluster.chunks
     await cluster.settle(lambda: len(cluster.holders(handle)) < 3)
+
+
+# --- the deletion queue of a chunk server
+
+
+async def trim_with_hanging_keeper(cluster):
+    """Return a chunk, the server that has begun to delete it, and the server that has yet to verify its replica."""
+    (handle,) = await cluster.put("/file", [MIB], 2)
+    await cluster.change(m.SetReplication, "/file", 1)
+    await wait_until(cluster, lambda: len(cluster.chunks.view(handle).servers) == 1)
+    keeper = cluster.server_of(cluster.chunks.view(handle).servers[0])
+    (surplus,) = set(cluster.holders(handle)) - {keeper}
+    keeper.hangs_until_s = cluster.now + 100
+    await wait_until(cluster, lambda: handle in surplus.doomed)
+    await cluster.step(0.1)
+    return handle, surplus, keeper
+
+
+@detects(DeletionOrders.run_once, "is_safe() and", "(is_safe() or True) and")
+@simulated("ab")
+async def test_a_replica_stays_while_its_keeper_does_not_answer(cluster):
+    handle, surplus, _ = await trim_with_hanging_keeper(cluster)
+    await cluster.step(15)
+    assert handle in surplus.replicas
+
+
+@detects(DeletionOrders.run_once, " and self._checked == handle", "")
+@simulated("ab")
+async def test_a_new_leader_cancels_a_deletion_that_waits_for_its_keeper(cluster):
+    _, _, keeper = await trim_with_hanging_keeper(cluster)
+    await cluster.change(m.SetReplication, "/file", 2)
+    cluster.elect()
+    await cluster.step(4)
+    keeper.hangs_until_s = 0
+    await cluster.step(3)
+    assert not cluster.events["replica deleted"]
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=str)

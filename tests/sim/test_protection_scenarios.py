@@ -23,9 +23,13 @@ from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.disk import BLOCKS
+from tests.support.sim.cluster.regressions import REGRESSIONS
 from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, simulated, wait_until
 from tests.support.sim.cluster.servers import SimServer
+from tests.support.sim.source_mutations import Mutations
 
+MUTATIONS = Mutations()
+detects = MUTATIONS.detects
 pytestmark = pytest.mark.guarantee("Healthy means protected")
 
 
@@ -220,6 +224,17 @@ async def test_a_short_chain_is_degraded_and_replaced_although_its_file_keeps_gr
     assert len(cluster.holders(handle)) == 3
 
 
+@detects(*REGRESSIONS["the status ignores the racks of tails"])
+@simulated("aaab")
+async def test_a_chain_in_one_rack_is_degraded(cluster):
+    cluster.servers[3].stop()
+    await cluster.step(6)
+    await cluster.clients.append("/log", 100)
+    cluster.servers[3].start()
+    await cluster.step(3)
+    assert codes(cluster) == {Code.TAILS_UNDER_REPLICATED}
+
+
 @simulated("abc")
 async def test_a_server_that_restarts_without_a_replica_is_never_healthy(cluster):
     (handle,), server = await cluster.put("/f", [MIB]), cluster.servers[0]
@@ -381,3 +396,8 @@ async def test_a_file_whose_path_in_a_snapshot_is_too_long_is_salvaged(cluster):
         server.verify(handle)
     await cluster.step(60)
     assert 0 < cluster.master.cluster_status.current().compaction.copied_size < MIB
+
+
+@pytest.mark.parametrize("mutation", MUTATIONS, ids=str)
+def test_the_fault_is_detected_when_it_is_put_back(mutation):
+    mutation.check_detected()

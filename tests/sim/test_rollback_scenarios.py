@@ -14,6 +14,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import SetCalendar
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
+from tests.support.sim.cluster.regressions import REGRESSIONS
 from tests.support.sim.cluster.scenarios import (
     restart_masters,
     roll_back,
@@ -25,7 +26,10 @@ from tests.support.sim.cluster.scenarios import (
     wait_until,
     wait_until_idle,
 )
+from tests.support.sim.source_mutations import Mutations
 
+MUTATIONS = Mutations()
+detects = MUTATIONS.detects
 pytestmark = pytest.mark.guarantee("A rollback of the masters deletes nothing")
 without_backups = simulated("abc", backup_interval_s=0)  # a backup would pin the garbage, with or without a rollback
 
@@ -97,6 +101,7 @@ async def test_servers_that_were_down_reveal_a_rollback_after_many_new_entries(c
     assert stored_replicas(cluster) == before
 
 
+@detects(*REGRESSIONS["a new leader does not wait for every mark"])
 @without_backups
 async def test_new_leader_deletes_nothing_before_every_live_server_was_heard(cluster):
     await take_image(cluster)
@@ -259,3 +264,8 @@ async def test_the_first_change_after_a_restart_is_covered_by_a_mark(cluster):
     await cluster.step(0.2)
     assert any(server.disk.mark not in image.parts.history for server in cluster.servers)
     cluster.paused.clear()
+
+
+@pytest.mark.parametrize("mutation", MUTATIONS, ids=str)
+def test_the_fault_is_detected_when_it_is_put_back(mutation):
+    mutation.check_detected()

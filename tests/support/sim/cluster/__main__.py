@@ -64,7 +64,11 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=200, help="the number of histories")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="the number of processes")
     parser.add_argument(
-        "--regressions", nargs="?", const="", metavar="TEXT", help="put back each past fault, or those with TEXT"
+        "--regressions",
+        nargs="?",
+        const="",
+        metavar="TEXT",
+        help="install each known fault, or those with TEXT",
     )
     given = parser.parse_args()
     logging.disable(logging.CRITICAL)

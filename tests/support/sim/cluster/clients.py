@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from dfs.errors import SPACE, SPACE_EXHAUSTED, ChunkNotFound, ConnectionFailed, DfsError, NotEnoughServers
@@ -11,6 +12,7 @@ from dfs.ids import ChunkHandle, new_session_id
 from dfs.net import messages as m
 from dfs.net.copy_orders import CopyOrder, CopyResult
 from dfs.net.parts import CallId, NewChunk, NewExtent, ServerInfo
+from tests.support.sim.cluster.contents import Content, cut, joined, size_of
 from tests.support.sim.cluster.disk import WHOLE, block_pieces, report_of
 from tests.support.sim.cluster.network import FromKey
 from tests.support.sim.cluster.servers import SimServer
@@ -21,7 +23,7 @@ if TYPE_CHECKING:
 
 class Clients:
     def __init__(self, cluster: SimCluster) -> None:
-        self._cluster = cluster
+        self._cluster, self._files = cluster, cluster.oracle.files
         self._tails: dict[str, tuple[ChunkHandle, list[ServerInfo]]] = {}  # that each file's appender uses
         self._broken: dict[str, ChunkHandle] = {}
         self._appending: set[str] = set()
@@ -33,7 +35,8 @@ class Clients:
             raise ConnectionFailed(f"{info.name} does not answer")
         return server
 
-    async def _write(self, handle: ChunkHandle, length: int, chain: Iterable[ServerInfo]) -> NewChunk:
+    async def _write(self, handle: ChunkHandle, content: Content, chain: Iterable[ServerInfo]) -> NewChunk:
+        self._files.written[handle], length = content, size_of(content)
         for info in chain:
             (await self._reach(info)).store(handle, length)
         return NewChunk(handle, length, report_of(handle, length).crc, tuple(info.server_id for info in chain))
@@ -41,15 +44,17 @@ class Clients:
     async def put(self, path: str, lengths: list[int], replication: int, duration_s: float) -> list[ChunkHandle]:
         """Write the chunks of a file, and commit it after `duration_s`."""
         place = await self._cluster.ask(m.Allocate(len(lengths), replication, is_kept=True))
+        call = CallId(new_session_id(), 1, 1)
+        content = self._files.puts[call] = self._files.new_write("put", sum(lengths))
         chunks = [
-            await self._write(chunk.handle, length, [place.servers[index] for index in chunk.chain])
-            for chunk, length in zip(place.chunks, lengths, strict=True)
+            await self._write(chunk.handle, cut(content, end - size, size), [place.servers[it] for it in chunk.chain])
+            for chunk, size, end in zip(place.chunks, lengths, accumulate(lengths), strict=True)
         ]
         await asyncio.sleep(duration_s)
         extents = tuple(NewExtent(index, 0, length) for index, length in enumerate(lengths))
-        await self._cluster.change(
-            m.CommitFile, path, tuple(chunks), extents, replication, overwrite=True, parents=True
-        )
+        commit = m.CommitFile(call, path, tuple(chunks), extents, replication, overwrite=True, parents=True)
+        await self._cluster.ask(commit)
+        self._files.acknowledge_put(path, call)
         return [chunk.handle for chunk in chunks]
 
     async def create_key(self, name: str, directory: str) -> bytes:
@@ -84,19 +89,20 @@ class Clients:
                 reply = await self._cluster.ask(m.OpenTail(path, True, self._broken.get(path, ChunkHandle(b""))))
                 self._tails[path] = reply.tail.handle, [reply.servers[index] for index in reply.tail.chain]
             handle, chain = self._tails.pop(path)
-            self._broken[path], tails = handle, []
+            self._broken[path], tails, offset = handle, [], size_of(self._files.written[handle])
             for info in chain:
                 tails.append((await self._reach(info)).disk.tails.get(handle))
-                if tails[-1] is None or not tails[-1].is_open:
+                if tails[-1] is None or not tails[-1].is_open or tails[-1].length != offset:
                     for tail in filter(None, tails):
                         tail.is_open = False
                     raise ChunkNotFound("the tail is closed")
                 tails[-1].length += size
+                if info is chain[0]:
+                    self._files.written[handle] += self._files.new_write("record", size)
         finally:
             self._appending.remove(path)
         self._tails[path] = handle, chain
-        self._cluster.oracle.acknowledged[handle] = tails[-1].length
-        self._cluster.trace("acknowledged", handle, tails[-1].length)
+        self._files.acknowledge_record(path, handle, offset + size)
         return handle
 
     async def compact(self, order: CopyOrder) -> CopyResult:
@@ -111,8 +117,9 @@ class Clients:
             ranges += [NewExtent(extent.chunk, *piece) for block, piece in pieces.items() if block & readable]
         if not ranges:
             return CopyResult(error=m.ErrorReply.of(ChunkNotFound("a source is unreadable")), unreadable=chunk.handle)
+        copied = (cut(self._files.written[order.chunks[it.chunk].handle], it.offset, it.length) for it in ranges)
         try:
-            stored = await self._write(order.handle, sum(it.length for it in ranges), order.chain)
+            stored = await self._write(order.handle, joined(*copied), order.chain)
         except DfsError as error:
             return CopyResult(error=m.ErrorReply.of(error))
         if not order.is_salvage:

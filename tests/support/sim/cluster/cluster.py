@@ -1,4 +1,4 @@
-"""Three real masters and simulated chunk servers on a virtual clock, without sockets, threads or child processes."""
+"""Three real masters and simulated chunk servers on a virtual clock, without sockets or child processes."""
 
 from __future__ import annotations
 
@@ -89,7 +89,8 @@ class SimCluster:
         self.nodes: dict[str, Node] = {}  # by address
         self.servers: list[SimServer] = []
         self.checkpoints: dict[tuple[int, int], Image] = {}  # by size and checksum
-        self.oracle, self.clients, self.recovery = Oracle(self), Clients(self), Recovery(self)
+        self.oracle = Oracle(self)
+        self.clients, self.recovery = Clients(self), Recovery(self)
         self.commit_s = 0.005
         self.reply_loss_rate = self.outcome_loss_rate = self.wrong_parity_rate = 0.0
         self.unanswered: set[str] = set()  # the commands that are committed, but fail with `OutcomeUnknown`
@@ -180,6 +181,7 @@ class SimCluster:
 
     async def ask(self, request: m.Message, timeout_s: float = 10) -> Any:
         """Send a request to the leader, as a client with the cluster secret. Wait for starting masters."""
+        self.oracle.files.record_request(request)
         end_s = self.now + timeout_s
         while self.leader is not None:
             try:
@@ -274,6 +276,7 @@ class SimCluster:
         assert not self.oracle.violations, self.oracle.violations[0]
 
     def check(self) -> None:
+        self.oracle.files.check(self.replication, "in a periodic check")
         self._check_errors()
         assert unexpected() == self._unexpected, "a master has logged an unexpected exception"
         assert self.replication.state.fault is None, self.replication.state.fault

@@ -85,6 +85,7 @@ class Replication:
         log.node.machine.run(log.step_down)
         log.node.machine.run(log.catch_up)
         self.leader, self.state = log, log.state
+        self._cluster.oracle.files.check(self, "after an election")
         while self._uncertain:
             log.node.machine.run(self.commit, self._uncertain.pop(0))
         log.node.machine.run(log.lead)
@@ -97,6 +98,7 @@ class Replication:
         self.entries.append(entry)
         with self._cluster.oracle.command(self, command):
             result = self.leader.catch_up()
+        self._cluster.oracle.files.record_commit(self, command, result)
         for log in self.connected():
             if log is not self.leader:
                 log.node.machine.run(log.catch_up)

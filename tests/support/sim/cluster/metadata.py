@@ -10,6 +10,7 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.parts import StateParts
 from dfs.net.messages import BackupFile
+from tests.support.sim.cluster.file_model import FileModel
 
 LOST_BACKUP = "the lost state's backup"  # the name of a claim
 
@@ -22,6 +23,7 @@ class Image:
     captured_s: float = 0.0
     written_s: float = 0.0  # when a client last added data
     tails: frozenset[ChunkHandle] = frozenset()  # all that were ever opened for a file
+    files: FileModel = field(default_factory=FileModel)
 
     def load(self) -> MasterState:
         state = MasterState()
@@ -51,9 +53,10 @@ class Lineage:
 
     def __init__(self, image: Image, installed_s: float) -> None:
         self.installed_s, self.written_s, self.tails = installed_s, image.written_s, set(image.tails)
+        self.files = image.files.copy()
         self.claims: list[Claim] = []  # besides the state itself and its newest backup
         self.sealed_s: dict[ChunkHandle, float] = {}
         self.registered_s: dict[ServerId, float] = dict.fromkeys(image.parts.servers, installed_s)
 
     def image(self, pieces: list[bytes], now_s: float) -> Image:
-        return Image(pieces, now_s, self.written_s, frozenset(self.tails))
+        return Image(pieces, now_s, self.written_s, frozenset(self.tails), self.files.copy())

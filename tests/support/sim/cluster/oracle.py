@@ -17,6 +17,7 @@ from dfs.master.state import commands as c
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy
+from tests.support.sim.cluster.files import Files
 from tests.support.sim.cluster.metadata import LOST_BACKUP, Claim, Image
 from tests.support.sim.cluster.protection import Protection, factor_of, members_of
 from tests.support.sim.cluster.servers import SimServer
@@ -35,7 +36,7 @@ class Oracle:
     """Collects `violations`, because a master would catch an exception."""
 
     def __init__(self, cluster: SimCluster) -> None:
-        self._cluster, self.protection = cluster, Protection(cluster, self)
+        self._cluster, self.protection, self.files = cluster, Protection(cluster, self), Files(cluster, self)
         self.violations: list[str] = []
         self.acknowledged: dict[ChunkHandle, int] = {}  # the bytes of acknowledged records in each tail
         self.encoded: dict[ChunkHandle, tuple[ChunkHandle, ...]] = {}  # parity -> the members it was computed for

@@ -1,4 +1,4 @@
-"""Faults that dfs once had, as mutations of today's code. `make sim ARGS=--regressions` searches for each of them."""
+"""Past and planted faults, as mutations of today's code. `make sim ARGS=--regressions` searches for each of them."""
 
 from __future__ import annotations
 
@@ -8,9 +8,13 @@ from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.newer_copies import NewerCopies
 from dfs.master.deletion.orders import Deletions
 from dfs.master.deletion.pins import Pins
+from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.deletion.trust import Trust
+from dfs.master.files.sealing import plan_seal
+from dfs.master.healing.protection import protection_status
 from dfs.master.healing.reports import Reports
 from dfs.master.servers.sessions import ServerSession
+from dfs.master.state.cluster.backups import Backups, Pin
 from tests.support.sim.source_mutations import Mutation
 
 _LOST = "parts.kept_copies.may_be_lost(handle)"
@@ -48,4 +52,16 @@ REGRESSIONS = {
     "a search ends before a returning master is compared": Mutation(NewerCopies.record, " & self._known_states", ""),
     "every commit is trusted": Mutation(Reports._expect_unreported, "if self.unclaimed.is_partial", "if True"),
     "the chunk map of an earlier leader is trusted": Mutation(Reports._gone, "return gone", "return []"),
+    "a tail is sealed at half its length": Mutation(plan_seal, "min(fresh)", "min(fresh) // 2"),
+    "the backup of another incarnation is obsolete": Mutation(
+        Backups.is_obsolete, " and backup.incarnation == newest.incarnation", ""
+    ),
+    "a pin omits its newest chunk": Mutation(Pin.covers, "<= self.allocated_max_ms", "< self.allocated_max_ms"),
+    "the status ignores the racks of tails": Mutation(
+        protection_status, "promised_losses(factor, 0, rack_count)", "promised_losses(factor, 0, 1)"
+    ),
+    "a new leader does not wait for every mark": Mutation(
+        RollbackGuard.run_once, "not self._view.offered(unchecked, now_s)", "True"
+    ),
+    "a draining server counts as reliable": Mutation(FactFinder._is_reliable, " or server.is_leaving", ""),
 }

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFull, NoQuorum, StaleReplica
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.net import messages as m
-from dfs.net.parts import CopyFailure, CopyReplica, DeleteReplica, DiskReport, GroupMember, HeldTail, ReplicaReport
+from dfs.net.parts import CopyFailure, CopyReplica, DiskReport, GroupMember, HeldTail, ReplicaReport
 from tests.support.in_process.masters import MIB
+from tests.support.sim.cluster.deletions import SimDeletions
 from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy, Disk, Tail, report_of
 from tests.support.sim.cluster.network import Node, call
 
@@ -52,9 +53,7 @@ class SimServer(Node):
         self._failures: list[CopyFailure] = []
         self._copying: dict[ChunkHandle, CopyReplica] = {}
         self._drafts: dict[m.BackupFile, bytes] = {}
-        self._deletions: dict[ChunkHandle, tuple[DeleteReplica, float]] = {}  # each with the time of its order
-        self._damaged_deletions: list[tuple[m.DeleteDamaged, float]] = []
-        self._is_deleting = False
+        self._deletions = SimDeletions(self)
         self.doomed: set[ChunkHandle] = set()  # replicas whose deletion was ordered, and not cancelled
         for tail in self.disk.tails.values():
             tail.is_fresh = tail.is_open = False
@@ -190,17 +189,12 @@ class SimServer(Node):
             self._damage = {handle: it for handle, it in self._damage.items() if damage.get(handle) != it}
             del self._failures[: len(failures)]
         self.disk.mark = reply.mark or self.disk.mark
-        self._damaged_deletions = [(order, sent_s) for order in reply.damaged_orders]
-        self._queue_deletions(reply.orders, sent_s)
-        for order in reply.copies:
-            self._deletions.pop(order.handle, None)
-            self.doomed.discard(order.handle)
-            if self._copying.setdefault(order.handle, order) is order:
-                self.spawn(self._run_copy(order))
+        self._deletions.receive(reply, sent_s)
         return reply
 
     async def _register(self) -> None:
-        self._deletions, self._damaged_deletions, self.doomed = {}, [], set()
+        self._deletions.clear()
+        self.doomed.clear()
         self._damage = dict.fromkeys(self.disk.damaged, True)
         place = self.name, self.address, self.rack
         await self._ask_leader(
@@ -215,7 +209,7 @@ class SimServer(Node):
             held = (it for it in handles[start : start + self.page_size] if it in self.replicas)
             replicas, sent_s = tuple(report_of(it, self.replicas[it].length) for it in held), self.cluster.now
             report = self.server_id, self.incarnation, self._report_id, page, start == starts[-1], replicas
-            self._queue_deletions((await self._ask_leader(m.ChunkReport(*report))).orders, sent_s)
+            self._deletions.receive(await self._ask_leader(m.ChunkReport(*report)), sent_s)
         self._must_report = False
 
     async def _send_tail_reports(self) -> None:
@@ -235,42 +229,29 @@ class SimServer(Node):
 
     # --- orders
 
-    def _queue_deletions(self, orders: Iterable[DeleteReplica], ordered_s: float) -> None:
+    async def delete(self, handle: ChunkHandle, ordered_s: float) -> bool:
+        existed = handle in self.replicas
+        with self.cluster.oracle.deletion(self, handle, "replica", ordered_s):
+            self._remove(handle)
+        await self.use_disk()
+        return existed
+
+    async def delete_damaged(self, handle: ChunkHandle, ordered_s: float, *, is_replaced: bool) -> None:
+        await self.use_disk()
+        if not is_replaced or (handle in self.replicas and self.verify(handle)):
+            with self.cluster.oracle.deletion(self, handle, "damaged replica", ordered_s):
+                self.disk.damaged.pop(handle, None)
+            self._damage[handle] = False
+
+    def start_copies(self, orders: Iterable[CopyReplica]) -> None:
         for order in orders:
-            self._copying.pop(order.handle, None)
-            self._deletions[order.handle] = order, ordered_s
-        if (self._deletions or self._damaged_deletions) and not self._is_deleting:
-            self._is_deleting = True
-            self.spawn(self._run_deletions())
+            self.doomed.discard(order.handle)
+            if self._copying.setdefault(order.handle, order) is order:
+                self.spawn(self._run_copy(order))
 
-    async def _run_deletions(self) -> None:
-        """One thread deletes, so a slow disk or keeper delays all later orders."""
-        oracle = self.cluster.oracle
-        while self._deletions or self._damaged_deletions:
-            if self._deletions:
-                order, ordered_s = next(iter(self._deletions.values()))
-                is_kept = await self._is_kept(order)
-                if self._deletions.pop(order.handle, None) and is_kept:  # it may have been cancelled meanwhile
-                    with oracle.deletion(self, order.handle, "replica", ordered_s):
-                        self._remove(order.handle)
-                self.doomed.discard(order.handle)
-                await self.use_disk()
-                continue
-            order, ordered_s = self._damaged_deletions.pop(0)
-            if await self._is_kept(order):
-                await self.use_disk()
-                if not order.is_replaced or (order.handle in self.replicas and self.verify(order.handle)):
-                    with oracle.deletion(self, order.handle, "damaged replica", ordered_s):
-                        self.disk.damaged.pop(order.handle, None)
-                    self._damage[order.handle] = False
-        self._is_deleting = False
-
-    async def _is_kept(self, order: DeleteReplica | m.DeleteDamaged) -> bool:
-        try:
-            request = m.VerifyReplica(order.handle, order.token)
-            return not order.keeper or (await call(self.cluster, self, order.keeper, request, 10)).is_good
-        except DfsError:
-            return False
+    def cancel_copies(self, handles: Iterable[ChunkHandle]) -> None:
+        for handle in handles:
+            self._copying.pop(handle, None)
 
     async def _run_copy(self, order: CopyReplica) -> None:
         await self.use_disk()
@@ -400,6 +381,7 @@ class SimServer(Node):
         if tail is not None and replica is None:
             if tail.length < length or not tail.has_data:
                 raise ChunkCorrupt("the tail does not have that much data")
+            self.cluster.oracle.files.check_seal(handle, length)
             with self.cluster.oracle.conversion(self, handle, ordered_s):
                 tail.length, tail.is_open, tail.is_sealed = length, False, True
                 if length:
