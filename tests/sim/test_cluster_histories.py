@@ -9,6 +9,8 @@ import sys
 import pytest
 
 from tests.support.sim.cluster.history import TOPOLOGIES, History
+from tests.support.sim.cluster.regressions import REGRESSIONS
+from tests.support.tiers import sampled
 
 SEEDS = int(os.environ.get("SEEDS", 2 * len(TOPOLOGIES)))
 
@@ -18,6 +20,17 @@ SEEDS = int(os.environ.get("SEEDS", 2 * len(TOPOLOGIES)))
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_no_deletion_loses_data_and_the_cluster_heals(seed):
     assert History(seed).run().events["replica deleted"]
+
+
+@pytest.mark.parametrize("first", sampled(range(0, 50, 5), [0]))
+def test_histories_find_a_seal_that_loses_records(first):
+    def search():
+        for seed in range(first, first + 5):  # some histories seal no tail
+            History(seed).run()
+
+    fault = REGRESSIONS["a tail is sealed at half its length"]
+    with fault.installed(), pytest.raises(AssertionError, match="bytes of acknowledged records"):
+        search()
 
 
 def test_a_seed_replays_exactly_in_another_process():
