@@ -17,8 +17,8 @@ from dfs.master.backup.copies import BackupCopies
 from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.orders import Deletions
 from dfs.master.deletion.pins import Pins, allocation_times
+from dfs.master.files.missed_seals import MissedSeals
 from dfs.master.files.stragglers import gather_without_stragglers
-from dfs.master.files.tails import TailCoordinator
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.tasks import Removal, SurplusTask
@@ -93,8 +93,10 @@ async def test_a_tail_stays_if_the_sealed_replicas_are_corrupt(cluster):
 async def test_a_tail_is_not_dropped_in_favour_of_a_replica_on_a_draining_server(cluster):
     handle, absent = await seal_without_one_server(cluster)
     await cluster.settle(lambda: len(cluster.chunks.view(handle).servers) < 3)
-    await cluster.ask(m.DecommissionServer(cluster.holders(handle)[0].name))
+    cluster.add_server("e")
+    await cluster.step(2)
     with patch.object(SimServer, "_run_copy"):  # the drain makes no progress
+        await cluster.ask(m.DecommissionServer(cluster.holders(handle)[0].name))
         absent.start()
         await cluster.step(15)
     assert absent.disk.copies(handle)
@@ -167,7 +169,7 @@ async def test_a_replica_is_registered_if_the_seal_did_not_get_its_reply(cluster
     await cluster.settle(lambda: server.server_id not in cluster.chunks.view(handle).servers)
 
 
-@detects(TailCoordinator.recover_missed_seals, "ended_s + pause_s", "ended_s + 60")
+@detects(MissedSeals.recover, "ended_s + pause_s", "ended_s + 60")
 @simulated("abc")
 async def test_a_failed_conversion_of_a_tail_is_soon_repeated(cluster):
     handle, absent = await seal_without_one_server(cluster)

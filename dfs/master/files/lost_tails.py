@@ -6,18 +6,23 @@ it is while a newer copy of the metadata may refer to it, and `dfs admin delete-
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from datetime import UTC, datetime
 
 from dfs import errors
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
+from dfs.master.files.sealing import plan_seal
+from dfs.master.files.tail_calls import FENCE_TIMEOUT_S
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.view import ClusterView
 from dfs.master.state.commands import ReopenTail
 from dfs.master.state.parts import TIME_MAX_MS
 from dfs.master.state.queries.listings import stat_path
+from dfs.master.state.tree.tails import TailRecord
 from dfs.net import messages as m
 
 log = get_logger(__name__)
@@ -26,14 +31,15 @@ log = get_logger(__name__)
 class LostTails:
     """Saves lost tails as files. It keeps no state, so any leader can repeat or continue the work."""
 
-    def __init__(self, state: MasterState, leadership: Leadership, tails: TailCoordinator) -> None:
+    def __init__(self, state: MasterState, view: ClusterView, leadership: Leadership, tails: TailCoordinator) -> None:
         self._state, self._leadership, self._tails = state, leadership, tails
+        self._view, self._calls, self._clock = view, tails.calls, leadership.clock
 
     async def save(self, server_id: ServerId, handle: ChunkHandle, *, is_plan: bool) -> m.LostTail | None:
         """Save a lost tail that a server has. Return None if it holds no acknowledged record, and may be deleted."""
         path = self._free_path(handle)
         try:
-            length, servers = await self._tails.fence_everywhere(path, handle, server_id)
+            length, servers = await self._fence_everywhere(path, handle, server_id)
             if length and not is_plan:
                 await self._leadership.propose_or_raise(ReopenTail(path, handle, servers, length))
         except errors.DfsError as error:
@@ -45,6 +51,34 @@ class LostTails:
             except errors.DfsError as error:  # `TailTask` tries again
                 return m.LostTail(path, failure=f"the file exists, but may not be readable yet: {error.message}")
         return m.LostTail(path, length) if length else None
+
+    async def _fence_everywhere(
+        self, path: str, handle: ChunkHandle, holder: ServerId
+    ) -> tuple[int, tuple[ServerId, ...]]:
+        """Fence a lost tail, whose chain is unknown. Return the length at which to seal it, and the servers for that.
+
+        A length of 0 means that server `holder` may delete it. Raise `NotEnoughServers` if the length is unknown.
+        """
+        servers = tuple(server.server_id for server in self._state.parts.servers.all())
+        others = sorted(self._view.offered((it for it in servers if it != holder), self._clock.monotonic()))
+        fence, reasons = m.FenceTail(handle, self._calls.seal_token(handle)), list[str]()
+        own, rest = await asyncio.gather(
+            self._calls.ask_all((holder,), fence, m.FenceTailReply, FENCE_TIMEOUT_S, reasons),
+            self._calls.ask_all(others, fence, m.FenceTailReply, FENCE_TIMEOUT_S, None),
+        )
+        fenced = own + rest
+        plan = plan_seal([answer for _, answer in fenced])
+        if plan is None or not (plan.length or own):
+            raise errors.NotEnoughServers(f"cannot read the tail: {'; '.join(reasons)}")
+        if plan.length and all(answer.published_length < 0 for _, answer in fenced):
+            # No appender waits for this seal, so it can wait for a server that may have a better copy.
+            tail, silent = TailRecord(path, handle, servers, 0, 0), set(servers).difference(dict(fenced))
+            asked = (self._calls.why_may_have_tail(tail, it, ignores_corrupt=True) for it in sorted(silent))
+            if unsure := [why for why in await asyncio.gather(*asked) if why]:
+                raise errors.NotEnoughServers(
+                    f"other servers may have more of them; start, repair or remove these: {'; '.join(unsure)}"
+                )
+        return plan.length, tuple(fenced[index][0] for index in plan.servers)[: m.REPLICATION_MAX]
 
     def _free_path(self, handle: ChunkHandle) -> str:
         """Return an unused path, which says when the tail was opened."""

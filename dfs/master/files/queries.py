@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from dfs.errors import InvalidArgument
 from dfs.master.component import Component
-from dfs.master.files.tails import TailCoordinator
+from dfs.master.files.tail_reports import TailReports
 from dfs.master.raft_state import MasterState
 from dfs.master.state.handlers.lock_commands import list_locks
 from dfs.master.state.handlers.put_checks import check_put
@@ -36,7 +36,7 @@ from dfs.net.parts import FileStatus
 class NamespaceQueries:
     """Answers from the replicated state. Listings also count the unsealed bytes of files under record append."""
 
-    def __init__(self, state: MasterState, tails: TailCoordinator) -> None:
+    def __init__(self, state: MasterState, tails: TailReports) -> None:
         self._state, self._tails = state, tails
 
     def component(self) -> Component:

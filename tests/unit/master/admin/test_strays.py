@@ -16,7 +16,8 @@ from dfs.clock import Deadline
 from dfs.ids import new_chunk_handle, new_session_id
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.deletion.newer_copies import request_keep
-from dfs.master.files.tails import LOST_REPORT_S, TailTask
+from dfs.master.files.tail_reports import LOST_REPORT_S
+from dfs.master.files.tails import TailTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import LOST_MAX, KeptCopies
 from dfs.master.state.commands import ChangeReplicas, RecordRollback, ReplicaChange, SetServerMode

@@ -50,7 +50,7 @@ class Scene:
         async def test() -> None:
             for server in self.world.servers.values():
                 report = TailReport(server.server_id, server.service.held())
-                for handle in (await self.leader.report(report, DEADLINE)).drops:
+                for handle in (await self.leader.reports.report(report, DEADLINE)).drops:
                     server.service.drop(handle)
             await self.task.run_once()
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from typing import cast
+from unittest.mock import AsyncMock
 
 from dfs.errors import NotEnoughServers
 from dfs.ids import ChunkHandle, ServerId
-from dfs.master.files.tails import SEALS_PER_RUN, TailCoordinator, TailTask
+from dfs.master.files.tail_calls import SEALS_PER_RUN
+from dfs.master.files.tails import TailCoordinator, TailTask
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.tree.tails import TailRecord
@@ -22,6 +24,7 @@ class Coordinator:
     def __init__(self) -> None:
         self.tails = [TailRecord(f"/{n}", ChunkHandle(b"%016d" % n), SERVERS, 0, 0) for n in range(LOST + 1)]
         self.asked: list[str] = []
+        self.missed_seals = AsyncMock()
 
     def due(self) -> list[tuple[TailRecord, str]]:
         return [(tail, "idle") for tail in self.tails]
@@ -31,9 +34,6 @@ class Coordinator:
         if int(path[1:]) < LOST:
             raise NotEnoughServers("no server replies")
         self.tails = [tail for tail in self.tails if tail.path != path]
-
-    async def recover_missed_seals(self) -> None:
-        """Do nothing: no server missed a seal."""
 
 
 def test_tails_that_cannot_be_reached_do_not_keep_the_others_waiting() -> None:
