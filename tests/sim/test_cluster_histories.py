@@ -22,7 +22,7 @@ def test_no_deletion_loses_data_and_the_cluster_heals(seed):
     assert History(seed).run().events["replica deleted"]
 
 
-@pytest.mark.parametrize("first", sampled(range(0, 50, 5), [0]))
+@pytest.mark.parametrize("first", sampled(range(1, 50, 5), [1]))
 def test_histories_find_a_seal_that_loses_records(first):
     def search():
         for seed in range(first, first + 5):  # some histories seal no tail
