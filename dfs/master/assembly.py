@@ -54,7 +54,6 @@ from dfs.master.files.delegate_tracker import DelegateTracker
 from dfs.master.files.delegation_policy import DelegationPolicy
 from dfs.master.files.inline import InlineChunks
 from dfs.master.files.lock_queues import LockQueues
-from dfs.master.files.lost_tails import LostTails
 from dfs.master.files.open_inodes import OpenInodes
 from dfs.master.files.queries import NamespaceQueries
 from dfs.master.files.recalls import Recalls
@@ -62,6 +61,7 @@ from dfs.master.files.recent_changes import RecentChanges
 from dfs.master.files.recent_relocations import RecentRelocations
 from dfs.master.files.reclamation import SpaceReclaimer
 from dfs.master.files.schedules import ScheduleTask
+from dfs.master.files.sealing.lost_tails import LostTails
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.files.writers import OpenWrites
 from dfs.master.first_proposals import FirstProposals
@@ -220,7 +220,7 @@ class Master:
             calls=disk_calls,
             status=self.cluster_status.current,
             backups=self.backups,
-            lost_tails=LostTails(state, view, leadership, self.tails),
+            lost_tails=LostTails(state, view, leadership, self.tails.calls, self.tails.seal),
             newer=newer,
             trust=trust,
             facts=facts,

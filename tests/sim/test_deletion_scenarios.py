@@ -17,8 +17,8 @@ from dfs.master.backup.copies import BackupCopies
 from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.orders import Deletions
 from dfs.master.deletion.pins import Pins, allocation_times
-from dfs.master.files.missed_seals import MissedSeals
-from dfs.master.files.stragglers import gather_without_stragglers
+from dfs.master.files.sealing.missed_seals import MissedSeals
+from dfs.master.files.sealing.stragglers import gather_without_stragglers
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
 from dfs.master.healing.tasks import Removal, SurplusTask

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dfs.errors import ConnectionFailed
-from dfs.master.files.sealing import plan_seal
+from dfs.master.files.sealing.plan import plan_seal
 from dfs.master.state.handlers.relocation import Relocation
 from dfs.master.state.handlers.tail_commands import commit_tail
 from dfs.net import messages as m

@@ -15,7 +15,7 @@ from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.erasure.coordinator import ErasureCoordinator
 from dfs.master.files.chunk_locator import server_info
 from dfs.master.files.reclamation import SpaceReclaimer
-from dfs.master.files.tail_reports import TailReports
+from dfs.master.files.sealing.reports import TailReports
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.protection import protection_status
 from dfs.master.healing.reports import Reports

@@ -23,7 +23,7 @@ from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.newer_copies import NewerCopies
 from dfs.master.deletion.orders import Deletions
 from dfs.master.deletion.trust import Doubt, Trust
-from dfs.master.files.lost_tails import LostTails
+from dfs.master.files.sealing.lost_tails import LostTails
 from dfs.master.healing.group_repair import count_undecodable
 from dfs.master.healing.reports import Reports
 from dfs.master.leadership import Leadership

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from dfs.errors import InvalidArgument
 from dfs.master.component import Component
-from dfs.master.files.tail_reports import TailReports
+from dfs.master.files.sealing.reports import TailReports
 from dfs.master.raft_state import MasterState
 from dfs.master.state.handlers.lock_commands import list_locks
 from dfs.master.state.handlers.put_checks import check_put

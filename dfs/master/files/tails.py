@@ -1,7 +1,7 @@
 """Record append on the leader: open the last chunk of a file, and decide when to seal it.
 
 A tail is the open last chunk of a file that is being appended to. Every step is idempotent, so any leader can repeat it
-after a failure (docs/internals/record-append.md). dfs.master.files.tail_sealer performs the seal.
+after a failure (docs/internals/record-append.md). dfs.master.files.sealing.sealer performs the seal.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from dfs.master.connections import Connections
 from dfs.master.deletion.orders import Deletions
 from dfs.master.deletion.pins import Pins
 from dfs.master.files.chunk_locator import ChunkLocator, ServerTable
-from dfs.master.files.missed_seals import MissedSeals
-from dfs.master.files.tail_calls import SEALS_PER_RUN, T, TailCalls
-from dfs.master.files.tail_reports import TailReports
-from dfs.master.files.tail_sealer import TailSealer
+from dfs.master.files.sealing.calls import SEALS_PER_RUN, T, TailCalls
+from dfs.master.files.sealing.missed_seals import MissedSeals
+from dfs.master.files.sealing.reports import TailReports
+from dfs.master.files.sealing.sealer import TailSealer
 from dfs.master.healing.protection import improvable_tails
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState

@@ -333,7 +333,7 @@ class BeginTail(m.Message, frozen=True, array_like=True):
 class ReopenTail(m.Message, frozen=True, array_like=True):
     """Create the file `path`, with a fenced tail of a lost state as its open tail. Reply: Done.
 
-    `servers` have at least `length` bytes of it. See dfs.master.files.lost_tails.
+    `servers` have at least `length` bytes of it. See dfs.master.files.sealing.lost_tails.
     """
 
     path: str

@@ -58,8 +58,8 @@ SETTINGS = {  # a history of two minutes passes each of these periods several ti
 LIMITS = {  # the periods that have no setting
     "dfs.master.files.writers.KEEP_WITHIN_S": 30,
     "dfs.master.files.tails.IDLE_S": 30,
-    "dfs.master.files.missed_seals.MISSED_SEAL_RETRY_MAX_S": 10,
-    "dfs.master.files.tail_sealer.SEARCH_EVERY_S": 10,
+    "dfs.master.files.sealing.missed_seals.MISSED_SEAL_RETRY_MAX_S": 10,
+    "dfs.master.files.sealing.sealer.SEARCH_EVERY_S": 10,
     "dfs.master.healing.orders.BACKOFF_MAX_S": 10,
     "dfs.master.compaction.compactor.UNREADABLE_S": 10,
     "dfs.master.backup.schedule.PAUSE_MAX_S": 10,

@@ -10,7 +10,7 @@ from dfs.master.deletion.orders import Deletions
 from dfs.master.deletion.pins import Pins
 from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.deletion.trust import Trust
-from dfs.master.files.sealing import plan_seal
+from dfs.master.files.sealing.plan import plan_seal
 from dfs.master.healing.protection import protection_status
 from dfs.master.healing.reports import Reports
 from dfs.master.servers.sessions import ServerSession

@@ -16,7 +16,7 @@ from dfs.clock import Deadline
 from dfs.ids import new_chunk_handle, new_session_id
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.deletion.newer_copies import request_keep
-from dfs.master.files.tail_reports import LOST_REPORT_S
+from dfs.master.files.sealing.reports import LOST_REPORT_S
 from dfs.master.files.tails import TailTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import LOST_MAX, KeptCopies
@@ -199,7 +199,7 @@ def test_interrupted_save_is_finished_by_the_next_leader(
         raise error("interrupted")
 
     lose_tails(cluster)
-    monkeypatch.setattr(cluster.leader.tails, "seal", interrupt)
+    monkeypatch.setattr(cluster.leader.strays._lost_tails, "_seal", interrupt)
     with cluster.client() as client:
         assert "again later" in Dfs(client).error("admin", "delete-strays", "--yes")
         lead(cluster, "m2")
@@ -237,10 +237,10 @@ def test_last_server_with_a_lost_tail_is_needed(cluster: BackupCluster) -> None:
     ids, needed = [server.store.server_id for server in cluster.chunk_servers], []
     for server_id in ids:
         cluster.run(cluster.leader.leadership.propose_or_raise(SetServerMode(server_id, True, 0)))
-        needed.append(cluster.leader.tails.depends_on(server_id))
+        needed.append(cluster.leader.tails.reports.depends_on(server_id))
     assert needed == [False, False, True]
     lead(cluster, "m2")
-    assert cluster.leader.tails.depends_on(ids[0]), "a new leader has no report of tails yet"
+    assert cluster.leader.tails.reports.depends_on(ids[0]), "a new leader has no report of tails yet"
 
 
 def test_deleted_stray_cannot_be_committed_by_a_client_that_outlived_the_import(cluster: BackupCluster) -> None:

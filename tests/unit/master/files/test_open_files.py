@@ -162,14 +162,14 @@ async def test_open_tail_follows_file_renamed_right_after_broken_tail_is_sealed(
     cluster = await Cluster().start()
     inode = (await cluster.do(m.Touch, "/log")).inode
     broken = (await cluster.trio.ask(m.OpenTail(at_inode(inode)))).tail.handle
-    seal = cluster.leader.tails._seal
+    seal = cluster.leader.tails._sealer.seal
 
     async def seal_and_rotate(tail):
         await seal(tail)
         await cluster.do(m.Rename, "/log", "/log.1")
         await cluster.do(m.Touch, "/log")
 
-    cluster.leader.tails._seal = seal_and_rotate
+    cluster.leader.tails._sealer.seal = seal_and_rotate
     assert (await cluster.trio.ask(m.OpenTail(at_inode(inode), broken=broken))).inode == inode
     assert [tail.path for tail in cluster.state.parts.tails.all()] == ["/log.1"]
 

@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from dfs.ids import ServerId
-from dfs.master.files.sealing import SealPlan, plan_seal
+from dfs.master.files.sealing.plan import SealPlan, plan_seal
 from dfs.net.messages import FenceTailReply
 
 

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 from dfs.errors import NotEnoughServers
 from dfs.ids import ChunkHandle, ServerId
-from dfs.master.files.tail_calls import SEALS_PER_RUN
+from dfs.master.files.sealing.calls import SEALS_PER_RUN
 from dfs.master.files.tails import TailCoordinator, TailTask
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState

@@ -11,7 +11,7 @@ from dfs.clock import Clock
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.connections import Connections
-from dfs.master.files.stragglers import gather_without_stragglers
+from dfs.master.files.sealing.stragglers import gather_without_stragglers
 from dfs.master.raft_state import MasterState
 from dfs.master.state.tree.tails import TailRecord
 from dfs.net import messages as m

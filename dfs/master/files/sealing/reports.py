@@ -11,8 +11,8 @@ from dfs.clock import Clock, Deadline
 from dfs.ids import ChunkHandle, ServerId, allocated_ms
 from dfs.log import get_logger
 from dfs.master.deletion.orders import Deletions
-from dfs.master.files.missed_seals import MissedSeals
-from dfs.master.files.tail_calls import FENCE_TIMEOUT_S, TailCalls
+from dfs.master.files.sealing.calls import FENCE_TIMEOUT_S, TailCalls
+from dfs.master.files.sealing.missed_seals import MissedSeals
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView
@@ -29,7 +29,7 @@ log = get_logger(__name__)
 
 
 class TailReports:
-    """Handles TailReport, and fences the lost tails that it reveals. dfs.master.files.lost_tails saves those."""
+    """Handles TailReport, and fences the lost tails that it reveals. `LostTails` saves those."""
 
     def __init__(
         self,

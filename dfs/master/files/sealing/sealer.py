@@ -1,6 +1,6 @@
 """Seal a tail: fence it on its servers, have them publish it as a replica, and commit its length.
 
-dfs.master.files.sealing chooses that length. The callers decide when to seal, and serialize the operations on a file.
+dfs.master.files.sealing.plan chooses that length. The caller decides when to seal.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from dfs.ids import ChunkHandle, ServerId, allocated_ms
 from dfs.log import get_logger
 from dfs.master.deletion.orders import Deletions
 from dfs.master.deletion.pins import Pins
-from dfs.master.files.sealing import plan_seal
-from dfs.master.files.tail_calls import FENCE_TIMEOUT_S, PUBLISH_TIMEOUT_S, TailCalls
-from dfs.master.files.tail_reports import TailReports
+from dfs.master.files.sealing.calls import FENCE_TIMEOUT_S, PUBLISH_TIMEOUT_S, TailCalls
+from dfs.master.files.sealing.plan import plan_seal
+from dfs.master.files.sealing.reports import TailReports
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import CommitTail

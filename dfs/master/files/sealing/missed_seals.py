@@ -9,7 +9,7 @@ from dfs.clock import Clock
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.master.deletion.orders import TAILS_PER_SLICE, Deletions
-from dfs.master.files.tail_calls import PUBLISH_TIMEOUT_S, SEALS_PER_RUN, TailCalls
+from dfs.master.files.sealing.calls import PUBLISH_TIMEOUT_S, SEALS_PER_RUN, TailCalls
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
 from dfs.net.parts import HeldTail, ReplicaReport

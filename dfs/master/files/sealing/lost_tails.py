@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 
 from dfs import errors
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
-from dfs.master.files.sealing import plan_seal
-from dfs.master.files.tail_calls import FENCE_TIMEOUT_S
-from dfs.master.files.tails import TailCoordinator
+from dfs.master.files.sealing.calls import FENCE_TIMEOUT_S, TailCalls
+from dfs.master.files.sealing.plan import plan_seal
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView
@@ -31,9 +31,16 @@ log = get_logger(__name__)
 class LostTails:
     """Saves lost tails as files. It keeps no state, so any leader can repeat or continue the work."""
 
-    def __init__(self, state: MasterState, view: ClusterView, leadership: Leadership, tails: TailCoordinator) -> None:
-        self._state, self._leadership, self._tails = state, leadership, tails
-        self._view, self._calls, self._clock = view, tails.calls, leadership.clock
+    def __init__(
+        self,
+        state: MasterState,
+        view: ClusterView,
+        leadership: Leadership,
+        calls: TailCalls,
+        seal: Callable[[str, ChunkHandle], Awaitable[None]],
+    ) -> None:
+        self._state, self._leadership, self._seal = state, leadership, seal
+        self._view, self._calls, self._clock = view, calls, leadership.clock
 
     async def save(self, server_id: ServerId, handle: ChunkHandle, *, is_plan: bool) -> m.LostTail | None:
         """Save a lost tail that a server has. Return None if it holds no acknowledged record, and may be deleted."""
@@ -47,7 +54,7 @@ class LostTails:
         if length and not is_plan:
             log.warning("lost_tail_saved", path=path, handle=handle, length=length, servers=len(servers))
             try:
-                await self._tails.seal(path, handle)
+                await self._seal(path, handle)
             except errors.DfsError as error:  # `TailTask` tries again
                 return m.LostTail(path, failure=f"the file exists, but may not be readable yet: {error.message}")
         return m.LostTail(path, length) if length else None
