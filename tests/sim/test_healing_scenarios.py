@@ -33,6 +33,12 @@ MUTATIONS = Mutations()
 detects = MUTATIONS.detects
 
 
+@pytest.fixture(autouse=True)
+def _short_timeout(monkeypatch):
+    """Most mutations are detected only when `settle` times out, so that timeout determines the cost of this module."""
+    monkeypatch.setattr("tests.support.sim.cluster.cluster.STEPS_MAX", 50)
+
+
 async def put_chunks(cluster, count=12):
     """Write a file, and wait until the heartbeats have reported its chunks."""
     handles = await cluster.put("/file", [MIB] * count)
@@ -77,7 +83,7 @@ async def test_dead_server_is_re_replicated_and_its_return_is_trimmed(cluster):
 
 @pytest.mark.guarantee("Lost replicas are re-created")
 @detects(assess, "0 if is_alone else awaited", "awaited")
-@simulated("abcde", repair_after_s=60.0)
+@simulated("abcde", repair_after_s=40.0)
 async def test_second_death_before_the_repair_loses_no_chunk(cluster):
     """A chunk that is down to one replica does not wait for `repair_after`."""
     handles = await put_chunks(cluster)

@@ -127,7 +127,7 @@ def lose_tails(cluster: BackupCluster, count: int = 1) -> MasterState:
 def report_tails(cluster: BackupCluster) -> None:
     for server in cluster.chunk_servers:
         report = m.TailReport(server.store.server_id, server.service.tails.held())
-        for handle in cluster.run(cluster.leader.tails.report(report, Deadline.after(10))).drops:
+        for handle in cluster.run(cluster.leader.tails.reports.report(report, Deadline.after(10))).drops:
             server.service.tails.drop(handle)
 
 
