@@ -10,7 +10,7 @@ from tests.support.mount.histories import OFFSETS, Call, History
 from tests.support.tiers import sampled
 
 pytestmark = pytest.mark.guarantee("A mount keeps its write contract")
-each_seed = pytest.mark.parametrize("seed", sampled(seeds(90), seeds(6)))
+each_seed = pytest.mark.parametrize("seed", sampled(seeds(90), seeds(10)))
 
 
 @pytest.fixture
