@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.changes.layout import Layout
 from dfs.mount.changes.outcome import Yielding
+from dfs.mount.changes.truncation import Layout
 from dfs.net.parts import FileStatus, NewAttributes
 
 

@@ -1,43 +1,41 @@
-"""A late truncation: a delayed truncation to size 0 of a file that another client has changed since.
-
-`dfs.mount.remote.truncation` commits it, or `dfs.mount.legacy.late_truncation` before feature level 5.
-"""
+"""The extents of one version of a file, as recorded for a delayed truncation. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterable
 from typing import NamedTuple
 
-from dfs.mount.changes.changes import Changes
-from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
-from dfs.net.parts import FileStatus
+import msgspec
+
+from dfs.net.messages import CommitFile
+from dfs.net.parts import HOLE_NUMBER, FileStatus, LocatedExtent
 
 
-class LateTruncation(NamedTuple):
-    """`parts` are the data to commit with the truncation. `is_complete`: they are all of `changes`."""
+class Extent(NamedTuple):
+    """A run of bytes in a chunk. A hole has an empty `handle`."""
 
-    path: str
-    chunk_size: int
-    changes: Changes
-    parts: list[Part]
-    is_complete: bool
+    handle: bytes
+    chunk_offset: int
+    length: int
 
 
-class Steps(NamedTuple):
-    """The calls of the running commit. `replace` and `truncate` raise `Conflict` unless the given status is current."""
-
-    refresh: Callable[[], FileStatus]  # raises if the changes are superseded or lost
-    merge: Callable[[FileStatus, int], FileStatus]  # sends the parts with a `CommitFile.emptied_version`
-    replace: Callable[[FileStatus, Iterable[Part]], FileStatus]
-    truncate: Callable[[FileStatus, int], FileStatus]
-    store_in_trash: Callable[[str, str, FileStatus, DirtyRanges, int], str]
-    unrecorded: Callable[[], AbstractContextManager[None]]
-
-
-class Truncated(NamedTuple):
-    """The result. Unless it `is_complete`, the changes outside the `replayed` ranges are still to be written."""
+class Layout(msgspec.Struct, frozen=True, array_like=True):
+    """One version of a file and all of its extents, in file order."""
 
     status: FileStatus
-    is_complete: bool = False
-    replayed: Sequence[Range] = ()
+    extents: tuple[Extent, ...]
+
+
+def layout_of(status: FileStatus, extents: Iterable[LocatedExtent]) -> Layout:
+    """Return the layout of a version from its located extents."""
+    found = (Extent(one.handle if any(one.handle) else b"", one.chunk_offset, one.length) for one in extents)
+    return Layout(status, tuple(found))
+
+
+def layout_after(commit: CommitFile, status: FileStatus) -> Layout:
+    """Return the extents that a commit has sent, with the status in its reply."""
+    sent = (
+        Extent(b"" if one.chunk == HOLE_NUMBER else commit.chunks[one.chunk].handle, one.offset, one.length)
+        for one in commit.extents
+    )
+    return Layout(status, tuple(sent))

@@ -34,8 +34,8 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.access import may_join_commit, without_set_ids
 from dfs.mount.changes.changes import NO_HISTORY, Changes, History
 from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.changes.layout import Layout, layout_after
 from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, is_changed, outcome_of
+from dfs.mount.changes.truncation import Layout, layout_after
 from dfs.mount.data.append_sender import AppendSender
 from dfs.mount.data.base_version import BaseVersion
 from dfs.mount.data.layers import NOTHING_NEW, Layers, merged

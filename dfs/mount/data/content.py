@@ -34,7 +34,7 @@ from dfs.mount.cache.freshness import NEVER, is_end_current
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.access import exposes_nothing, is_redundant, may_join_commit, sets_access
 from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.changes.layout import Layout
+from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.append_buffer import ANY_THREAD
 from dfs.mount.data.commit import Commit, Savepoint, State, send_attributes
 from dfs.mount.data.layers import Layers

@@ -10,7 +10,7 @@ from typing import Final
 
 from dfs import errors
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.changes.layout import Layout
+from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.content import Content
 from dfs.mount.data.layers import NOTHING_NEW
 from dfs.mount.data.page_cache import note_direct_write

@@ -21,7 +21,7 @@ from dfs.client.read.open_file import DfsFile
 from dfs.mount.cache.freshness import NEVER, may_keep_pages, may_open_at
 from dfs.mount.cache.kernel_size import RACE_S
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.changes.layout import Layout
+from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.abandoned import AbandonedFiles
 from dfs.mount.data.appenders import Appenders
 from dfs.mount.data.commit import send_attributes

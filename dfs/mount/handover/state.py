@@ -20,7 +20,7 @@ from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.ids import new_session_id
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.changes.dirty_ranges import RUN_OVERHEAD, DirtyRanges
-from dfs.mount.changes.layout import Layout
+from dfs.mount.changes.truncation import Layout
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.calls import COMMIT, CallJournal
 from dfs.mount.handover.records import Record, Records, make_memory

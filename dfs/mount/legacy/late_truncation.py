@@ -14,8 +14,8 @@ from dfs.client.write.upload import NO_CALL
 from dfs.feature_level import LEVEL_COMPACTION
 from dfs.mount.changes.commit_plan import CONFLICTS_MAX
 from dfs.mount.changes.dirty_ranges import Part, Range
-from dfs.mount.changes.layout import Extent, Layout, layout_of
-from dfs.mount.changes.truncation import LateTruncation, Steps, Truncated
+from dfs.mount.changes.truncation import Extent, Layout, layout_of
+from dfs.mount.changes.truncation_steps import LateTruncation, Steps, Truncated
 from dfs.mount.legacy.extent_comparison import Erase, Replace, resolve, resolve_again
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewExtent

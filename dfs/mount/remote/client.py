@@ -28,7 +28,7 @@ from dfs.feature_level import LEVEL_WHITEOUTS
 from dfs.mount.cache.versions import DirectoryVersions
 from dfs.mount.changes.commit_plan import changed_spans
 from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.changes.layout import Layout, layout_of
+from dfs.mount.changes.truncation import Layout, layout_of
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.state import Orphan
 from dfs.mount.legacy.path_adapter import PathAdapter

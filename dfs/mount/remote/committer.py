@@ -31,7 +31,7 @@ from dfs.mount.changes.commit_plan import (
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, outcome_of
 from dfs.mount.changes.shared_chunks import store_parts
-from dfs.mount.changes.truncation import LateTruncation, Steps, Truncated
+from dfs.mount.changes.truncation_steps import LateTruncation, Steps, Truncated
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.legacy.path_adapter import PathAdapter

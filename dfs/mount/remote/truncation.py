@@ -10,7 +10,7 @@ from dfs.feature_level import LEVEL_EDITS
 from dfs.log import get_logger
 from dfs.mount.changes.commit_plan import uncommitted
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Range
-from dfs.mount.changes.truncation import LateTruncation, Steps, Truncated
+from dfs.mount.changes.truncation_steps import LateTruncation, Steps, Truncated
 from dfs.mount.legacy.late_truncation import TruncationByExtents, has_only_grown
 from dfs.net.parts import FileStatus
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.mount.changes.layout import Extent, Layout
+from dfs.mount.changes.truncation import Extent, Layout
 from dfs.mount.legacy.extent_comparison import Erase, Replace, resolve
 from dfs.net.parts import FileStatus, Kind
 
