@@ -18,6 +18,7 @@ ALL = sorted(ROOT.glob("[a-z]*/**/*.py"))
 SHIPPED = [path for path in ALL if path.is_relative_to(ROOT / "dfs")]
 TESTS = [path for path in ALL if path.is_relative_to(ROOT / "tests")]
 MODULES_MAX = 25  # in one directory, including __init__.py
+WAIT_MIN_S = 30
 FLAT_REGISTRIES = ("dfs/net/messages", "dfs/master/state/handlers")  # one module per topic, so they have no limit
 SHARED_DRAW = re.compile(r"(?<![\w.])random\.(?!Random\b|SystemRandom\b)\w+")
 BROAD_EXCEPT = re.compile(r"except\s*:|except\b[^:]*\b(Base)?Exception\b")
@@ -65,6 +66,20 @@ def test_test_lists_in_conftest_name_existing_files() -> None:
     """Otherwise a slow module that is moved would silently become part of `make test`."""
     prefixes = (*tiers.PREFIXES, *conftest.FAILOVER, *conftest.REAL_STARTS)
     assert not [prefix for prefix in prefixes if not any(ROOT.glob(prefix.partition("::")[0] + "*"))]
+
+
+def test_waits_are_generous() -> None:
+    """The timeout of `wait_until` only detects a hang, so a short one can only fail a busy machine."""
+    short = [
+        f"{shown(path)}:{node.lineno}"
+        for path in TESTS
+        if "wait_until(" in text_of(path)
+        for node in ast.walk(ast.parse(text_of(path)))
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "wait_until"
+        for wait in node.args[1:2]
+        if isinstance(wait, ast.Constant) and wait.value < WAIT_MIN_S
+    ]
+    assert not short
 
 
 def test_global_random_generator_is_not_used() -> None:

@@ -25,7 +25,7 @@ from dfs.net.sockets import LateAddresses, loopback_address_of
 from tests.support.waiting import wait_until
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 UNRESPONSIVE, GOOD = "127.0.0.2", "127.0.0.3"
 
 

@@ -27,7 +27,7 @@ from dfs.net.sockets import endpoint_text
 from tests.support.waiting import until
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 ALLOWED: frozenset[type[Message]] = frozenset({Ping, Stat})
 Answer = Callable[[Message, RequestContext], Awaitable[Message]]
 

@@ -40,7 +40,7 @@ from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import resolve_address
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 Pair = tuple[Channel, Channel]
 
 

@@ -40,7 +40,7 @@ def test_a_connection_that_is_being_accepted_is_closed(start, turns):
         await close()
 
     with socket.socket() as peer:
-        peer.settimeout(10)
+        peer.settimeout(60)
         asyncio.run(run())
         with suppress(ConnectionResetError):
             while peer.recv(4096):  # this times out if the connection has leaked

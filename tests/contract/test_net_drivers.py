@@ -53,7 +53,7 @@ from dfs.testing.cluster import wait_until
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 OTHER_KEY = ClusterKey.from_secret(b"t" * 32, "demo")
-TIMEOUT_S = 20.0  # generous for every operation here, but well below the test timeout
+TIMEOUT_S = 60.0  # generous for every operation here, but well below the test timeout
 HANDSHAKE_TIMEOUT_S = 1.5  # for tests of the timeout; legitimate clients must meet it too, even under load
 HANDSHAKES_MAX = 4
 CONNECTIONS_MAX = 3

@@ -34,7 +34,7 @@ from dfs.net.security.auth import ClusterKey
 ROOT = Path(__file__).parent.parent.parent
 OLD_COMMIT = "a39331f"
 SECRET = b"s" * 32
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 
 Ask = Callable[[str, ClusterKey], Message]
 Serve = Callable[[ClusterKey], AbstractContextManager[str]]

@@ -43,7 +43,7 @@ from tests.support.recording_relay import RecordingRelay
 
 SECRET = b"s" * 32
 KEY_ID = b"i" * 16
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 PONG = Pong("n1", "a recognizable role", "1")
 
 

@@ -426,7 +426,7 @@ def test_rendering_error_fails_only_that_request(caplog: pytest.LogCaptureFixtur
     with closing(MetricsPort("127.0.0.1:0", broken)) as port:
         assert ask(port, b"GET /metrics HTTP/1.1\r\n\r\n") == b""
         assert ask(port, b"GET / HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 404")
-        wait_until(lambda: "metrics_failed" in caplog.text, 20, "the error is logged")  # after the connection closes
+        wait_until(lambda: "metrics_failed" in caplog.text, 60, "the error is logged")  # after the connection closes
 
 
 def test_thread_start_failure_fails_only_that_request(
@@ -453,7 +453,7 @@ def test_busy_port_is_not_fatal_and_opens_when_free(caplog: pytest.LogCaptureFix
         late.attach(lambda: b"x 2\n", str)
         assert "metrics_port_failed" in caplog.text
     with closing(late):
-        wait_until(lambda: bool(late.address), 20, "the port is open")
+        wait_until(lambda: bool(late.address), 60, "the port is open")
         assert ask(late, b"GET /metrics HTTP/1.1\r\n\r\n").endswith(b"x 2\n")
     assert open_metrics_port("nonsense") is None
 

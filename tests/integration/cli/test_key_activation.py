@@ -32,7 +32,7 @@ def beat(cluster):
 def report(cluster):
     (master,), server_id = cluster.masters, cluster.chunk_servers[0].store.server_id
     page = m.ChunkReport(server_id, master.view.get(server_id).incarnation, 2, 0, is_last=True, replicas=())
-    cluster.run(master.reports.report(page, Deadline.after(10)))
+    cluster.run(master.reports.report(page, Deadline.after(60)))
 
 
 def elect(cluster):

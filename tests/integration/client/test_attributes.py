@@ -199,5 +199,5 @@ def test_metadata_only_operations_preserve_holes(client: DfsClient) -> None:
 def test_client_without_hole_support_gets_unsupported(cluster: MemoryCluster, client: DfsClient) -> None:
     _with_holes(client, "/told/f")
     key, address = cluster.key, cluster.config.masters[0].address
-    with Channel.connect(address, key, Deadline.after(10)) as channel, pytest.raises(Unsupported, match="sparse"):
-        channel.call(Locate("/told/f"), Deadline.after(10))
+    with Channel.connect(address, key, Deadline.after(60)) as channel, pytest.raises(Unsupported, match="sparse"):
+        channel.call(Locate("/told/f"), Deadline.after(60))

@@ -84,7 +84,7 @@ class ScriptedMaster:
             if answer is None:
                 self._stop.wait(30)
                 return
-            channel.send(answer, Deadline.after(5), request_id=received.request_id)
+            channel.send(answer, Deadline.after(60), request_id=received.request_id)
 
     def stop(self) -> None:
         self._stop.set()

@@ -188,8 +188,8 @@ def test_cached_descriptors_are_bounded_and_closed(cluster: MemoryCluster, assum
     with pytest.MonkeyPatch.context() as patch, cluster.client(reads=LOCAL) as client:
         patch.setattr(local_reads, "HELD_MAX", local_replicas_max)
         assert content(client, "/file") == data
-        wait_until(lambda: before < held() <= before + local_replicas_max, 20, "excess descriptors are closed")
-    wait_until(lambda: held() == before, 20, "all descriptors are closed")
+        wait_until(lambda: before < held() <= before + local_replicas_max, 60, "excess descriptors are closed")
+    wait_until(lambda: held() == before, 60, "all descriptors are closed")
 
 
 def _open_files() -> Iterator[Path]:

@@ -205,7 +205,7 @@ def stalled_upload(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
         if part.offset != CHUNK:
             return store(upload, part, path, allocator, reached, ending)  # type: ignore[arg-type]
         is_waiting.set()
-        wait_until(lambda: ending.is_cancelled, 20, "the end of the transfer")
+        wait_until(lambda: ending.is_cancelled, 60, "the end of the transfer")
         raise CancelledTransfer
 
     monkeypatch.setattr(Upload, "store_part", store_or_wait)
@@ -237,7 +237,7 @@ def test_discard_wakes_a_blocked_writer(
     with ThreadPoolExecutor(1) as executor:
         writing = executor.submit(file.write, bytes(8 * CHUNK))
         assert stalled_upload.wait(20)
-        wait_until(lambda: file._sending is not None and not file._sending._left, 20, "the write buffers are full")
+        wait_until(lambda: file._sending is not None and not file._sending._left, 60, "the write buffers are full")
         file.discard()
         with pytest.raises(ValueError, match="closed"):
             writing.result(20)

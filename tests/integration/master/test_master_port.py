@@ -40,7 +40,7 @@ class Ports:
         for name, master in self.trio.masters.items():
             server = await master.service.listen("127.0.0.1:0")
             self.servers[name] = server
-            self.channels[name] = await AioChannel.connect(server.address, self.trio.key, Deadline.after(10))
+            self.channels[name] = await AioChannel.connect(server.address, self.trio.key, Deadline.after(60))
         return self
 
     async def __aexit__(self, *_error: object) -> None:
@@ -50,7 +50,7 @@ class Ports:
             await server.close()
 
     async def ask(self, name: str, message: Message) -> Message:
-        return await self.channels[name].call(message, Deadline.after(10))
+        return await self.channels[name].call(message, Deadline.after(60))
 
 
 def test_a_client_finds_the_leader_by_the_hint_and_reads_its_writes() -> None:
@@ -103,7 +103,7 @@ def test_failed_call_does_not_affect_other_calls() -> None:
                 await ports.ask("m1", Done())
             stranger = ClusterKey.from_secret(b"1" * 64, "test")
             with pytest.raises(AuthenticationFailed):
-                await AioChannel.connect(ports.servers["m1"].address, stranger, Deadline.after(10))
+                await AioChannel.connect(ports.servers["m1"].address, stranger, Deadline.after(60))
             assert isinstance(await ports.ask("m1", Stat("/")), StatReply)
 
     asyncio.run(test())

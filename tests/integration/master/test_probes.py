@@ -56,7 +56,7 @@ def test_loss_of_large_messages_is_found_in_both_directions(
     monkeypatch.setattr(ChunkService, "_reply", lossy)
     with loopback_servers(tmp_path, "c1") as (server,):
         try:
-            wait_until(lambda: send(server.address, 0.3) == LARGE_PACKETS, 20, "only the padded ping times out")
+            wait_until(lambda: send(server.address, 0.3) == LARGE_PACKETS, 60, "only the padded ping times out")
         finally:
             is_over.set()
 

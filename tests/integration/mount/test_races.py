@@ -505,7 +505,7 @@ def test_lookup_returns_the_current_mtime_of_a_directory(here: Machine, there: M
     here.ask(k.MakeDirectory("entry", 0o755, 0), here.look("timed"))
     assert here.client.stat("/timed").mtime_us > before_us
     assert is_right(here)
-    wait_until(lambda: is_right(there), 10, "the change feed has reported it")
+    wait_until(lambda: is_right(there), 60, "the change feed has reported it")
 
 
 def test_o_trunc_updates_the_mtime_of_an_empty_file(here: Machine) -> None:

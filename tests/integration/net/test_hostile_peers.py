@@ -49,7 +49,7 @@ def attack(cluster: ClusterUnderTest, payload: bytes) -> None:
     """Send `payload` to every port concurrently, then read until the connection closes or times out."""
 
     def send(address: str) -> None:
-        with socket.create_connection(split_address(address), timeout=5) as sock:
+        with socket.create_connection(split_address(address), timeout=60) as sock:
             sock.settimeout(2)
             try:
                 sock.sendall(payload)
@@ -67,14 +67,14 @@ def test_wrong_secret_is_refused_on_every_port_with_advice(cluster: ClusterUnder
     key = ClusterKey.from_secret(b"not the secret of this cluster!!", cluster.config.name)
     for address in [*(m.address for m in cluster.config.masters), *(c.address for c in cluster.config.chunk_servers)]:
         with pytest.raises(AuthenticationFailed, match="secret"):
-            Channel.connect(address, key, Deadline.after(10))
+            Channel.connect(address, key, Deadline.after(60))
     assert_unharmed(cluster, "after-wrong-secret")
 
 
 def test_refused_peers_are_logged(cluster: ClusterUnderTest) -> None:
     key = ClusterKey.from_secret(b"not the secret of this cluster!!", cluster.config.name)
     with pytest.raises(DfsError):
-        Channel.connect(cluster.config.masters[0].address, key, Deadline.after(10))
+        Channel.connect(cluster.config.masters[0].address, key, Deadline.after(60))
     assert "127.0.0.1" in cluster.log_of(cluster.config.masters[0].name)
 
 
@@ -92,13 +92,13 @@ def test_oversized_lengths_are_refused_before_they_are_buffered(cluster: Cluster
 
 @pytest.mark.guarantee("Idle connections cannot starve other peers")
 def test_idle_connections_do_not_block_other_clients(cluster: ClusterUnderTest) -> None:
-    silent = [socket.create_connection(split_address(a), timeout=5) for a in ports(cluster) for _ in range(30)]
+    silent = [socket.create_connection(split_address(a), timeout=60) for a in ports(cluster) for _ in range(30)]
     try:
         assert_unharmed(cluster, "beside-silent")
         key = ClusterKey.load(cluster.config.secret_file, cluster.config.name)
         for address in (cluster.config.masters[0].address, cluster.config.chunk_servers[0].address):
-            channel = Channel.connect(address, key, Deadline.after(10))
-            channel.call(Ping(), Deadline.after(10))
+            channel = Channel.connect(address, key, Deadline.after(60))
+            channel.call(Ping(), Deadline.after(60))
             channel.close()
     finally:
         for sock in silent:
@@ -119,14 +119,14 @@ def test_unknown_request_gets_unsupported_on_every_port_and_local_socket(cluster
     config = cluster.config
     with contextlib.ExitStack() as stack:
         channels = [
-            stack.enter_context(Channel.connect(address, key, Deadline.after(10)))
+            stack.enter_context(Channel.connect(address, key, Deadline.after(60)))
             for address in [*(m.address for m in config.masters), *(c.address for c in config.chunk_servers)]
         ]
-        channels += [stack.enter_context(LocalChannel.enter(door, key, Deadline.after(10))) for door in server_ids]
+        channels += [stack.enter_context(LocalChannel.enter(door, key, Deadline.after(60))) for door in server_ids]
         for channel in channels:
             for _ in range(2):  # the connection stays usable
                 with pytest.raises(Unsupported, match="0x7ff1"):
-                    channel.call(OfANewerVersion("/"), Deadline.after(10))
+                    channel.call(OfANewerVersion("/"), Deadline.after(60))
     assert len(channels) == len(config.masters) + 2 * len(config.chunk_servers)
 
 

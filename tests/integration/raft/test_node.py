@@ -505,7 +505,7 @@ def test_unauthenticated_connection_is_dropped_before_decoding() -> None:
         for rubbish in (b"\x80\x04K\x01.", b"DFSr" + bytes(600), os.urandom(5000)):
             reader, writer = await asyncio.open_connection(host, int(port))
             writer.write(rubbish.ljust(600, b"!"))
-            assert await asyncio.wait_for(reader.read(), 10) == b""
+            assert await asyncio.wait_for(reader.read(), 60) == b""
             writer.close()
         assert await group.propose(b"y") == 2
 

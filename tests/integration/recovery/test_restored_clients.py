@@ -291,7 +291,7 @@ def test_upload_from_before_a_restore_is_told_that_strays_were_deleted(cluster, 
     with client.open("/new", "wb", commit=False) as writer:
         writer.write(bytes(range(256)) * 500)
     allocated_ms = SYSTEM_CLOCK.wall_ms()
-    wait_until(lambda: SYSTEM_CLOCK.wall_ms() > allocated_ms, 5, "the next millisecond")
+    wait_until(lambda: SYSTEM_CLOCK.wall_ms() > allocated_ms, 60, "the next millisecond")
     restore()
     cluster.run(cluster.masters[0].leadership.propose_or_raise(FenceStrays()))
     with pytest.raises(errors.Conflict, match="before the metadata was restored"):

@@ -51,7 +51,7 @@ def running_minio(directory):
 
 
 def _is_ready(address):
-    with closing(http.client.HTTPConnection(address, timeout=10)) as connection:
+    with closing(http.client.HTTPConnection(address, timeout=60)) as connection:
         try:
             connection.request("GET", "/minio/health/cluster")
             return connection.getresponse().status == 200

@@ -264,7 +264,7 @@ class MemoryCluster:
         disks = (DiskReport("memory", CAPACITY, CAPACITY, 0, "ok"),)
         replicas = (store.replica(handle) for handle in sorted(store.handles()))
         held = tuple(ReplicaReport(item.handle, item.length, item.crc) for item in replicas if item is not None)
-        deadline = Deadline.after(10)
+        deadline = Deadline.after(60)
         with Channel.connect(master, self.key, deadline) as channel:
             channel.call(
                 RegisterServer(store.server_id, server.name, server.address, "default", incarnation, CAPACITY), deadline

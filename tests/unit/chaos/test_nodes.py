@@ -118,7 +118,7 @@ def test_run_never_pauses_itself_or_its_parent(config: ClusterConfig) -> None:
 
 def test_process_is_shown_with_its_command_line(config: ClusterConfig, sleeper: subprocess.Popen[bytes]) -> None:
     words = Path(f"/proc/{sleeper.pid}/cmdline")
-    wait_until(lambda: bool(words.read_bytes()), 20, "the process has a command line")
+    wait_until(lambda: bool(words.read_bytes()), 60, "the process has a command line")
     assert "import time" in process_node(config, "c1", sleeper.pid).where
 
 

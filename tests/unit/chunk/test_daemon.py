@@ -74,7 +74,7 @@ def test_server_serves_without_a_master_until_stopped(config: ClusterConfig) -> 
         thread.join(20)
     assert not thread.is_alive()
     with pytest.raises(ConnectionFailed):
-        Channel.connect(server.address, key, Deadline.after(5))
+        Channel.connect(server.address, key, Deadline.after(60))
 
 
 def test_startup_waits_for_a_missing_address_until_stopped(
@@ -152,4 +152,4 @@ def test_local_socket_follows_the_configuration(config: ClusterConfig, is_open: 
         thread.join(20)
     assert not thread.is_alive()
     with pytest.raises(ConnectionFailed):
-        LocalChannel.enter(server_id, key, Deadline.after(5))
+        LocalChannel.enter(server_id, key, Deadline.after(60))

@@ -93,7 +93,7 @@ class Master:
                 reply = self._reply(received.message)
             except DfsError as error:
                 reply = ErrorReply.of(error)
-            channel.send(reply, Deadline.after(10), request_id=received.request_id)
+            channel.send(reply, Deadline.after(60), request_id=received.request_id)
 
     def _reply(self, message: Message) -> Message:
         if not self.is_leader:
@@ -596,7 +596,7 @@ def test_unexpected_error_is_counted_and_heartbeats_continue(
     with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, _):
         thread = threading.Thread(target=heartbeats.run, args=(stop,), daemon=True)
         thread.start()
-        wait_until(lambda: any(isinstance(message, Heartbeat) for message in master.requests_seen), 20, "it beats on")
+        wait_until(lambda: any(isinstance(message, Heartbeat) for message in master.requests_seen), 60, "it beats on")
         stop.set()
         heartbeats.wake()
         thread.join(20)

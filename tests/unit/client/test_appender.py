@@ -20,7 +20,7 @@ from dfs.net.messages import AppendRecords, AppendRecordsReply, OpenTailReply
 from dfs.net.parts import LocatedTail, ServerInfo
 from tests.support.forks import is_refused_in_a_child
 
-WAIT_S = 20.0
+WAIT_S = 60.0
 SHORT_S = 0.2  # time to wait for something that must not happen
 TAIL = LocatedTail(ChunkHandle(b"h" * 16), 0, b"token", (0,))
 SERVER = ServerInfo(ServerId(b"s" * 16), "c1", "127.0.0.1:1", "", is_alive=True)

@@ -26,7 +26,7 @@ from dfs.net.security.auth import ClusterKey
 from dfs.testing.cluster import wait_until
 from tests.support.forks import is_refused_in_a_child
 
-WAIT_S = 20.0
+WAIT_S = 60.0
 KEY = ClusterKey.from_secret(b"k" * 32, "test")
 DATA = os.urandom(STORE_SIZE_MAX + 1)
 SERVER = ServerInfo(ServerId(b"s" * 16), "c1", "127.0.0.1:1", "", is_alive=True)

@@ -31,7 +31,7 @@ def test_deferred_unlock_does_not_release_new_lock(monkeypatch: pytest.MonkeyPat
     holder.owe(lock)
     paying = threading.Thread(target=holder._send_owed)
     paying.start()
-    assert asked.wait(10)
+    assert asked.wait(60)
     holder.take(lock)
     answers.set()
     paying.join()

@@ -19,7 +19,7 @@ from dfs.local.process import ProcessIdentity, spawn
 from dfs.log import FILE_VARIABLE
 from dfs.testing.cluster import wait_until
 
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 
 
 @pytest.fixture

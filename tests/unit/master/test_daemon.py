@@ -10,7 +10,7 @@ import pytest
 from dfs.master import daemon
 from dfs.net.sockets import LateAddresses
 
-WAIT_S = 20.0
+WAIT_S = 60.0
 
 
 class Moving:

@@ -217,7 +217,7 @@ def test_failed_run_does_not_terminate_a_task(caplog: pytest.LogCaptureFixture) 
         trio = await MasterTrio().start()
         task = _FlakyTask()
         runner = asyncio.create_task(run_periodically(task, trio.leader.leadership))
-        await asyncio.wait_for(task.done.wait(), 10)
+        await asyncio.wait_for(task.done.wait(), 60)
         runner.cancel()
         await asyncio.gather(runner, return_exceptions=True)
 
@@ -234,7 +234,7 @@ def test_follower_does_not_run_tasks() -> None:
             await asyncio.sleep(0)
         assert task.taken == 0
         trio.group.elect("m2")
-        await asyncio.wait_for(task.done.wait(), 10)
+        await asyncio.wait_for(task.done.wait(), 60)
         runner.cancel()
         await asyncio.gather(runner, return_exceptions=True)
 

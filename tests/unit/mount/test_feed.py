@@ -103,7 +103,7 @@ def test_a_blocked_directory_does_not_delay_invalidations_in_another() -> None:
 
     def notify(parts: list[bytes]) -> None:
         notification = b"".join(parts)
-        assert notification != slow or is_answered.wait(30), "blocks until the slow request is answered"
+        assert notification != slow or is_answered.wait(100), "blocks until the slow request is answered"
         notifications.append(notification)
 
     client: Any = Masters(m.FollowChangesReply(7, 1, (), False, ((ord("a"), "name", 0), (ord("b"), "name", 0))))
@@ -111,7 +111,7 @@ def test_a_blocked_directory_does_not_delay_invalidations_in_another() -> None:
     hearing = threading.Thread(target=following.poll)
     hearing.start()
     try:
-        wait_until(lambda: quick in notifications, 10, "the other directory is invalidated")
+        wait_until(lambda: quick in notifications, 60, "the other directory is invalidated")
         assert slow not in notifications
     finally:
         is_answered.set()

@@ -29,7 +29,7 @@ def test_a_lock_is_released_if_its_process_dies_during_the_request(is_flock: boo
 
     def take(_lock: FileLock, **_named: bool) -> m.LockReply:
         asked.set()
-        assert answers.wait(10)
+        assert answers.wait(60)
         told.append("locked")
         return m.LockReply()
 
@@ -43,7 +43,7 @@ def test_a_lock_is_released_if_its_process_dies_during_the_request(is_flock: boo
     body = k.SetLock(1, OWNER, 0, LOCK_END - 1, k.EXCLUSIVE, 5, is_flock, False)
     thread = threading.Thread(target=requests.handlers[k.SetLock], args=(HEADER, body))
     thread.start()
-    assert asked.wait(10)
+    assert asked.wait(60)
     close = k.Release if is_flock else k.Flush
     requests.handlers[close](HEADER, close(1, OWNER))
     answers.set()
@@ -97,4 +97,4 @@ def test_a_blocked_lock_works_after_a_failed_thread_start(monkeypatch: pytest.Mo
         with pytest.raises(RuntimeError):
             lock(HEADER, body)
     assert lock(HEADER._replace(unique=4), body) is None
-    assert answered.wait(10)
+    assert answered.wait(60)

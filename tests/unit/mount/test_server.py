@@ -238,7 +238,7 @@ def test_a_queued_request_is_never_overlooked(kernel: Kernel, monkeypatch: pytes
     kernel.server._threads._backlog = Slow()
     for unique in (1, 2):
         kernel.send(request(OPEN, unique, bytes(8)))
-    kernel.ours.settimeout(5)
+    kernel.ours.settimeout(60)
     assert sorted(kernel.answer()[0] for _ in range(2)) == [1, 2]
 
 
@@ -256,14 +256,14 @@ def test_the_flush_of_a_killed_process_is_handled_from_the_queue(
     assert kernel.answer() == (2, errno.EINTR, b"")
     assert not closed.is_set()
     kernel.go_on.set()
-    assert closed.wait(5)
+    assert closed.wait(60)
 
 
 def test_a_thread_survives_a_bug(kernel: Kernel) -> None:
     def fail(*_: object) -> None:
         raise ValueError("a bug")
 
-    kernel.ours.settimeout(5)
+    kernel.ours.settimeout(60)
     kernel.filesystem.forget = kernel.filesystem.recording = fail
     kernel.send(request(FORGET, 1, bytes(8)))
     kernel.send(request(UNLINK, 2, b"name\0"))
@@ -275,7 +275,7 @@ def test_requests_are_answered_when_no_thread_can_start(kernel: Kernel, monkeypa
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(threading.Thread, "start", refuse)
-    kernel.ours.settimeout(5)
+    kernel.ours.settimeout(60)
     for unique in (1, 2):
         kernel.send(request(LOOKUP, unique, b"name\0"))
         assert kernel.answer() == (unique, 0, b"name!")

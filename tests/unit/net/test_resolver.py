@@ -12,7 +12,7 @@ import pytest
 from dfs.net.resolver import CACHE_TTL_S, ResolvedAddress, ResolvedAddresses, Resolver
 from dfs.testing.clock import FakeClock
 
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 
 
 def resolved(host: str) -> ResolvedAddress:

@@ -14,7 +14,7 @@ from dfs.raft.storage.journal import SPARE_THREAD, Journal
 from tests.support.sim.raft.single import journal_directory
 
 SEGMENT = 16 * 1024
-WAIT_S = 20.0
+WAIT_S = 60.0
 
 
 class Loop:

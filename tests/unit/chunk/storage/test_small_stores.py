@@ -79,7 +79,7 @@ def receive_ack(channel: Channel) -> WriteChunkReply:
 def test_no_ack_before_fsync(server: LoopbackChunkServer, channels: list[Channel], disk: SlowDisk) -> None:
     disk.free.clear()
     handles = [send(channel, b"data") for channel in channels[:4]]
-    wait_until(lambda: disk.waiting == 1 and server.service.active_streams == 4, 20, "all writes wait for the fsync")
+    wait_until(lambda: disk.waiting == 1 and server.service.active_streams == 4, 60, "all writes wait for the fsync")
     assert not any(channel.wait_readable(NOW) for channel in channels[:4])
     assert [server.store.replica(handle) for handle in handles] == [None] * 4
     disk.free.set()
@@ -99,7 +99,7 @@ def test_hung_disk_does_not_block_unrelated_requests(
     handles = []
     for number, channel in enumerate(channels[:6], 1):  # sequentially, so that each queues behind the earlier ones
         handles.append(send(channel, b"waits"))
-        wait_until(lambda: server.service.active_streams == number, 20, "it is taken")  # noqa: B023
+        wait_until(lambda: server.service.active_streams == number, 60, "it is taken")  # noqa: B023
     assert isinstance(channels[6].call(Ping(), soon()), Pong)
     assert read(channels[7], held, 0, 4)[1] == b"held"
     with Channel.connect(server.address, KEY, soon()) as late:
@@ -159,7 +159,7 @@ def test_batch_is_durable_after_one_fsync(server: LoopbackChunkServer, channels:
     request, handles = many_of(*contents)
     disk.free.clear()
     channels[0].send(request, soon(), request_id=7, payload=b"".join(contents))
-    wait_until(lambda: disk.waiting == 1, 20, "a sync is under way")
+    wait_until(lambda: disk.waiting == 1, 60, "a sync is under way")
     assert not channels[0].wait_readable(NOW)
     assert server.store.handles() == []
     disk.free.set()

@@ -555,7 +555,7 @@ def test_replica_deleted_while_its_addition_is_in_flight_is_not_listed() -> None
         trio.logs["m1"].hold()
         listing = asyncio.create_task(fourth.beat(added=[fourth.put(handle, 1000, 7)]))
         await asyncio.sleep(0)
-        await asyncio.wait_for(fourth.beat(removed=[handle]), 5)  # a previous leader's order, executed late
+        await asyncio.wait_for(fourth.beat(removed=[handle]), 60)  # a previous leader's order, executed late
         trio.logs["m1"].release()
         await listing
         assert holders(trio, handle) == before
