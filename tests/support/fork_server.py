@@ -90,7 +90,7 @@ def become(request: dict[str, Any], streams: list[int]) -> None:
     os.environ.clear()
     os.environ.update(request["environment"])
     sys.orig_argv = command = request["command"]
-    sys.argv = command[command.index("dfs") :]
+    sys.argv = command[command.index("-m") + 1 :]
     # dfs and the tests identify processes by /proc/PID/cmdline and environ. The client has reserved room in both.
     areas = [int(field) for field in Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45:49]]
     overwrite(*areas[:2], command)
@@ -116,7 +116,7 @@ def main() -> None:
         if not client.recv(1):  # the client was interrupted before it adopted this process
             os._exit(1)
     try:
-        runpy.run_module("dfs", run_name="__main__", alter_sys=True)
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
     except SystemExit as end:
         if isinstance(end.code, int):
             exit_quickly(end.code)

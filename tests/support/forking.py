@@ -27,7 +27,9 @@ from dfs.local.process import ProcessIdentity
 from tests.support import fork_server
 from tests.support.pauses import adopt_orphans
 
-COMMANDS = ([sys.executable, "-P", "-m", "dfs"], [sys.executable, "-m", "dfs"])
+# A wrapper module can be listed if it patches only classes, since other names have already been imported elsewhere.
+MODULES = ("dfs", "tests.support.erasure.breakpoints")
+COMMANDS = [[sys.executable, *options, "-m", module] for module in MODULES for options in ([], ["-P"])]
 READ_AT_STARTUP = re.compile(r"PYTHON(?!FAULTHANDLER)|LANG|LC_|TZ|LD_|MALLOC_|SSL|OPENSSL")  # environment variables
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_AS)
 START_TIMEOUT_S = 120

@@ -12,6 +12,7 @@ import termios
 import pytest
 
 from dfs.testing.cluster import ClusterUnderTest
+from tests.support.forking import ForkServer
 
 HOST = "storage-node-01.rack-12.frankfurt.example.com"
 DIRECTORY = "/projects/quarterly reports of the finance team"
@@ -51,8 +52,9 @@ def cluster(tmp_path_factory):
     settings = {"replication": "2", "encrypt": "yes"}
     made = ClusterUnderTest(directory, masters=1, chunk_servers=2, settings=settings, hosts=hosts)
     made.config_path.write_text(made.config_path.read_text().replace("127.0.0.1", HOST))
-    with pytest.MonkeyPatch.context() as patch, contextlib.closing(made):
+    with pytest.MonkeyPatch.context() as patch, contextlib.closing(made), contextlib.ExitStack() as stack:
         patch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
+        stack.enter_context(ForkServer(os.environ))
         for command in (
             ("up",),
             ("mkdir", "-p", DIRECTORY),

@@ -1,12 +1,8 @@
-"""A successful truncation sets the size, whatever the mount has left uncommitted and another client has changed.
-
-A fixed sample of the combinations runs in CI, and `make test-full` runs the others.
-"""
+"""A successful truncation sets the size, whatever the mount has left uncommitted and another client has changed."""
 
 import os
 from contextlib import ExitStack, suppress
 from itertools import product
-from random import Random
 
 import pytest
 
@@ -14,19 +10,13 @@ from dfs import errors
 from dfs.mount.fuse import protocol as k
 from tests.support.mount.failed_close import lose_replies, refuse_large_writes, truncate
 from tests.support.mount.machine import refuse
-from tests.support.tiers import sampled
 
 FLAGS = {"empty": os.O_TRUNC, "rewrite": os.O_TRUNC, "synced rewrite": os.O_TRUNC, "write": 0, "append": os.O_APPEND}
 COMMITS = ("none", "refused", "refused and closed", "request lost", "reply lost", "reply lost and closed")
 CHANGES = ("none", "records", "append", "long put", "short put", "truncation")
 CALLS = (*product(["path", "handle"], [0, 8, 22, 350]), ("open", 0))
-ALL = [(*case, *call) for *case, call in product(FLAGS, COMMITS, [0, 275], CHANGES, [False, True], CALLS)]
-REGRESSIONS = [("empty", commit, 0, "append", True, "handle", 0) for commit in ("request lost", "reply lost")]
-CASES = sampled(ALL, {*REGRESSIONS, *Random(1).sample(ALL, 100)})
-ALL_EMPTYINGS = list(product(FLAGS, COMMITS, [0, 275], ["none", "append", "truncation"], ["path", "handle", "open"]))
-EMPTYINGS = sampled(
-    ALL_EMPTYINGS, [("empty", "request lost", 0, "none", "handle"), *Random(1).sample(ALL_EMPTYINGS, 30)]
-)
+CASES = [(*case, *call) for *case, call in product(FLAGS, COMMITS, [0, 275], CHANGES, [False, True], CALLS)]
+EMPTYINGS = list(product(FLAGS, COMMITS, [0, 275], ["none", "append", "truncation"], ["path", "handle", "open"]))
 
 
 @pytest.fixture(autouse=True)

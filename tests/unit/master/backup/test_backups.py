@@ -40,6 +40,7 @@ from dfs.net.aio.channel import AioChannel
 from dfs.net.blocking.channel import Channel
 from dfs.net.parts import NewChunk, NewExtent
 from dfs.net.security.auth import Rights, sign_token
+from dfs.raft.storage.journal import Journal
 from dfs.raft.storage.offline import read_data_dir
 from tests.support.doubles.memory_log import MemoryLog
 from tests.support.in_process.backups import BackupCluster
@@ -448,7 +449,8 @@ def test_chunk_server_crash_at_every_step_of_a_backup_leaves_an_intact_one(tmp_p
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_restore_killed_at_every_step_succeeds_when_repeated(tmp_path: Path) -> None:
+def test_restore_killed_at_every_step_succeeds_when_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(Journal.__init__.__kwdefaults__, "segment_size", 64 * 1024)  # each restore fills two segments
     (tmp_path / "cluster").mkdir()
     with BackupCluster(tmp_path / "cluster") as cluster:
         cluster.put("/a")
