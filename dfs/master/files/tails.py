@@ -195,12 +195,6 @@ class TailCoordinator:
         self.reports.forget_sealed()
         return found
 
-    async def report(self, message: m.TailReport, deadline: Deadline) -> m.TailReportReply:
-        return await self.reports.report(message, deadline)
-
-    async def recover_missed_seals(self) -> None:
-        await self.missed_seals.recover()
-
     async def ask(self, address: str, message: m.Message, reply: type[T], timeout_s: float) -> T:
         """Send one request to a chunk server; raise its error reply or the connection error."""
         deadline = Deadline.after(timeout_s)

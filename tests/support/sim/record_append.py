@@ -456,10 +456,10 @@ class TailWorld:
         if not server.is_up:
             return
         coordinator = self.rng.choice(self.coordinators)
-        reply = self._on_loop(coordinator.report(TailReport(server.server_id, server.service.held()), DEADLINE))
+        reply = self._on_loop(coordinator.reports.report(TailReport(server.server_id, server.service.held()), DEADLINE))
         for handle in () if reply is None else reply.drops:
             server.service.drop(handle)
-        self._on_loop(coordinator.recover_missed_seals())
+        self._on_loop(coordinator.missed_seals.recover())
 
     def restart(self, name: str) -> None:
         self.servers[name].start()
