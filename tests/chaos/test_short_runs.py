@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 from collections.abc import Collection
 from dataclasses import replace
@@ -120,8 +121,7 @@ def test_guarantees_hold_under_clock_jumps(tmp_path: Path) -> None:
 
 @needs_network
 def test_network_namespaces_are_removed_on_exit() -> None:
-    links = Path("/sys/class/net")
     with Namespaces(("a", "b")) as network:
         bridge = network.bridge
-        assert (links / bridge).exists()
-    assert not (links / bridge).exists()
+        assert bridge in dict(socket.if_nameindex()).values()
+    assert bridge not in dict(socket.if_nameindex()).values()

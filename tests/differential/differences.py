@@ -19,8 +19,8 @@ def seeds(count: int) -> list[int]:
 
 
 def sampled_seeds(count: int) -> list[Any]:
-    """Return `seeds` for `parametrize`. CI runs only the first two."""
-    return sampled(seeds(count), seeds(count)[:2])
+    """Return `seeds` for `parametrize`. CI runs only the first two, unless SEEDS is set."""
+    return sampled(seeds(count), seeds(2))
 
 
 def intended(difference: str) -> bool:

@@ -61,7 +61,14 @@ def run_once(arguments: list[str], jobs: int, rng: random.Random, paused: Counte
             "loadscope",
             "--no-loadscope-reorder",
         ]
-        command += ["-o", f"cache_dir={cache}", "-m", "not no_pauses", *arguments]
+        has_tier = any(argument.startswith("--tier") for argument in arguments)
+        command += [
+            "-o",
+            f"cache_dir={cache}",
+            "-m",
+            "not no_pauses" + ("" if has_tier else " and not full"),
+            *arguments,
+        ]
         pid, pause_s = os.posix_spawn(command[0], command, os.environ), 0.0
         while (code := reap(pid, pause_s + rng.uniform(*GAP_S))) is None:
             pause_s = 0.0

@@ -1,4 +1,4 @@
-"""Starts `python -m dfs` by a fork instead of an exec, which saves the imports: most of the CPU time of a short test.
+"""Starts `python -P -m dfs` by a fork, which saves the imports: most of the CPU time of a short test.
 
 While a `ForkServer` is entered, it serves `subprocess` and the daemons of `LocalCluster`. The new process is a child of
 the caller, with the requested arguments, environment, directory and standard streams. Whatever a fork cannot imitate,
@@ -29,7 +29,7 @@ from tests.support.pauses import adopt_orphans
 
 # A wrapper module can be listed if it patches only classes, since other names have already been imported elsewhere.
 MODULES = ("dfs", "tests.support.erasure.breakpoints")
-COMMANDS = [[sys.executable, *options, "-m", module] for module in MODULES for options in ([], ["-P"])]
+COMMANDS = [[sys.executable, "-P", "-m", module] for module in MODULES]  # without -P, the directory can change imports
 READ_AT_STARTUP = re.compile(r"PYTHON(?!FAULTHANDLER)|LANG|LC_|TZ|LD_|MALLOC_|SSL|OPENSSL")  # environment variables
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_AS)
 START_TIMEOUT_S = 120

@@ -60,12 +60,11 @@ FULL = (
     "tests/chaos/test_mirror_sites.py",
     "tests/chaos/test_seeded_bugs.py",
     "tests/chaos/test_seeded_bugs_of_users.py",
-    "tests/chaos/test_short_runs.py",
+    "tests/chaos/test_short_runs.py::test_guarantees_hold_under_clock_jumps",
     "tests/integration/chaos/test_chaos_tool.py",
-    "tests/integration/mount/test_delayed_truncation.py",
-    "tests/integration/mount/test_failed_truncation.py",
+    "tests/integration/mount/test_failed_truncation.py::test_a_truncation_also_applies_to_a_version_",
     "tests/integration/mount/test_truncation_matrix.py",
-    "tests/integration/mount/test_write_behind_truncation.py",
+    "tests/integration/mount/test_write_behind_truncation.py::test_the_write_is_merged_with_what_",
     "tests/integration/recovery/test_recovery.py",
     "tests/integration/recovery/test_restore_drill.py",
     "tests/integration/s3/test_s3_clients.py",
@@ -80,7 +79,6 @@ FULL = (
 # Exceptions, which `make test-long` runs.
 KEPT = (
     "tests/chaos/test_mirror_sites.py::TestWithoutBackups::test_pull_survives_a_killed_leader",
-    "tests/chaos/test_short_runs.py::test_guarantees_hold_under_process_faults",
     "tests/integration/chaos/test_chaos_tool.py::test_a_run_is_refused_",
     "tests/integration/recovery/test_recovery.py::test_an_older_survivor_",
     "tests/integration/s3/test_s3_clients.py::test_a_library_survives_the_death_of_the_leader[boto3]",

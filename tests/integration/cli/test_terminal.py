@@ -80,7 +80,7 @@ def on_terminal(cluster, *arguments, columns=80):
     }
     controller, terminal = pty.openpty()
     termios.tcsetwinsize(terminal, (24, columns))
-    command, shown = [sys.executable, "-m", "dfs", *arguments], b""
+    command, shown = [sys.executable, "-P", "-m", "dfs", *arguments], b""
     with subprocess.Popen(command, stdout=terminal, stderr=terminal, env=environ) as process:
         os.close(terminal)
         with os.fdopen(controller, "rb", buffering=0) as screen, contextlib.suppress(OSError):  # EIO at the end

@@ -191,7 +191,7 @@ def test_failed_unlock_is_retried_in_the_background(
         patch.setattr(locks.LockHolder, "_change", fail)
         with pytest.raises(DeadlineExceeded):
             held.__exit__(None, None, None)
-    with other.lock("/owed", timeout_s=60):
+    with other.lock("/owed", timeout_s=30):  # less than the lease
         pass
 
 
@@ -217,7 +217,7 @@ def test_lock_granted_during_a_lease_expiry_is_acquired_again(
         m.LockFile,
         lambda holder: holder.lose(holder.id, Conflict("lease expired before the grant arrived")),
     )
-    with client.lock("/anew", timeout_s=60):
+    with client.lock("/anew", timeout_s=30):  # less than the lease
         assert len(client._ask(m.ListLocks(client._locks.id), m.ListLocksReply).locks) == 1
         assert not is_free(other, "/anew")
     assert is_free(other, "/anew")

@@ -33,7 +33,7 @@ def test_first_file_gets_the_configured_replication(tmp_path: Path, masters: int
 
 
 def run_recover(cluster: ClusterUnderTest) -> str:
-    command = [sys.executable, "-m", "dfs", "admin", "recover", "--config", cluster.config.source]
+    command = [sys.executable, "-P", "-m", "dfs", "admin", "recover", "--config", cluster.config.source]
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 

@@ -20,6 +20,7 @@ from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent, PackedFile
+from tests.differential.differences import sampled_seeds
 from tests.support.mount.daemon import begin
 from tests.support.mount.machine import Machine, node_on, refuse
 from tests.support.mount.requests import setattr_
@@ -32,7 +33,7 @@ def no_background_commits(monkeypatch):
     monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "40"))))
+@pytest.mark.parametrize("seed", sampled_seeds(40))
 def test_a_delayed_truncation_leaves_what_an_immediate_one_would(here, there, other, tmp_path, seed):
     """A write at the old end of the file is left out: it counts as an append."""
     rng, path = Random(seed), f"/{next(_names)}"
@@ -64,7 +65,7 @@ def stored(client, path):
     return bytes(client.read_file(path)[1])
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "30"))))
+@pytest.mark.parametrize("seed", sampled_seeds(30))
 @pytest.mark.parametrize("extends", [False, True])
 def test_overlapping_truncations_keep_exactly_the_appends_that_follow_the_last_one(here, there, other, seed, extends):
     rng, path = Random(seed), f"/{next(_names)}"
@@ -131,7 +132,7 @@ def test_a_write_replaces_appended_bytes_that_precede_it(here, other, monkeypatc
     assert stored(other, path) == b"headbody"
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "40"))))
+@pytest.mark.parametrize("seed", sampled_seeds(40))
 def test_changes_of_an_empty_file_match_a_local_one_if_the_mount_sees_each_append(here, other, tmp_path, seed):
     rng = Random(seed)
     other.put(b"", path := f"/{next(_names)}")
@@ -357,7 +358,7 @@ def before_requests(monkeypatch):
     return calling
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "6"))))
+@pytest.mark.parametrize("seed", sampled_seeds(6))
 def test_a_truncation_finishes_although_another_mount_writes_before_each_request(
     here, there, other, before_requests, seed
 ):

@@ -40,7 +40,7 @@ def answer_on_a_terminal(cluster, answer, *arguments):
     ours, theirs = pty.openpty()
     try:
         os.write(ours, answer)
-        command = [sys.executable, "-m", "dfs", "--config", cluster.config.source, *arguments]
+        command = [sys.executable, "-P", "-m", "dfs", "--config", cluster.config.source, *arguments]
         return subprocess.run(command, stdin=theirs, stderr=theirs, stdout=subprocess.DEVNULL, check=False).returncode
     finally:
         os.close(ours)

@@ -6,7 +6,6 @@ SEEDS=500 runs more.
 from __future__ import annotations
 
 import contextlib
-import os
 from random import Random
 
 import pytest
@@ -19,10 +18,11 @@ from dfs.master.state.queries import differences
 from dfs.master.state.tree import nodes
 from dfs.mirror import PullEvents, attempt, items, promote
 from dfs.net import messages as m
+from tests.differential.differences import seeds
 from tests.support.in_process.mirror import Killed, Sites, change_randomly, picture, refused_files, start_cluster
 from tests.support.tiers import sampled
 
-SEEDS = sampled(range(int(os.environ.get("SEEDS", "4"))), [0])
+SEEDS = sampled(seeds(4), seeds(1))
 
 
 def lower_limits(monkeypatch, rng):
