@@ -23,7 +23,7 @@ from dfs.master.connections import Connections
 from dfs.master.deletion.orders import Deletions
 from dfs.master.deletion.pins import Pins
 from dfs.master.files.chunk_locator import ChunkLocator, ServerTable
-from dfs.master.files.sealing.calls import SEALS_PER_RUN, T, TailCalls
+from dfs.master.files.sealing.calls import SEALS_PER_RUN, TailCalls
 from dfs.master.files.sealing.missed_seals import MissedSeals
 from dfs.master.files.sealing.reports import TailReports
 from dfs.master.files.sealing.sealer import TailSealer
@@ -81,8 +81,8 @@ class TailCoordinator:
         list_replica: Callable[[ServerId, ReplicaReport], Awaitable[None]],
     ) -> None:
         self._config, self._state, self._view, self._leadership = config, state, view, leadership
-        self._access, self._connections, self._clock = access, connections, clock
-        self.calls = calls = TailCalls(state, connections, clock, self)
+        self._access, self._clock = access, clock
+        self.calls = calls = TailCalls(state, connections, clock)
         self.missed_seals = MissedSeals(state, calls, clock, deletions, list_replica)
         self.reports = TailReports(state, view, leadership, calls, clock, deletions, self.missed_seals)
         self._sealer = TailSealer(state, leadership, calls, clock, self.reports, deletions, pins)
@@ -195,14 +195,6 @@ class TailCoordinator:
         self.reports.forget_sealed()
         return found
 
-    async def ask(self, address: str, message: m.Message, reply: type[T], timeout_s: float) -> T:
-        """Send one request to a chunk server; raise its error reply or the connection error."""
-        deadline = Deadline.after(timeout_s)
-        answer = await self._connections.call(address, message, deadline)
-        if not isinstance(answer, reply):
-            raise errors.ProtocolError(f"{address} answered {type(message).__name__} with {type(answer).__name__}")
-        return answer
-
     # --- mutations that need sealed files --------------------------------------------------------------------
 
     async def propose_sealed(
@@ -273,7 +265,7 @@ class TailCoordinator:
             is_head=True,
         )
         try:
-            made = await self.ask(chain[0].address, create, m.CreateTailReply, CREATE_TIMEOUT_S)
+            made = await self.calls.ask(chain[0].address, create, m.CreateTailReply, CREATE_TIMEOUT_S)
         except errors.DfsError as error:
             log.warning("tail_not_made", path=message.path, head=chain[0].address, reason=error.message)
             failed = error.details.get("failed") or chain[0].address

@@ -31,7 +31,8 @@ from dfs.errors import (
     QuotaExceeded,
 )
 from dfs.ids import ChunkHandle
-from dfs.master.files.tails import TailCoordinator, TailTask
+from dfs.master.files.sealing.calls import TailCalls
+from dfs.master.files.tails import TailTask
 from dfs.master.servers.chunk_report import Verdict
 from dfs.master.state.commands import PutServer, SetServerMode
 from dfs.master.state.tree.tails import TailRecord
@@ -171,16 +172,16 @@ def test_head_server_partitioned_from_the_masters_is_fenced(
 ) -> None:
     client.append_record("/log", b"before ")
     head, first = server_of(cluster, 0), tail_of(cluster)
-    reached = TailCoordinator.ask
+    reached = TailCalls.ask
 
-    async def ask(coordinator: TailCoordinator, address: str, *args: object) -> Message:
+    async def ask(calls: TailCalls, address: str, *args: object) -> Message:
         if address == head.address:
             raise ConnectionFailed(f"{address} is cut off from the masters", address=address)
-        return await reached(coordinator, address, *args)  # type: ignore[arg-type]
+        return await reached(calls, address, *args)  # type: ignore[arg-type]
 
     with cluster.client(timeout_s=30) as other, client.appender("/log") as appender:
         appender.append(b"cut ").result(30)
-        monkeypatch.setattr(TailCoordinator, "ask", ask)
+        monkeypatch.setattr(TailCalls, "ask", ask)
         message = OpenTail("/log", broken=first.handle, failed=(head.address,))
         opened = other._ask(message, OpenTailReply)
         assert opened.tail.handle != first.handle

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from dfs import errors
-from dfs.clock import Clock
+from dfs.clock import Clock, Deadline
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.master.connections import Connections
@@ -27,16 +27,19 @@ S = TypeVar("S", m.FenceTailReply, m.PublishTailReply)
 log = get_logger(__name__)
 
 
-class Sender(Protocol):
-    async def ask(self, address: str, message: m.Message, reply: type[T], timeout_s: float) -> T:
-        """Send one request to a chunk server."""
-
-
 class TailCalls:
     """Sends requests about tails, and checks that the intended servers have answered."""
 
-    def __init__(self, state: MasterState, connections: Connections, clock: Clock, sender: Sender) -> None:
-        self._state, self._connections, self._clock, self._sender = state, connections, clock, sender
+    def __init__(self, state: MasterState, connections: Connections, clock: Clock) -> None:
+        self._state, self._connections, self._clock = state, connections, clock
+
+    async def ask(self, address: str, message: m.Message, reply: type[T], timeout_s: float) -> T:
+        """Send one request to a chunk server; raise its error reply or the connection error."""
+        deadline = Deadline.after(timeout_s)
+        answer = await self._connections.call(address, message, deadline)
+        if not isinstance(answer, reply):
+            raise errors.ProtocolError(f"{address} answered {type(message).__name__} with {type(answer).__name__}")
+        return answer
 
     async def ask_all(
         self,
@@ -57,7 +60,7 @@ class TailCalls:
             if server is None:
                 return None
             try:
-                answer = await self._sender.ask(server.address, message, reply, timeout_s)
+                answer = await self.ask(server.address, message, reply, timeout_s)
                 if answer.server_id != server_id:
                     raise errors.ChunkNotFound(
                         f"a different chunk server (ID {id_text(answer.server_id)}) now uses this server's address"
@@ -83,7 +86,7 @@ class TailCalls:
             return ""
         try:
             fence = m.FenceTail(tail.handle, self.seal_token(tail.handle))
-            await self._sender.ask(server.address, fence, m.FenceTailReply, FENCE_TIMEOUT_S)
+            await self.ask(server.address, fence, m.FenceTailReply, FENCE_TIMEOUT_S)
         except errors.ChunkNotFound as error:
             if error.details.get("server") == id_text(server_id):
                 return ""

@@ -284,7 +284,7 @@ def test_failed_seal_does_not_name_another_link(world: World, monkeypatch) -> No
     async def unreachable(*_: object) -> None:
         raise ConnectionFailed("the server is down")
 
-    monkeypatch.setattr(world.master.tails, "ask", unreachable)
+    monkeypatch.setattr(world.master.tails.calls, "ask", unreachable)
     user, appender = world.key("k"), world.key("appender", rights=m.KeyRights.APPEND)
     status = world.admin.put("/secret")
     world.admin.do(m.Link, "/secret", "/data/shared")

@@ -152,7 +152,7 @@ def world(monkeypatch):
         raise NotEnoughServers("there are no chunk servers in this test")
 
     with World() as made:
-        monkeypatch.setattr(made.master.tails, "ask", unreachable)
+        monkeypatch.setattr(made.master.tails.calls, "ask", unreachable)
         yield made
 
 

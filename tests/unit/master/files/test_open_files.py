@@ -35,7 +35,7 @@ class Cluster:
         self.server = FakeChunkServer(self.trio, 1)
         await self.server.join()
         self.leader, self.state = self.trio.leader, self.trio.leader.state
-        self.leader.tails.ask = self._answer
+        self.leader.tails.calls.ask = self._answer
         self.before_answer = {}  # message type -> a coroutine function that runs once while that request is in flight
         await self.leader.leadership.propose_or_raise(RaiseLevel(level))
         return self
