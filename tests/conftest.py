@@ -36,7 +36,8 @@ sys.dont_write_bytecode = False
 os.environ["PATH"] = f"{Path(sys.prefix, 'programs', 'bin')}{os.pathsep}{os.environ['PATH']}"
 
 TIER = pytest.StashKey[str]()
-LONG_TIMEOUT_S = 400  # the least for a long test; the timeout detects a hang, and must not fail a slow machine
+# The least for a test of each tier. A timeout detects a hang, and must not fail a slow machine.
+TIMEOUTS_S = {"long": 400, "full": 1800}
 # Modules that wait for many failovers, and so keep the short timeouts of `ClusterUnderTest`.
 FAILOVER = ("tests/chaos/",)
 # Modules whose `python -m dfs` is not forked, because they test the start, the signals or the resources of a process.
@@ -97,8 +98,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if tier != "quick":
             item.add_marker(tier)
         timeout = item.get_closest_marker("timeout")
-        if tier != "quick" and (timeout is None or timeout.args[0] < LONG_TIMEOUT_S):
-            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S), append=False)
+        if tier != "quick" and (timeout is None or timeout.args[0] < TIMEOUTS_S[tier]):
+            item.add_marker(pytest.mark.timeout(TIMEOUTS_S[tier]), append=False)
         if (marker := item.get_closest_marker("no_pauses")) and not marker.kwargs.get("reason"):
             raise pytest.UsageError(f"{item.nodeid}: no_pauses needs a reason")
     config.hook.pytest_deselected(items=[item for item in items if not is_selected(item, config)])

@@ -27,10 +27,7 @@ BEGIN = Step("during", "target", "BeginPull")
 APPLY = Step("during", "target", "ApplyPull", 3)
 FINISH = Step("during", "target", "FinishPull")
 
-pytestmark = [
-    pytest.mark.guarantee("A pulled snapshot equals its original"),
-    pytest.mark.timeout(1800),
-]
+pytestmark = pytest.mark.guarantee("A pulled snapshot equals its original")
 
 
 @pytest.fixture(scope="class")
@@ -114,6 +111,7 @@ class TestWithoutBackups:
         assert data_size == 0
         assert link_size < 64 * KIB, "less than one block of the file"
 
+    @pytest.mark.timeout(3600)
     def test_killed_pull_resumes(self, new_mirror: Mirror) -> None:
         fault = faults.PullKilled(new_mirror)
         inject(fault, [APPLY, APPLY])  # the first pull, and an incremental one

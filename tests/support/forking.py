@@ -81,8 +81,10 @@ class ForkServer:
         self._requests, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         room = " " * fork_server.REQUEST_SIZE_MAX
         command, environment = [sys.executable, "-P", fork_server.__file__, room], {**self._environment, "ROOM": room}
-        with theirs:
-            self._process = subprocess.Popen(command, env=environment, cwd="/", stdin=theirs, stdout=subprocess.DEVNULL)
+        with theirs:  # Linux shares the CPU equally between sessions, and each daemon has its own
+            self._process = subprocess.Popen(
+                command, env=environment, cwd="/", stdin=theirs, stdout=subprocess.DEVNULL, start_new_session=True
+            )
 
 
 @contextlib.contextmanager

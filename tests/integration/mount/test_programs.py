@@ -16,8 +16,7 @@ import pytest
 from tests.support.mount.fuse_mounts import MountPair, mounted_pair
 from tests.support.tiers import sampled
 
-LONG_S = 1800.0
-pytestmark = pytest.mark.timeout(LONG_S)
+LONG_S = 3600.0
 
 GIT = """
     export GIT_CONFIG_GLOBAL=/dev/null EMAIL=a@a GIT_AUTHOR_NAME=a GIT_COMMITTER_NAME=a
