@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from dfs.errors import ConnectionFailed
@@ -38,6 +40,19 @@ async def test_an_unacknowledged_record_is_whole_or_absent(cluster):
     with pytest.raises(ConnectionFailed):
         await cluster.clients.append("/log", 100)
     await cluster.ask(m.EndTail("/log"))
+
+
+@detects(plan_seal, "min(fresh)", "min(fresh) - 200")
+@simulated("abc")
+async def test_a_record_that_is_acknowledged_after_the_seal_is_in_the_file(cluster):
+    handle = await cluster.clients.append("/log", 100)
+    last = cluster.server_of(cluster.parts.tails.of_handle(handle).servers[-1])
+    last.hangs_until_s = last.cut_s = cluster.now + 20  # it misses the fence, and then stores the record
+    append = asyncio.create_task(cluster.clients.append("/log", 200))
+    await cluster.step()
+    assert (await cluster.ask(m.EndTail("/log"))).outcome == "sealed"
+    assert not append.done()
+    assert await append == handle
 
 
 @detects(Relocation.__init__, "source in sources", "source in reversed(sources)")

@@ -21,10 +21,10 @@ def trash_path(trash_id: int) -> str:
 class FileModel:
     contents: dict[str, Content] = field(default_factory=dict)  # by path, without the records in open tails
     open_tails: dict[ChunkHandle, str] = field(default_factory=dict)  # with the paths of their files
-    sealed_tails: set[ChunkHandle] = field(default_factory=set)
+    sealed_tails: dict[ChunkHandle, int] = field(default_factory=dict)  # with their lengths
 
     def copy(self) -> FileModel:
-        return FileModel(dict(self.contents), dict(self.open_tails), set(self.sealed_tails))
+        return FileModel(dict(self.contents), dict(self.open_tails), dict(self.sealed_tails))
 
     def apply(self, request: m.Mutation, reply: m.Message) -> None:
         """Apply a successful request that writes no data."""

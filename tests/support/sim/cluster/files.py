@@ -59,10 +59,13 @@ class Files:
             self._oracle.report(f"the put of {path} is acknowledged, but not committed")
 
     def acknowledge_record(self, path: str, handle: ChunkHandle, end: int) -> None:
+        """Check a record. One that the fenced servers already had may be acknowledged after the seal."""
         self._cluster.count("record acknowledged", handle, end)
         self._oracle.acknowledged[handle] = end
-        if self._tail_paths.get(handle) != path or handle in self._cluster.replication.lineage.files.sealed_tails:
-            self._oracle.report(f"a record is acknowledged in {handle[:4].hex()}, which is not the open tail of {path}")
+        if self._tail_paths.get(handle) != path:
+            self._oracle.report(f"a record is acknowledged in {handle[:4].hex()}, which is not a tail of {path}")
+        if (length := self._cluster.replication.lineage.files.sealed_tails.get(handle)) is not None:
+            self.check_seal(handle, length)
 
     # --- what the masters do
 
@@ -108,7 +111,7 @@ class Files:
         while size_of(records) > max(length, self._oracle.acknowledged.get(handle, 0)):
             records = records[:-1]
         model.contents[path] += records
-        model.sealed_tails.add(handle)
+        model.sealed_tails[handle] = length
 
     # --- the comparison
 
