@@ -358,6 +358,38 @@ async def test_compaction_does_not_commit_a_copy_whose_server_has_died(cluster):
     assert stopped
 
 
+async def compact_while_a_holder_returns(cluster, delay_s):
+    """Restart a dead holder between the copy and its commit, and return the replica count of the committed copy."""
+    holder, copies = cluster.servers[0], []
+
+    async def restart_holder(request):
+        if isinstance(request, CopyOrder):
+            copies.append(request.handle)
+            if not holder.is_up:
+                holder.delay_s = delay_s
+                holder.start()
+                await asyncio.sleep(2)
+
+    await cluster.put("/file", [MIB])
+    holder.stop()
+    await cluster.step(cluster.config.dead_after_s + 2)
+    cluster.after_request = restart_holder
+    await cluster.change(m.Truncate, "/file", MIB // 6)
+    await wait_until(cluster, lambda: cluster.commands["RelocateExtents"])
+    return len(cluster.holders(copies[-1]))
+
+
+@detects(Mover._commit, ".covers(needed)", ".covers(Losses(1, 1))")
+@simulated("abc")
+async def test_compaction_counts_a_holder_that_registers_during_the_copy(cluster):
+    await compact_while_a_holder_returns(cluster, delay_s=0)  # the oracle rejects a copy with two replicas
+
+
+@simulated("abc")
+async def test_compaction_does_not_count_a_holder_that_has_yet_to_register(cluster):
+    assert await compact_while_a_holder_returns(cluster, delay_s=1) == 2  # only its first heartbeat has arrived
+
+
 # --- deleting strays
 
 

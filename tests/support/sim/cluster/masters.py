@@ -111,9 +111,11 @@ class SimMaster(Node):
         is_sign_of_life = isinstance(request, m.Heartbeat | m.RegisterServer | m.ChunkReport)
         sender = self.cluster.server_of(request.server_id) if is_sign_of_life else None
         if sender is not None:
-            sender.heard_s = self.cluster.now
+            previous_s, sender.heard_s = sender.heard_s, self.cluster.now
         reply = await serve(self.master, request, RequestContext("sim:1", 1, Deadline.after(timeout_s), caller))
-        if (
+        if isinstance(reply, m.HeartbeatReply) and reply.must_register:  # a server is live only once it has registered
+            sender.heard_s = previous_s
+        elif (
             sender is not None and self.replication.leader is self.log
         ):  # a deposed leader cannot know of a new replication factor
             sender.heard_s = self.cluster.now
