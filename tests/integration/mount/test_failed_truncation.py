@@ -208,8 +208,8 @@ def test_a_truncation_that_cannot_be_delayed_succeeds_only_if_it_empties_the_lat
     failed.supersede()
     monkeypatch.setattr(server.client, "layout", lambda *_: None)  # as for a file with an open tail
     with monkeypatch.context() as patch:
-        patch.setattr(server.client.committer, "store_in_trash", Mock(side_effect=errors.NotEnoughServers("down")))
-        with pytest.raises(errors.NotEnoughServers):
+        patch.setattr(server.client.committer, "store_in_trash", Mock(side_effect=errors.NoQuorum("down")))
+        with pytest.raises(errors.NoQuorum):
             empty()
     empty()
     assert other.stat(failed.path).size == 0

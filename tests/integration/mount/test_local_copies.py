@@ -69,6 +69,21 @@ def test_the_data_is_copied_and_hides_no_later_version(
     assert not list(earlier_mounts.retry())
 
 
+@pytest.mark.guarantee("A mount keeps its write contract")
+@pytest.mark.parametrize("kind", [errors.NotEnoughServers, errors.DiskFull, errors.QuotaExceeded])
+def test_data_that_the_cluster_cannot_take_hides_no_later_version(failed, monkeypatch, isolated_home, kind):
+    server, data = failed.server, os.urandom(100_000)
+    server.ask(k.Fsync(failed.open()))
+    monkeypatch.setattr(server.client.committer, "_replace", Mock(side_effect=kind("no room")))
+    server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), data, 0)
+    with pytest.raises(kind):
+        server.ask(k.Flush(handle))
+    server.ask(k.Release(handle))
+    failed.other.write_at(failed.path, 0, b"later")
+    assert server.read(failed.open()) == b"later"
+    assert [copy.read_bytes() for copy in copies(isolated_home)] == [data]
+
+
 @pytest.mark.parametrize("obstacle", ["full", "not a directory", "on a mount", "write error"])
 def test_superseded_data_waits_if_the_local_disk_refuses_it_too(failed, monkeypatch, isolated_home, obstacle):
     failed.supersede_without_room()
