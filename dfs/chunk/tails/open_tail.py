@@ -1,7 +1,7 @@
 """Chain replication and fencing for a tail: the last, unsealed chunk of a file under record append.
 
 The first server of the chain (the head) orders appends into batches, and each server stores and forwards them. Nothing
-is acknowledged after a fence. Any failure closes the tail permanently; no step is retried. See
+beyond the length that a fence reports is acknowledged. Any failure closes the tail permanently; no step is retried. See
 docs/internals/record-append.md.
 """
 
