@@ -36,7 +36,7 @@ sys.dont_write_bytecode = False
 os.environ["PATH"] = f"{Path(sys.prefix, 'programs', 'bin')}{os.pathsep}{os.environ['PATH']}"
 
 TIER = pytest.StashKey[str]()
-# The least for a test of each tier. A timeout detects a hang, and must not fail a slow machine.
+# The minimum timeout for each tier. It detects a hang, and must not fail a slow machine.
 TIMEOUTS_S = {"long": 400, "full": 1800}
 # Modules that wait for many failovers, and so keep the short timeouts of `ClusterUnderTest`.
 FAILOVER = ("tests/chaos/",)

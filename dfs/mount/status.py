@@ -16,6 +16,8 @@ from dfs.net.parts import DEVICE_XATTR, FileStatus, Kind, NewAttributes
 
 # The errors for a file that was released, or whose snapshot was removed:
 GONE: Final = (errors.Conflict, errors.NotFound, errors.IsADirectory, errors.NotADirectory)
+# The errors for data that the chunk servers cannot take, although the masters answer:
+NOT_STORED: Final = (errors.NotEnoughServers, errors.ChainBroken, errors.DiskFull)
 
 Version: TypeAlias = tuple[int, int]  # version and size, because record appends grow a file within one version
 NO_VERSION: Final[Version] = (0, 0)

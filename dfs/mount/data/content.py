@@ -28,7 +28,7 @@ from typing import Final
 from msgspec import structs
 
 from dfs.client.read.open_file import DfsFile, inline_bytes
-from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute
+from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute, NotEnoughServers, QuotaExceeded
 from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER, is_end_current
 from dfs.mount.cache.nodes import Node
@@ -44,7 +44,6 @@ from dfs.mount.handover.state import APPENDED, Orphan, RecoveredFile
 from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
-from dfs.mount.remote.full_cluster import NO_ROOM
 from dfs.mount.remote.lost_versions import is_distant
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
 from dfs.net.attributes import CAPABILITY, SET_IDS
@@ -536,7 +535,7 @@ class Content:
         if status.size and version_of(status) > version_of(self._layers.base):
             try:
                 self.commit()
-            except NO_ROOM:  # a program may truncate what cannot be stored
+            except (DiskFull, NotEnoughServers, QuotaExceeded):  # a program may truncate what cannot be stored
                 if size >= self.size:
                     raise
             self.take_in(status)  # also after an error: a replayed commit returns an earlier version

@@ -22,12 +22,11 @@ from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.handover.state import WAITING_COPY, HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.fencing import changing
-from dfs.mount.remote.full_cluster import NO_ROOM
-from dfs.mount.status import GONE
+from dfs.mount.status import GONE, NOT_STORED
 from dfs.net.parts import FileStatus
 
 RETRY_S: Final = 30.0
-_REFUSALS: Final = (*NO_ROOM, errors.LimitExceeded, errors.AccessDenied, errors.NotFound)
+_REFUSALS: Final = (errors.QuotaExceeded, errors.LimitExceeded, errors.AccessDenied, errors.NotFound, *NOT_STORED)
 
 log = get_logger(__name__)
 

@@ -35,10 +35,9 @@ from dfs.mount.changes.truncation_steps import LateTruncation, Steps, Truncated
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.legacy.path_adapter import PathAdapter
-from dfs.mount.remote.full_cluster import NO_ROOM
 from dfs.mount.remote.lost_versions import is_lost, is_number_lost, lost_error
 from dfs.mount.remote.truncation import commit_truncation
-from dfs.mount.status import GONE, version_of, with_mtime
+from dfs.mount.status import GONE, NOT_STORED, version_of, with_mtime
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
 from dfs.net.parts import (
@@ -124,7 +123,7 @@ class Committer:
                 return done._replace(is_merged=True) if outcomes and Outcome.MERGED in outcomes else done
             except _SupersededError as later:
                 return Committed(later.now, is_alone=False, is_superseded=True)
-            except (errors.AccessDenied, *NO_ROOM) as error:  # these come before the masters report a conflict
+            except (errors.AccessDenied, errors.QuotaExceeded, *NOT_STORED) as error:  # these can hide a conflict
                 has_stored = self._journal is not None and self._journal.last_status is not None
                 may_be_stored = has_stored or error.may_have_happened or self._pending()
                 is_cut = wanted.ranges.kept < wanted.base.size and wanted.history.emptied is None

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from dfs import errors
 from dfs.client.rpc.interceptors import Ask, Interceptor
 from dfs.clock import Deadline
-from dfs.errors import DfsError, DiskFull, NotEnoughServers, QuotaExceeded, Retry, is_out_of_space
+from dfs.errors import DfsError, NotEnoughServers, Retry, is_out_of_space
 from dfs.net import messages as m
 
 CONFIRM_S: Final = 1.5  # a new leader may report a full cluster until it has a heartbeat from every server
@@ -17,7 +17,6 @@ PAUSE_S: Final = 0.1
 EXTENSION_S: Final = 5.0  # for the next attempt, after the leader has said that space is being freed
 
 T = TypeVar("T", bound=m.Message)
-NO_ROOM: Final = (QuotaExceeded, NotEnoughServers, DiskFull)  # the masters answer, but the data cannot be stored
 
 
 class FullCluster(Interceptor):

@@ -11,12 +11,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs import errors
 from dfs.client.core import Core
 from dfs.client.write.pack_builder import build_packs
 from dfs.client.write.upload import NO_CALL, inline_chunk
 from dfs.feature_level import LEVEL_WORKING_SETS
 from dfs.log import get_logger
+from dfs.mount.status import NOT_STORED
 from dfs.mount.write_back.delegate import Delegate
 from dfs.mount.write_back.queue import Queued
 from dfs.net import messages as m
@@ -24,7 +24,7 @@ from dfs.net.parts import NewChunk, NewExtent
 from dfs.small_data import INLINE_FILE_SIZE_MAX, PACK_SIZE
 
 INLINE_BATCH_SIZE_MAX: Final = 1024 * 1024  # bytes of data in one log entry
-_NOT_STORED: Final = (errors.NotEnoughServers, errors.ChainBroken, errors.DiskFull)
+
 
 log = get_logger(__name__)
 
@@ -42,7 +42,7 @@ class Batches:
         if not delegate.is_inline:
             try:
                 request = self._stored(request, batch)
-            except _NOT_STORED as error:
+            except NOT_STORED as error:
                 if not self._core.has_feature_level(LEVEL_WORKING_SETS):
                     raise
                 log.warning("mount_batch_sent_inline", path=batch[0].change.paths[0], reason=error.message)
@@ -52,7 +52,7 @@ class Batches:
         request = replace(request, sessions=tuple(queued.sessions for queued in batch[: len(request.changes)]))
         try:
             return len(request.changes), self._upload.commit(request, request.chunks, m.WriteBackReply)
-        except _NOT_STORED:  # the masters had no room either
+        except NOT_STORED:  # the masters had no room either
             delegate.is_inline = False
             raise
 

@@ -70,7 +70,7 @@ def test_the_data_is_copied_and_hides_no_later_version(
 
 
 @pytest.mark.guarantee("A mount keeps its write contract")
-@pytest.mark.parametrize("kind", [errors.NotEnoughServers, errors.DiskFull, errors.QuotaExceeded])
+@pytest.mark.parametrize("kind", [errors.NotEnoughServers, errors.ChainBroken, errors.DiskFull, errors.QuotaExceeded])
 def test_data_that_the_cluster_cannot_take_hides_no_later_version(failed, monkeypatch, isolated_home, kind):
     server, data = failed.server, os.urandom(100_000)
     server.ask(k.Fsync(failed.open()))

@@ -1,7 +1,7 @@
 """Choose the final length of a record-append chunk (a *tail*), and the servers that keep it as a replica. Pure.
 
 The leader first fences the chunk's servers: each stops accepting records and reports its length. A record is
-acknowledged only when every server has it, so each fenced server holds all acknowledged records, now and later.
+acknowledged only when every server has it, so each fenced server holds every record that can be acknowledged.
 Any reported length is therefore safe; the rules here aim to keep as many replicas as possible. See
 docs/internals/record-append.md.
 """
