@@ -11,7 +11,7 @@ from pathlib import Path
 
 from dfs.config import DEFAULT_CONFIG
 from tests import conftest
-from tests.support import tiers
+from tests.support import durations, tiers
 
 ROOT = Path(__file__).parent.parent
 ALL = sorted(ROOT.glob("[a-z]*/**/*.py"))
@@ -66,6 +66,13 @@ def test_test_lists_in_conftest_name_existing_files() -> None:
     """Otherwise a slow module that is moved would silently become part of `make test`."""
     prefixes = (*tiers.PREFIXES, *conftest.FAILOVER, *conftest.REAL_STARTS)
     assert not [prefix for prefix in prefixes if not any(ROOT.glob(prefix.partition("::")[0] + "*"))]
+
+
+def test_tiers_are_within_their_budgets() -> None:
+    static = ("tests/test_tidy.py", "tests/unit/docs/")  # `make check` runs these
+    modules = [shown(path) for top in ("tests", "bench") for path in (ROOT / top).rglob("test_*.py")]
+    problems = durations.budget_problems(durations.read_record(), [it for it in modules if not it.startswith(static)])
+    assert not problems, "\n".join(problems)
 
 
 def test_waits_are_generous() -> None:
