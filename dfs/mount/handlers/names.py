@@ -453,8 +453,7 @@ class Names:
         if flags == RENAME_EXCHANGE:
             self._exchange((parent, name), (new_parent, new_name))
             return ()
-        if new_name in new_parent.children:  # a crash of this machine must not lose both the old and the new content
-            self._commit(parent.children.get(name))
+        self._commit(parent.children.get(name))  # the new name publishes the content
         source, target = parent.entry_path(name), new_parent.entry_path(new_name)
         overwrite, asked_s = not flags & RENAME_NOREPLACE, time.monotonic()
         try:

@@ -352,3 +352,12 @@ def test_removing_an_absent_attribute_fails_unless_it_is_an_acl(here: Machine, n
         here.ask(k.RemoveXattr(attribute), node)
     with pytest.raises(OSError, match=os.strerror(errno.ENODATA)):
         here.ask(k.RemoveXattr("user.absent"), node)
+
+
+@pytest.mark.parametrize("flags", [0, 1], ids=["plain", "RENAME_NOREPLACE"])
+def test_a_rename_to_a_new_name_publishes_the_data_of_an_open_file(here, other, name, flags):
+    _, handle = here.create(f"{name}.partial")
+    here.write(handle, OLD)
+    here.ask(k.Rename(f"{name}.partial", k.ROOT, name, flags))
+    assert other.read_file(f"/{name}")[1] == OLD
+    here.close(handle)
