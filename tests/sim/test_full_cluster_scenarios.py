@@ -220,3 +220,30 @@ async def test_files_that_a_snapshot_shares_do_not_use_up_the_scan(cluster):
     with patch.object(trash_selection, "SCANNED_MAX", 5):
         await refusal_of(cluster, app)
     assert trash_of(cluster) == ["tree"]
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_write_waits_for_expunged_files_that_only_the_lease_of_a_mount_keeps(cluster):
+    await fill_trash(cluster, b"", "01")
+    await fill_disks(cluster)
+    await refusal_of(cluster, b"")
+    await cluster.step(2 * errors.SPACE_WAIT_S)
+    await cluster.ask(m.KeepOpen())
+    await cluster.change(m.EmptyTrash)
+    error, _ = await refusal_of(cluster, b"")
+    assert error.details[errors.SPACE] == errors.SPACE_FREEING
+    await cluster.clients.wait_for_room(b"", errors.SPACE_WAIT_S - 30)
+
+
+@simulated("abc", **LONG_GRACE)
+async def test_write_does_not_wait_for_deleted_files_that_are_open_or_too_small(cluster):
+    await cluster.put("/open", [MIB, MIB])
+    await cluster.put("/small", [1000])
+    inode = (await cluster.ask(m.Stat("/open"))).status.inode
+    await fill_disks(cluster)
+    await cluster.ask(m.KeepOpen())
+    for path in "/open", "/small":
+        await cluster.change(m.Delete, path, skip_trash=True)
+    await cluster.ask(m.KeepOpen((inode,), bytes(16)))
+    error, _ = await refusal_of(cluster, b"")
+    assert errors.SPACE not in error.details

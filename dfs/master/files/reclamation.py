@@ -60,8 +60,10 @@ class SpaceReclaimer:
         self._refused_replication = 0  # only an allocation with as many replicas ends the shortage
         self._has_stepped_blindly = False  # the last step began with no room at all
         self._freeing_s = -math.inf  # when enough space was last seen being freed
+        self._freeing_since_s = math.inf  # when that began, or the last step
         self._lease_end_ms = 0  # by the mounts' lease clock: until then, the entries of the last step are kept
         self._counted: tuple[float, Counter[ServerId]] = -math.inf, Counter()
+        self._closed_size = 0  # counted at the same time: deleted files that only the mounts' lease keeps
         self._expired: dict[bytes, m.ExpiredTrash] = {}  # by key ID, on every master
 
     def component(self) -> Component:
@@ -76,6 +78,7 @@ class SpaceReclaimer:
 
     def _reset(self) -> None:
         self._full_since_s, self._refused_replication, self._has_stepped_blindly = math.inf, 0, False
+        self._freeing_since_s = math.inf
 
     async def _serve(self, message: m.Allocate | m.OpenTail, context: RequestContext, serve: Handler) -> m.Message:
         replication = (message.replication if isinstance(message, m.Allocate) else 0) or self._config.replication
@@ -119,9 +122,10 @@ class SpaceReclaimer:
         if not self._trust.current().is_settled:
             return ""  # garbage may be kept, so the trash could expire in vain
         if self._is_freeing(shortage):
-            self._freeing_s = now_s
+            self._freeing_s, self._freeing_since_s = now_s, min(self._freeing_since_s, now_s)
         if now_s < self._freeing_s + SETTLE_BEATS * beat_s:
-            return errors.SPACE_FREEING if now_s < self._full_since_s + errors.SPACE_WAIT_S else ""
+            return errors.SPACE_FREEING if now_s < self._freeing_since_s + errors.SPACE_WAIT_S else ""
+        self._freeing_since_s = math.inf
         has_trash = parts.level >= LEVEL_YIELDING_TRASH and self._can_suffice(key_id, shortage)
         if now_s < self._full_since_s + beat_s:  # the next heartbeats may report room
             return errors.SPACE_FREEING if has_trash else ""
@@ -140,7 +144,14 @@ class SpaceReclaimer:
             self._counted = now_s, Counter()
             for size, servers in self._deleted_chunks():
                 self._counted[1].update(dict.fromkeys(servers, size))
-        return self._missing_size(shortage) <= 0
+            self._closed_size = parts.unlinked.unretained_size(SCAN_MAX)
+        missing_size = self._missing_size(shortage)
+        return missing_size <= 0 or self._closed_size >= self._logical_size(missing_size)
+
+    def _logical_size(self, server_size: int) -> int:
+        """Return the size of files that take `server_size` bytes on each server, if they are spread evenly."""
+        server_count = len(self._state.parts.servers.all())
+        return server_size * server_count // min(self._config.replication, server_count)
 
     def _missing_size(self, shortage: Shortage) -> int:
         """Return the room that the last of the needed servers lacks for a chunk, once the counted garbage is gone."""
@@ -148,16 +159,15 @@ class SpaceReclaimer:
         return self._config.chunk_size - rooms[shortage.missing_count - 1]
 
     def _can_suffice(self, key_id: bytes, shortage: Shortage) -> bool:
-        """Whether a key's trash is large enough to make room, if it is spread evenly over the servers.
+        """Whether a key's trash is large enough to make room.
 
         A server without any room may be below `disk_reserve`, and does not report by how much. If one step has not
         changed that, the trash must cover the whole reserve.
         """
-        trash, config, server_count = self._state.parts.trash, self._config, len(self._state.parts.servers.all())
-        missing_size = self._missing_size(shortage)
+        trash, missing_size = self._state.parts.trash, self._missing_size(shortage)
         if self._has_stepped_blindly and not any(map(room_of, shortage.full)):
-            missing_size += config.disk_reserve
-        needed_size = missing_size * server_count // min(config.replication, server_count)
+            missing_size += self._config.disk_reserve
+        needed_size = self._logical_size(missing_size)
         if trash.of_keys.size_of(key_id) < needed_size:
             return False
         selection = oldest_entries(self._state.parts, key_id, needed_size)

@@ -144,6 +144,11 @@ class UnlinkedList:
     def items(self) -> Iterator[tuple[int, Unlinked]]:
         return iter(self._entries.items())
 
+    def unretained_size(self, limit: int) -> int:
+        """Return the size of the entries that no mount has reported as open. Only the newest `limit` are checked."""
+        newest = (entry.node for entry in islice(reversed(self._entries.values()), limit))
+        return self.totals.size - sum(node.size for node in newest if node.inode in self.retained)
+
     def add(self, path: str, node: Node) -> int:
         """Keep a deleted file or tree until the mounts' current lease ends; return its ID."""
         self.restore(self.next_id, Unlinked(path, node, self.leased_until_ms))
