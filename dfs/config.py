@@ -14,7 +14,9 @@ import codecs
 import configparser
 import errno
 import os.path
+import queue
 import re
+import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import combinations
@@ -32,6 +34,7 @@ KIB: Final = 1024
 MIB: Final = 1024 * KIB
 GIB: Final = 1024 * MIB
 
+SEARCH_TIMEOUT_S = 30.0  # for finding ./cluster.ini
 CONFIG_SIZE_MAX = 4 * MIB  # enough for thousands of chunk servers; a larger file is not a cluster.ini
 MASTERS_MAX = 9  # each write waits for a majority, so more masters only add latency
 FSYNC_WARNING: Final = "fsync = no: a power failure may lose acknowledged writes"
@@ -152,6 +155,7 @@ class ClusterConfig:
     old_clients: bool = False  # whether masters accept feature level 1 clients after the upgrade
     encrypt: bool = False  # whether connections use TLS and daemons refuse plaintext
     wait_for_chunk_servers: bool = False  # whether started masters wait without limit for their state to be confirmed
+    hard_mounts: bool = False  # whether mounts wait through an outage by default
     heartbeat_interval_s: float = 1.0
     dead_after_s: float = 10.0
     repair_after_s: float = 60.0
@@ -378,6 +382,7 @@ _CLUSTER_VALUES: dict[str, tuple[str, Callable[[str], object]]] = {  # key in th
     "old_clients": ("old_clients", _boolean),
     "encrypt": ("encrypt", _boolean),
     "wait_for_chunk_servers": ("wait_for_chunk_servers", _boolean),
+    "hard_mounts": ("hard_mounts", _boolean),
     "heartbeat_interval": ("heartbeat_interval_s", _positive_duration),
     "dead_after": ("dead_after_s", _positive_duration),
     "repair_after": ("repair_after_s", _positive_duration),
@@ -421,9 +426,32 @@ def find_config(explicit: str | None, environ: Mapping[str, str], cwd: Path) -> 
             return cwd / named
     here = cwd / "cluster.ini"
     try:
-        return here if here.is_file() else None
+        return here if _is_file(here) else None
     except PermissionError:  # for example `sudo -u alice dfs …` in root's home directory
         return None
+
+
+def _is_file(path: Path) -> bool:
+    """Like `Path.is_file`, with a timeout. On a hard mount, `dfs up` would wait for the cluster that it is to start."""
+    outcomes: queue.SimpleQueue[bool | OSError] = queue.SimpleQueue()
+
+    def test() -> None:
+        try:
+            outcomes.put(path.is_file())
+        except OSError as error:
+            outcomes.put(error)
+
+    thread = threading.Thread(target=test, daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # at the limit of threads
+        return path.is_file()
+    thread.join(SEARCH_TIMEOUT_S)
+    if outcomes.empty():
+        raise ConfigError(f"the current directory {path.parent} does not respond; change to another one")
+    if isinstance(outcome := outcomes.get(), OSError):
+        raise outcome
+    return outcome
 
 
 def load_config(path: Path | str) -> ClusterConfig:

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 OPTIONS: Final = (
     "Comma-separated mount options: ro, rw, exec, noexec, symfollow, nosymfollow, allow_other, no_allow_other,"
-    " close=sync|async, cto, nocto, locks=global|local, wait, timeout=30s, memory=256MiB, cached_inodes=200000,"
-    " config=FILE, key_file=FILE, log=FILE, remount, and for SELinux context=, fscontext=, defcontext=, rootcontext=."
-    " Deprecated names: private (no_allow_other), async (close=async), sync (close=sync). Other generic options of"
-    " mount(8) are accepted and have no effect."
+    " close=sync|async, cto, nocto, locks=global|local, hard, soft, wait, timeout=30s, memory=256MiB,"
+    " cached_inodes=200000, config=FILE, key_file=FILE, log=FILE, remount, and for SELinux context=, fscontext=,"
+    " defcontext=, rootcontext=. Deprecated names: private (no_allow_other), async (close=async), sync (close=sync)."
+    " Other generic options of mount(8) are accepted and have no effect."
 )
 PATH: Final = "The cluster directory to mount (default: /, or the directory of your access key)."
 FOREGROUND: Final = "Run in the foreground; Ctrl-C unmounts."
@@ -34,8 +34,15 @@ RESTART: Final = "Restart the daemon of MOUNTPOINT with the installed version of
 HELPER_USAGE: Final = "usage: mount.dfs [dfs:]PATH MOUNTPOINT [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]"
 
 
+class _MountPoint(click.Path):
+    """A path that is not examined: `stat` of a mount point can wait for the cluster."""
+
+    def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Path:  # noqa: ARG002
+        return Path(value)
+
+
 @command("mount")
-@click.argument("mount_point", required=False, type=click.Path(path_type=Path), metavar="[MOUNTPOINT]")
+@click.argument("mount_point", required=False, type=_MountPoint(), metavar="[MOUNTPOINT]")
 @click.option("-o", "options", multiple=True, metavar="OPTIONS", help=OPTIONS)
 @click.option("--path", "remote", metavar="DIRECTORY", help=PATH)
 @click.option("-f", "--foreground", is_flag=True, help=FOREGROUND)
@@ -70,7 +77,8 @@ def mount_command(
     from dfs.mount.daemon import Task, check_mount_point, in_background, serve
     from dfs.mount.options import DEFAULT_LABEL, MountOptions, not_remountable, parse_options, split_source
 
-    chosen = parse_options(",".join(options), MountOptions(timeout_s=cli.timeout_s or MountOptions().timeout_s))
+    defaults = MountOptions(timeout_s=cli.timeout_s, is_hard=False) if cli.timeout_s else MountOptions()
+    chosen = parse_options(",".join(options), defaults)
     if chosen.is_remount:
         remount(mount_point, chosen, is_fake=is_fake)
         if ignored := not_remountable(",".join(options)):
@@ -144,7 +152,7 @@ def _show(found: list[Mount], *, as_json: bool) -> None:
 
 
 @command("umount")
-@click.argument("mount_point", type=click.Path(path_type=Path), metavar="MOUNTPOINT")
+@click.argument("mount_point", type=_MountPoint(), metavar="MOUNTPOINT")
 @click.option("-l", "--lazy", is_flag=True, help="Detach the mount immediately; open files keep working until closed.")
 @pass_cli
 def umount_command(_cli: Cli, mount_point: Path, lazy: bool) -> None:

@@ -416,6 +416,8 @@ class Appender:
             where, details = "may or may not be in the file", {errors.MAY_HAVE_HAPPENED: "yes"}
         if errors.is_out_of_space(error):
             details[errors.SERVERS_FULL] = "yes"
+            if error.details.get(errors.SPACE) == errors.SPACE_FREEING:
+                details[errors.SPACE] = errors.SPACE_FREEING
         text = f"could not append to {self.path!r}; unacknowledged records {where} ({error.message})"
         return errors.DeadlineExceeded(text, **details)
 

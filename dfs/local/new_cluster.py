@@ -80,6 +80,7 @@ def cluster_ini(
         f"run_dir = {STATE_DIRECTORY}/run",
         "encrypt = yes",
         "wait_for_chunk_servers = yes",
+        "hard_mounts = yes",
         f"replication = {replication}",
     ]
     for number, host in enumerate(masters, start=1):

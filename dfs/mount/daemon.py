@@ -208,6 +208,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
                 memory_size=memory_size,
                 notify=notifying,
                 is_async=options.is_async,
+                is_hard=options.is_hard,
                 has_close_to_open=options.has_close_to_open,
                 cached_inodes=options.cached_inodes,
                 handover=handover,
@@ -224,12 +225,14 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
             if held.is_first:
                 detach(mount_point)
             raise
-        log.info("mounted", folder=mount_point, path=task.path, holder_pid=supervisor, pid=os.getpid())
+        is_hard = client.waits.is_hard
+        log.info("mounted", folder=mount_point, path=task.path, holder_pid=supervisor, pid=os.getpid(), hard=is_hard)
         if held.is_first and not can_resend:
             log.warning("mount_has_one_server", effect="a daemon crash requires mounting again")
         for number in (signal.SIGTERM, signal.SIGINT):
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, _stop)
+        client.core.masters.fails_early = False  # programs take an error for a missing file
         try:
             server.start(is_successor=not held.is_first)
             if held.is_first:
@@ -242,6 +245,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
                 detach_own(mount_point, fd, device)
             if not server.run(UNMOUNT_WAIT_S) and os.getppid() == supervisor:
                 os._exit(UNSENT_STATUS)  # programs still use the mount, and could change it during the last commits
+        client.core.masters.fails_early = True
         _close(filesystem, is_supervised=os.getppid() == supervisor)
         log.info("unmounted", folder=mount_point)  # keep the device open: threads still use its descriptor number
 

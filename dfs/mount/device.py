@@ -17,6 +17,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -36,6 +37,7 @@ RESTART: Final = "user.dfs.restart"  # reading this xattr restarts the daemon; t
 STORED: Final = "system.dfs.stored"  # reading this one commits all dirty data; system.* needs no permission
 UNSTORED: Final = "system.dfs.unstored"  # the paths of some files whose commits fail, as text
 ABANDONED: Final = "system.dfs.abandoned"  # the same for closed files whose changes were not applied
+UNMOUNTING: Final = ("umount", HELPER)  # the names of threads whose requests do not wait through an outage
 ROOT: Final = Path("/")
 MS_RDONLY: Final = 1  # flags of mount(2) and umount2(2)
 MS_NOSUID: Final = 2
@@ -280,29 +282,43 @@ def unmount(
 
 
 def _wait_until_stored(mount_point: Path) -> None:
-    """Wait until the dirty data of a mount is committed. Raise `LocalFileError` if the commit fails.
+    """Wait until the dirty data of a mount is committed. Raise `LocalFileError` if the commit fails."""
+    try:
+        _read_attribute(mount_point, STORED)
+    except OSError as error:
+        if error.errno not in _CANNOT_ASK:
+            raise LocalFileError(
+                f"{str(mount_point)!r} is still mounted: {_failure_text(mount_point, error)}"
+            ) from None
 
-    The system call runs in a thread, because a signal cannot interrupt it.
-    """
-    errors: list[OSError] = []
+
+def _read_attribute(mount_point: Path, name: str) -> bytes:
+    """Ask the daemon in a thread that `is_unmounting`. Ctrl-C could not interrupt the call in the main thread."""
+    answer: Future[bytes] = Future()
 
     def ask() -> None:
+        with contextlib.suppress(OSError):
+            Path("/proc/thread-self/comm").write_text(UNMOUNTING[0], encoding="ascii")
         try:
-            os.getxattr(mount_point, STORED)
+            answer.set_result(os.getxattr(mount_point, name))
         except OSError as error:
-            errors.append(error)
+            answer.set_exception(error)
 
-    asking = threading.Thread(target=ask, daemon=True)
-    asking.start()
-    asking.join()
-    for error in errors:
-        if error.errno not in _CANNOT_ASK:
-            raise LocalFileError(f"{str(mount_point)!r} is still mounted: {_failure_text(mount_point, error)}")
+    threading.Thread(target=ask, daemon=True).start()
+    return answer.result()
+
+
+def is_unmounting(thread: int) -> bool:
+    """Return whether a local thread belongs to a program that examines a mount before it unmounts it."""
+    try:
+        return Path(f"/proc/{thread}/comm").read_text(encoding="utf-8", errors="replace").strip() in UNMOUNTING
+    except OSError:
+        return False
 
 
 def _ask(mount_point: Path, name: str) -> str | None:
     try:
-        return os.getxattr(mount_point, name).decode(errors="replace")
+        return _read_attribute(mount_point, name).decode(errors="replace")
     except OSError:  # see `_CANNOT_ASK`
         return None
 

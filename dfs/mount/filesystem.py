@@ -82,6 +82,7 @@ class Filesystem:
         memory_size: int,
         notify: Notify,
         is_async: bool = False,
+        is_hard: bool | None = False,
         has_close_to_open: bool = True,
         cached_inodes: int = CACHED_INODES,
         handover: HandoverState | None = None,
@@ -91,13 +92,14 @@ class Filesystem:
         """Raise `NotFound` or `InvalidArgument` unless `path` is a directory of the cluster.
 
         A successor takes everything from `handover`, including the `features` negotiated by INIT, so it can start
-        while the cluster is unreachable.
+        while the cluster is unreachable. If `is_hard` is None, the cluster's setting applies.
         """
         handover = handover or HandoverState()
         inherited = handover.mount_info()
-        info = inherited or _describe(client, path, features)
+        info = inherited or _describe(client, path, features, is_hard=is_hard)
         features = k.Feature(info.features)
-        self._calls = handover.calls
+        self._calls, self.waits = handover.calls, client.waits
+        self.waits.is_hard = info.is_hard
         self._nodes = Nodes(info.root, handover)
         client.adapter.attach(
             self._nodes, lambda: handover.save_mount_info(replace(info, has_inodes=True)), has_inodes=info.has_inodes
@@ -149,11 +151,12 @@ class Filesystem:
             self.handlers,
             self._files.before_lock,
             catch_up=self._feed.catch_up,
-            flush=client.write_back.flush,
+            flush=client.flush,
             contents=self._contents,
             handover=handover,
             inherited=None if inherited is None else client.held_locks,
             sizes=sizes,
+            waits=self.waits,
         )
         self.handlers |= self._locks.handlers
         self._holder.start()
@@ -293,7 +296,7 @@ def _followed(handler: Handler, after: Callable[[], None]) -> Handler:
     return handle
 
 
-def _describe(client: MountClient, path: str, features: k.Feature) -> MountNote:
+def _describe(client: MountClient, path: str, features: k.Feature, *, is_hard: bool | None) -> MountNote:
     """Ask the cluster for what a new mount needs to know."""
     try:
         root = client.lookup(path)
@@ -306,5 +309,8 @@ def _describe(client: MountClient, path: str, features: k.Feature) -> MountNote:
         key = client.keys.own()
         owners = OwnerMap.for_key(key, client.lookup(key.root))
         is_append_only = not key.rights & KeyRights.WRITE
-    chunk_size = client.cluster_status().chunk_size
-    return MountNote(root, chunk_size, features.value, owners=owners, is_append_only=is_append_only)
+    status = client.cluster_status()
+    is_hard = status.has_hard_mounts if is_hard is None else is_hard
+    return MountNote(
+        root, status.chunk_size, features.value, owners=owners, is_append_only=is_append_only, is_hard=is_hard
+    )

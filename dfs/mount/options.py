@@ -47,6 +47,7 @@ class MountOptions:
     key_file: str | None = None
     has_close_to_open: bool = True  # cto: every `open` asks the masters for the current version
     cached_inodes: int = CACHED_INODES
+    is_hard: bool | None = None  # calls wait through an outage; None: the cluster's `hard_mounts` decides
 
 
 def _parse_locks(text: str) -> bool:
@@ -88,6 +89,8 @@ _FLAGS: Final[dict[str, tuple[str, bool]]] = {
     "no_allow_other": ("is_shared", False),
     "cto": ("has_close_to_open", True),
     "nocto": ("has_close_to_open", False),
+    "hard": ("is_hard", True),
+    "soft": ("is_hard", False),
     "wait": ("is_patient", True),
     "remount": ("is_remount", True),
 }
@@ -139,6 +142,8 @@ def parse_options(text: str, defaults: MountOptions) -> MountOptions:
             found[field] = is_on
         else:
             raise ConfigError(f"unknown mount option {word!r}; valid options: {', '.join(NAMES)}")
+    if "timeout_s" in found:
+        found.setdefault("is_hard", False)
     options = replace(defaults, **found)
     if options.timeout_s < TIMEOUT_MIN_S or options.memory_size < MEMORY_SIZE_MIN:
         raise ConfigError(f"timeout must be at least {TIMEOUT_MIN_S:g} s and memory at least {MEMORY_SIZE_MIN} bytes")

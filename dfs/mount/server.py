@@ -22,7 +22,7 @@ from typing import Final
 from dfs import __version__
 from dfs.errors import DfsError, ProtocolError, is_out_of_space
 from dfs.log import get_logger
-from dfs.mount.device import RESTART
+from dfs.mount.device import RESTART, is_unmounting
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
@@ -88,10 +88,12 @@ class Server:
         self._filesystem = filesystem
         self._restart = restart
         self._threads = RequestThreads(fd, self._serve)
-        self._waiting: dict[int, int] = {}  # by request ID: the calling thread, until it has its reply
+        self._waits = filesystem.waits
+        self._waiting, self._current = self._waits.callers, self._waits.current
         self._interrupted: dict[int, float] = {}  # by request ID: when its process received a signal
         self._has_ended = threading.Event()
         self._tick = threading.Event()
+        self._inspected_s = 0.0  # when the callers were last searched for an unmount
 
     def start(self, *, is_successor: bool = False) -> None:
         """Start serving. A successor first has the kernel resend the unanswered requests."""
@@ -107,6 +109,7 @@ class Server:
             self._tick.clear()
             try:
                 self._reply_to_killed()
+                self._reply_to_unmounting()
                 self._filesystem.commit_due()
             except Exception:  # background commits must continue after a bug
                 log.exception("mount_tick_failed")
@@ -128,6 +131,7 @@ class Server:
                 if error.errno not in _ENDED:
                     log.exception("mount_device_failed")
                 self._threads.end()
+                self._waiting.clear()
                 self._has_ended.set()
                 self._tick.set()
                 return
@@ -208,6 +212,7 @@ class Server:
             self._send(k.failure(header.unique, 0 if isinstance(body, k.Destroy) else errno.ENOSYS))
             return
         self._waiting[header.unique] = header.pid
+        self._current.request = 0 if header.opcode in _ASYNCHRONOUS else header.unique
         try:
             answer = handler(header, body)
         except (DfsError, OSError) as error:
@@ -246,19 +251,34 @@ class Server:
             return False
         return True
 
-    # --- killed processes ------------------------------------------------------------------------------------
+    # --- requests that stop waiting --------------------------------------------------------------------------
 
     def _reply_to_killed(self) -> None:
-        """Reply with EINTR to the requests of processes that are being killed. Other signals have no effect."""
+        """Reply with EINTR to the requests of processes that are being killed. Other signals have no effect.
+
+        A process outside the daemon's PID namespace cannot be inspected, so any signal ends its wait for an outage.
+        """
         for unique, since_s in tuple(self._interrupted.items()):
             thread = self._waiting.get(unique)
             if thread is None:  # already answered, or not registered yet
                 if time.monotonic() - since_s > TICK_S:
                     self._interrupted.pop(unique, None)
-            elif is_exiting(thread):
+            elif is_exiting(thread) or (not thread and unique < k.RESENT and self._waits.is_waiting):
                 self._interrupted.pop(unique, None)
-                if self._waiting.pop(unique, None) is not None:
-                    self._send(k.failure(unique, errno.EINTR))
+                self._fail(unique, errno.EINTR)
+
+    def _reply_to_unmounting(self) -> None:
+        """During an outage, fail the requests of a process that is about to unmount, whatever they wait behind."""
+        if self._waits.is_waiting and time.monotonic() - self._inspected_s >= TICK_S:
+            self._inspected_s = time.monotonic()
+            for unique, thread in tuple(self._waiting.items()):
+                if is_unmounting(thread):
+                    self._fail(unique, errno.ETIMEDOUT)
+
+    def _fail(self, unique: int, number: int) -> None:
+        """Reply before the handler has returned."""
+        if self._waiting.pop(unique, None) is not None:
+            self._send(k.failure(unique, number))
 
 
 def is_exiting(thread: int) -> bool:

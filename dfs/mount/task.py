@@ -11,8 +11,8 @@ from dfs.client import ClusterAccess
 from dfs.mount.options import MountOptions
 from dfs.mount.supervisor import Held
 
-# Only mount(2) needs these options. A release that does not know one would refuse to take over after a downgrade.
-_NOT_HANDED_OVER: Final = ("follows_symlinks", "is_remount", "selinux", "key_file")
+# Only the first daemon needs these. A release that does not know one would refuse to take over after a downgrade.
+_NOT_HANDED_OVER: Final = ("follows_symlinks", "is_remount", "selinux", "key_file", "is_hard")
 
 
 class Task(NamedTuple):

@@ -28,6 +28,7 @@ secret_file = {SECRET_NAME}
 run_dir = {RUN_DIRECTORY}
 replication = 1
 wait_for_chunk_servers = yes
+hard_mounts = yes
 
 [master:m1]
 address = {master}

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
+import threading
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -57,7 +59,7 @@ def test_default_file_matches_the_class_defaults() -> None:
         for line in DEFAULT.splitlines()
         if line.startswith(("[", "name", "secret_file", "run_dir", "address", "raft_address", "data_dir", "rack"))
     )
-    assert parse_config(bare, SOURCE) == cluster
+    assert parse_config(bare, SOURCE) == replace(cluster, hard_mounts=False)  # only a new installation has it
 
 
 def test_a_name_may_look_like_a_number() -> None:
@@ -436,3 +438,12 @@ def test_scrub_rate_accepts_a_rate_or_a_size(text: str) -> None:
 def test_miscapitalized_or_misspelt_key_is_an_error(typed: str) -> None:
     with pytest.raises(ConfigError, match="did you mean 'replication'"):
         parse_config(DEFAULT.replace("\nreplication", f"\n{typed}", 1), Path("/x/cluster.ini"))
+
+
+def test_the_search_ends_in_a_directory_that_does_not_respond(tmp_path, monkeypatch):
+    has_returned = threading.Event()
+    monkeypatch.setattr("dfs.config.SEARCH_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(Path, "is_file", lambda _path: has_returned.wait(60))
+    with pytest.raises(ConfigError, match="does not respond"):
+        find_config(None, {}, tmp_path)
+    has_returned.set()

@@ -15,6 +15,7 @@ fullnameOverride: ""
 config:
   replication: 3
   # wait_for_chunk_servers: true # the default for a new installation without clusterSecret.existingSecret
+  # hard_mounts: true # likewise
 
 clusterSecret:
   # A Secret with the key cluster.secret. If empty, the chart generates one, and keeps it after `helm uninstall`.

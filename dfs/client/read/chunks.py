@@ -142,19 +142,19 @@ class ReplicaReader:
                 continue  # a replica that failed at an earlier corrupt block may have the next one
             is_corrupt, handle = isinstance(reading.last_error, errors.ChunkCorrupt), reading.extent.handle
             if not is_retryable or (is_corrupt and time.monotonic() < self._damaged_until_s.get(handle, 0.0)):
-                raise _unreadable(reading, path)
+                raise _unreadable(reading, path, self._health)
             rounds += 1
             time.sleep(min(backoff_s(rounds, random_fraction()), reading.deadline.remaining_s()))
             reading.cancellation.check()
             if reading.deadline.has_passed:  # before or during the backoff
                 if is_corrupt:
                     self._record_damaged(handle)
-                raise _unreadable(reading, path)
+                raise _unreadable(reading, path, self._health)
             try:
                 reading.extent, reading.replicas = relocate(reading.plan, reading.deadline)
             except (errors.ConnectionFailed, errors.NoQuorum, errors.DeadlineExceeded) as error:
                 reading.reasons.setdefault("the masters", error.message)
-                raise _unreadable(reading, path) from None
+                raise _unreadable(reading, path, self._health) from None
 
     def _record_damaged(self, handle: ChunkHandle) -> None:
         """Spare the other files in a chunk the wait for a repair that has just failed to come."""
@@ -486,7 +486,7 @@ class ReplicaReader:
             log.warning("replica_reported", handle=extent.handle, server=server.address, is_good=reply.is_good)
 
 
-def _unreadable(reading: ChunkRead, path: str) -> DfsError:
+def _unreadable(reading: ChunkRead, path: str, health: ServerHealth) -> DfsError:
     plan = reading.plan
     reasons = "; ".join(f"{server}: {reason}" for server, reason in reading.reasons.items())
     error = reading.last_error
@@ -496,7 +496,10 @@ def _unreadable(reading: ChunkRead, path: str) -> DfsError:
         f"{id_text(plan.extent.handle)}) cannot be read: {reasons or 'no chunk server holds a replica of it'}{advice}"
     )
     cls: type[DfsError] = type(error) if error is not None and reading.reasons else errors.ChunkNotFound
-    return cls(text, handle=id_text(plan.extent.handle))
+    details, failed = {"handle": id_text(plan.extent.handle)}, health.bad(time.monotonic())
+    if any(not server.is_alive or server.server_id in failed for server in reading.replicas):
+        details[errors.SERVERS_DOWN] = "yes"
+    return cls(text, **details)
 
 
 class _Latencies:

@@ -177,6 +177,7 @@ class Masters:
         self._pool = pool
         self._attempt_timeout_s = attempt_timeout_s
         self._unreachable_grace_s = unreachable_grace_s
+        self.fails_early = True  # a call need not use its whole timeout if all masters or chunk servers refuse it
         self._owner = ForkGuard()  # check before locking: a forked child inherits locks held by other threads
         self._lock = threading.Lock()
         self.known = MasterAddresses(addresses, file)
@@ -507,7 +508,7 @@ class Masters:
         if not deadline.has_passed:
             if history.answered or history.timeouts or history.is_uncertain or history.overloads:
                 return  # a master is running, so it may recover or a leader may be elected
-            if not history.refusals and waited_s < self._unreachable_grace_s:
+            if not history.refusals and (waited_s < self._unreachable_grace_s or not self.fails_early):
                 return
         if is_in_doubt:
             raise self._unknown_outcome(message, history)

@@ -217,6 +217,7 @@ def cluster_status(key: m.KeyRecord, root: Directory | None, status: m.GetCluste
         )
     servers = tuple(map(_server, status.servers))
     reduced = m.GetClusterStatusReply(servers, space, status.replication, status.chunk_size, level=status.level)
+    reduced = replace(reduced, has_hard_mounts=status.has_hard_mounts)
     own = tuple(it for it in status.expired_trash if it.key_name == key.name)
     waits = {"is_unconfirmed": status.is_unconfirmed, "is_audit_backlogged": status.is_audit_backlogged}
     return replace(reduced, expired_trash=own, **waits)  # the reasons why its requests wait

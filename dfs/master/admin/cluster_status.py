@@ -102,6 +102,7 @@ class ClusterStatusReporter:
             orphan_count=self._reports.orphan_count,
             is_unconfirmed=self._history.is_unconfirmed,
             is_audit_backlogged=self._audit.is_backlogged,
+            has_hard_mounts=self._config.hard_mounts,
             expired_trash=self._reclaimer.expired_trash(),
             protection=protection_status(
                 state.parts, self._monitor.server_set(), replicated, groups, self._config.replication

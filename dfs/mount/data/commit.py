@@ -362,7 +362,7 @@ class Commit:
         with self.lock:
             self.require_usable()
             try:
-                return self._run(access)
+                return self._client.waits.repeat(self._run, access)
             except DfsError as error:
                 if "too_late" in error.details:
                     if self._allow_inexact_truncation():
@@ -483,7 +483,7 @@ class Commit:
         with self.lock:
             try:
                 if self._layers.frozen is not None:
-                    self._commit_frozen()
+                    self._client.waits.repeat(self._commit_frozen)
             except DfsError:
                 if must_finish and self._layers.frozen is not None:
                     raise
@@ -552,7 +552,7 @@ class Commit:
     def start_chunk(self) -> None:
         """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""
         with self.lock:
-            self._commit_frozen()
+            self._client.waits.repeat(self._commit_frozen)
             with self._layers.lock:
                 if self._layers.dirty.written < self._services.chunk_size:
                     return  # another thread was faster

@@ -419,7 +419,8 @@ class Content:
                 wanted = layers.frozen.copy_into(view, offset, wanted)
             file = self._reader.file
         if wanted:
-            self._reader.read(file or self._locate(offset, size), view, offset, wanted, is_direct=is_direct)
+            file = file or self._locate(offset, size)
+            self._client.waits.repeat(self._reader.read, file, view, offset, wanted, is_direct=is_direct)
         return view
 
     def seek(self, offset: int, *, to_hole: bool) -> int:

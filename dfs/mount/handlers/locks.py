@@ -32,6 +32,7 @@ from dfs.mount.handlers.names import Handler, os_error
 from dfs.mount.handlers.open_files import Notify
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.delegations import DelegatingHolder
+from dfs.mount.remote.outages import OutageWaits
 from dfs.mount.status import GONE
 from dfs.net import messages as m
 from dfs.net.lock_ranges import lock_inode
@@ -91,12 +92,13 @@ class LockRequests:
         handover: HandoverState | None = None,
         inherited: Callable[[], Iterable[FileLock]] | None = None,
         sizes: InodeSizes | None = None,
+        waits: OutageWaits | None = None,
     ) -> None:
         """`handlers` has the FLUSH and RELEASE handlers, which this class wraps. `locking` is called with the handle
         before each lock. `catch_up` makes the names that other clients have changed visible. `flush` writes back the
         deferred changes. `contents` holds the open files. `inherited` lists the locks of an earlier daemon, if any.
         `sizes` is None if there is no kernel."""
-        self._sizes = sizes
+        self._sizes, self._waits = sizes, waits or OutageWaits(0.0)
         self._holder, self._nodes, self._notify = holder, nodes, notify
         self._locking, self._catch_up, self._write_back = locking, catch_up, flush
         self._contents = {} if contents is None else contents
@@ -162,14 +164,18 @@ class LockRequests:
         self._owners.add(body[0], _owner_of(lock))
         self._commit_before_lock(node, lock)
         try:
-            reply = self._take(lock, waits=True) if body[7] else self._after_releases(self._take, lock)
+            if body[7]:
+                with self._waits.suspended():  # the polling thread waits instead, so that any signal ends the wait
+                    reply = self._take(lock, waits=True)
+            else:
+                reply = self._after_releases(self._take, lock)
             if reply.blocker is not None and not body[7]:
                 raise os_error(errno.EAGAIN)
             waiting.is_taken = reply.blocker is None
             if waiting.is_taken and self._revalidate(node, lock):
                 return ()
         except DfsError as error:
-            if not body[7] or not isinstance(error, _OUTAGES):
+            if not body[7] or not self._keeps_blocking(error):
                 if waiting.is_taken:
                     self._release_lock(lock)
                 raise
@@ -181,6 +187,9 @@ class LockRequests:
         if is_signalled:
             self.interrupt(header.unique)
         return None
+
+    def _keeps_blocking(self, error: DfsError) -> bool:
+        return isinstance(error, _OUTAGES) or self._waits.outlasts(error)
 
     def _await_cancelled(self, owner: Owner) -> None:
         """Wait until the cancelled requests of an owner are undone, which could otherwise release its next lock."""
@@ -422,11 +431,11 @@ class LockRequests:
         """Retry a blocked request. Return 0 on success, an errno on failure, or None if it is still blocked."""
         try:
             return self._try(waiting)
-        except _OUTAGES as error:
+        except (DfsError, OSError) as error:
+            if not isinstance(error, DfsError) or not self._keeps_blocking(error):
+                return error_number(error)
             waiting.is_uncertain |= error.may_have_happened
             return errno.EINTR if waiting.is_signalled else error_number(error) if self._is_closed else None
-        except (DfsError, OSError) as error:
-            return error_number(error)
         except Exception:  # the blocked process needs a reply even after a bug
             log.exception("mount_lock_crashed")
             return errno.EIO

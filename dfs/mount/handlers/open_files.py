@@ -552,7 +552,7 @@ class OpenFiles:
     def sync(self, file: OpenFile, caller: k.Header) -> None:
         """Make a file durable, and with it all earlier deferred changes."""
         file.commit(caller)
-        self._client.write_back.flush()
+        self._client.flush()
         if not file.has_written:  # a writer would take the error for that of its own data
             self.abandoned.report([file.node.inode], caller.unique & ~k.RESENT)
 
@@ -565,7 +565,7 @@ class OpenFiles:
             except errors.QuotaExceeded:
                 if self._nodes[header.node] in content.node.lineage():  # other directories do not concern the caller
                     raise
-        self._client.write_back.flush()
+        self._client.flush()
         if self._is_async:
             inodes = self.abandoned.inodes_below(self._nodes[header.node].shown_path)
             self.abandoned.report(inodes, header.unique & ~k.RESENT)
@@ -576,7 +576,7 @@ class OpenFiles:
         for content in tuple(self._contents.values()):
             if not self._drop_if_deleted(content):
                 content.commit()
-        self._client.write_back.flush()
+        self._client.flush()
         self.copies.retry()
 
     def failed_paths(self) -> list[str]:

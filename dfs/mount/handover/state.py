@@ -74,6 +74,7 @@ class MountNote(msgspec.Struct, array_like=True):
     has_inodes: bool = False  # the cluster accepts inode paths
     owners: OwnerMap | None = None  # for a mount with an access key
     is_append_only: bool = False  # the access key lacks the write right
+    is_hard: bool = False
 
 
 class Orphan(msgspec.Struct, array_like=True):

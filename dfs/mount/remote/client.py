@@ -36,6 +36,7 @@ from dfs.mount.remote.committer import Committer
 from dfs.mount.remote.delegation_calls import DelegationCalls, FencingObserver, FencingToken
 from dfs.mount.remote.fencing import current_change
 from dfs.mount.remote.full_cluster import FullCluster
+from dfs.mount.remote.outages import OutageWaits, Resends
 from dfs.mount.remote.versions import VersionRequests
 from dfs.mount.status import GONE, growing
 from dfs.mount.write_back.router import Router
@@ -114,6 +115,7 @@ class MountClient:
         self.access, self._journal = access, journal
         self.adapter = PathAdapter(journal, timeout_s, self._rescue)
         self.versions = DirectoryVersions()
+        self.waits = OutageWaits(timeout_s)
         self.write_back = Router(
             timeout_s,
             lambda: self.adapter.has_inodes and not self.delegations.fence(),
@@ -122,6 +124,8 @@ class MountClient:
         )
         # A request passes through these from top to bottom. Exactly-once replay depends on their order.
         in_order = (
+            # It also repeats the waits of the next two.
+            self.waits,
             # One request by inode can become several calls by path. Each needs a token and a record of its own.
             self.adapter,
             # A deferred mutation ends here, before it gets a call ID.
@@ -133,6 +137,7 @@ class MountClient:
             # It sees the token that was really sent, and no recorded rejection that has already been handled.
             FencingObserver(lambda token: self.delegations.on_fenced(token)),  # noqa: PLW0108
             FullCluster(),
+            Resends(self.waits),
             *interceptors,
             # It unwraps the reply, so the journal records the same one in every release.
             VersionRequests(self.versions.observe),
@@ -162,6 +167,11 @@ class MountClient:
         if self.write_back.is_enabled:
             self.write_back.sender.stop()
         self.core.close(self.lock_holder)
+
+    def flush(self) -> None:
+        """Wait until the masters have all deferred changes."""
+        if self.write_back.is_enabled:
+            self.waits.repeat(self.write_back.flush)
 
     def _rescue(self, orphan: Orphan, path: str) -> FileStatus:
         """Store the committed content of an orphan as a new file."""
@@ -193,7 +203,7 @@ class MountClient:
     def lookup(self, path: str) -> FileStatus:
         """Return a status with the current cluster path, without following a final symbolic link."""
         reply = self.core.ask(m.Stat(path, is_itself=True), m.StatReply)
-        return growing(self.core.download.status(path)) if reply.is_open else reply.status
+        return growing(self.waits.repeat(self.core.download.status, path)) if reply.is_open else reply.status
 
     def xattrs(self, path: str) -> tuple[tuple[str, bytes], ...]:
         """Return all extended attributes and the portable form of S3 metadata. A symbolic link is not followed."""
@@ -219,6 +229,9 @@ class MountClient:
 
         Without `retain`, reading another range raises `Conflict` once the file has changed.
         """
+        return self.waits.repeat(self._open_range, path, wanted, retain=retain)
+
+    def _open_range(self, path: str, wanted: range, *, retain: bool) -> DfsFile:
         if (queued := self.write_back.locate(path)) is not None:
             return self.core.download.located_by(_RecordedLocation(queued)).open(path)
         return self.core.download.open(path, wanted, OPEN_EXTENTS, retain=retain)

@@ -82,6 +82,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     is_unconfirmed: bool = False  # changes wait until the chunk servers have ruled out a rollback of the masters
     expired_trash: tuple[ExpiredTrash, ...] = ()  # within the last `trash_keep`
     is_audit_backlogged: bool = False  # the leader refuses changes, because it cannot write its audit log
+    has_hard_mounts: bool = False  # `hard_mounts` in the leader's cluster.ini
 
     @property
     def is_state_missing(self) -> bool:

@@ -326,6 +326,8 @@ class _Checker:
                 return one.name in ("read", "untag") and ABSENT in self._files_at(one.path, one, fresh_s)
             case Error.CONFLICT:
                 return one.name == "read" and self._is_changing(one)
+            case Error.UNAVAILABLE if one.is_on_mount and one.message == "ETIMEDOUT" and self._is_hard(one.via):
+                return False
             case Error.UNAVAILABLE:
                 return (
                     one.ended_s - one.begun_s >= TIMEOUT_S
@@ -334,6 +336,9 @@ class _Checker:
                     or (one.via in ("s3", ANONYMOUS) and one.name == "read" and self._is_changing(one))
                 )
         return False
+
+    def _is_hard(self, mount: str) -> bool:
+        return "hard" in self._configuration.mounts[mount].options
 
     def _reports_lost_changes(self, one: Operation) -> bool:
         """A restore rejects what the holders have left unsent. The next `fsync` of a directory reports that, and

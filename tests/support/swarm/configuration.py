@@ -46,6 +46,7 @@ S3_FEATURES = ("public reads", "expiry", "chosen credentials")
 MOUNT_OPTIONS = {
     "close=async": 0.5,
     "nocto": 0.3,
+    "hard": 0.4,
     "memory=1MiB": 0.3,
     "locks=local": 0.1,
     "ro": 0.05,

@@ -15,7 +15,17 @@ from dfs.mount.options import NAMES, MountOptions, parse_options
 
 def test_options_are_parsed() -> None:
     found = parse_options("ro,timeout=5s,memory=64MiB,config=/etc/dfs/cluster.ini", MountOptions())
-    assert found == MountOptions(is_read_only=True, timeout_s=5, memory_size=64 << 20, config="/etc/dfs/cluster.ini")
+    assert found == MountOptions(
+        is_read_only=True, timeout_s=5, memory_size=64 << 20, config="/etc/dfs/cluster.ini", is_hard=False
+    )
+
+
+@pytest.mark.parametrize(
+    ("text", "is_hard"),
+    [("", None), ("timeout=5s", False), ("hard,timeout=5s", True), ("timeout=5s,hard", True), ("hard,soft", False)],
+)
+def test_a_timeout_turns_off_only_the_default_of_hard(text, is_hard):
+    assert parse_options(text, MountOptions()).is_hard is is_hard
 
 
 def test_options_for_mount_and_systemd_are_ignored() -> None:

@@ -23,6 +23,7 @@ import pytest
 from dfs.errors import NotEnoughServers, NotFound
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.threads import THREADS_MAX
+from dfs.mount.remote.outages import OutageWaits
 from dfs.mount.server import Server, is_exiting
 from dfs.testing.cluster import wait_until
 
@@ -55,6 +56,7 @@ class Kernel:
             interrupt=lambda _unique: None,
             commit_due=lambda: None,
             close=lambda: None,
+            waits=OutageWaits(30),
         )
         self.server = Server(theirs.fileno(), self.filesystem)
         self.server.start()

@@ -7,12 +7,14 @@ run_dir = /tmp
 encrypt = yes
 # Local reads need a network namespace that the client shares with the chunk server.
 local_reads = no
-{{- /* A default for new installations only, which upgrades keep. With an existing Secret, `lookup` may be unavailable. */}}
-{{- if not (or (hasKey .Values.config "wait_for_chunk_servers") .Values.clusterSecret.existingSecret) }}
+{{- /* Defaults for new installations only, which upgrades keep. With an existing Secret, `lookup` may be unavailable. */}}
+{{- if not .Values.clusterSecret.existingSecret }}
 {{- $name := include "dfs.name" (dict "root" . "component" "config") }}
 {{- $installed := lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" "cluster.ini" "" }}
-{{- if or (not $installed) (regexMatch "wait_for_chunk_servers = (yes|true)" $installed) }}
-wait_for_chunk_servers = yes
+{{- range $key := list "wait_for_chunk_servers" "hard_mounts" }}
+{{- if and (not (hasKey $.Values.config $key)) (or (not $installed) (regexMatch (print $key " = (yes|true)") $installed)) }}
+{{ $key }} = yes
+{{- end }}
 {{- end }}
 {{- end }}
 {{- range $key, $value := .Values.config }}

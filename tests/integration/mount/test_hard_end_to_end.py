@@ -1,0 +1,124 @@
+"""Real programs on real mounts while the whole cluster is stopped."""
+
+import subprocess
+import sys
+
+import pytest
+
+from dfs.client.rpc.masters import UNREACHABLE_GRACE_S
+from dfs.mount.device import mounts
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.mount.fuse_mounts import cut, require_permission, servers, why_not_mountable
+
+pytestmark = [
+    pytest.mark.guarantee("A hard mount waits"),
+    pytest.mark.skipif(bool(why_not_mountable()), reason="needs FUSE"),
+]
+APPEND = "[ -e results ] || echo header >results; echo row >>results"
+WRITE = (
+    "import os; f = os.open('unsent', os.O_CREAT | 1); os.write(f, b'data'); print(flush=True); input(); os.close(f)"
+)
+MAP = "import mmap; f = open('mapped'); m = mmap.mmap(f.fileno(), 0, prot=1); print(flush=True); input(); print(m[-1])"
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    require_permission(tmp_path / "try")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    with ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, settings={"hard_mounts": "yes"}) as cluster:
+        try:
+            yield Site(cluster, tmp_path.resolve())
+        finally:
+            cut(tmp_path.resolve())
+
+
+class Site:
+    def __init__(self, cluster, base):
+        self.cluster, self.base = cluster, base
+
+    def dfs(self, *arguments):
+        done = self.cluster.run_cli(*map(str, arguments))
+        assert done.returncode == 0, done.stderr
+
+    def mount(self, name, options):
+        self.dfs("mount", "-o", f"{options},log={self.base / name}.log", self.base / name)
+        return self.base / name
+
+    def stop(self):
+        for name in self.cluster.names():
+            self.cluster.stop(name)
+
+
+def start(point, *command):
+    """Change the directory in the shell: `Popen` would wait for that itself."""
+    script = ["sh", "-c", 'cd "$0" && exec "$@"', point, *command]
+    return subprocess.Popen(script, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+
+def logged(point, text):
+    return text in point.with_suffix(".log").read_text()
+
+
+def test_the_cluster_sets_the_default_also_for_a_key(site):
+    site.dfs("key", "create", "app", "--path", "/", "--rights", "read,list", "-o", key := site.base / "app.key")
+    assert logged(site.mount("key", f"key_file={key}"), "hard=True")
+    assert logged(site.mount("soft", "timeout=1m"), "hard=False")
+
+
+def test_programs_wait_until_the_cluster_returns(site):
+    point = site.mount("hard", "hard,timeout=1s")
+    with site.cluster.client() as client:
+        client.put(b"old\n", "/results")
+        client.put(b"x" * 300_000, "/mapped")
+    site.dfs("mount", "--restart", point)
+    with start(point, sys.executable, "-c", MAP) as mapping:
+        mapping.stdout.readline()
+        site.stop()
+        print(file=mapping.stdin, flush=True)
+        with start(point, "sh", "-c", APPEND) as job:
+            wait_until(lambda: logged(point, "mount_waiting"), 60, "the timeout has passed")
+            site.cluster.up()
+            assert (job.wait(60), mapping.communicate(timeout=60)[0]) == (0, "120\n")
+    with site.cluster.client() as client:
+        assert client.read_file("/results")[1] == b"old\nrow\n"
+
+
+def test_a_waiting_process_can_be_killed_and_the_mount_ends(site):
+    point = site.mount("hard", "hard,timeout=1s")
+    with start(point, sys.executable, "-c", WRITE) as writer:
+        writer.stdout.readline()
+        site.stop()
+        print(file=writer.stdin, flush=True)
+        wait_until(lambda: logged(point, "mount_waiting"), 60, "close waits")
+        refusal = site.cluster.run_cli("umount", str(point))
+        assert (refusal.returncode, b"--lazy" in refusal.stderr, writer.poll()) == (1, True, None)
+        writer.terminate()
+        writer.wait(60)
+    subprocess.run(["fusermount3", "-u", point] if mounts()[-1].user else ["umount", point], check=True, timeout=60)
+    wait_until(lambda: logged(point, "mount_changes_saved"), 60, "the data is saved")
+    site.cluster.up()
+    wait_until(lambda: logged(point, "unmounted"), 90, "the data is sent")
+    with site.cluster.client() as client:
+        assert client.read_file("/unsent")[1] == b"data"
+
+
+@pytest.mark.full
+def test_a_shutdown_ends_the_wait(site):
+    point = site.mount("hard", "hard,timeout=1s")
+    site.stop()
+    with start(point, "ls") as waiter:
+        wait_until(lambda: logged(point, "mount_waiting"), 60, "the call waits")
+        subprocess.run(["kill", str(servers(point)[0])], check=True)
+        assert waiter.wait(60) != 0
+    assert point not in [found.mount_point for found in mounts()]
+
+
+@pytest.mark.full
+def test_a_soft_mount_uses_its_whole_timeout_while_connections_are_refused(site):
+    point = site.mount("soft", "timeout=10m")
+    site.stop()
+    with start(point, "sh", "-c", APPEND) as job:
+        with pytest.raises(subprocess.TimeoutExpired):
+            job.wait(2 * UNREACHABLE_GRACE_S)
+        site.cluster.up()
+        assert job.wait(60) == 0
