@@ -20,6 +20,7 @@ from dfs.sync.plan import child_path, compared_ms, is_part
 _SET_ID_BITS: Final = stat.S_ISUID | stat.S_ISGID
 NO_CHANGES: Final = NewAttributes()
 ACLS: Final = (acl.ACCESS, acl.DEFAULT)
+SOURCE_XATTR: Final = "user.dfs.sync.source"  # see dfs.sync.source_cluster; a sync never copies or removes it
 Xattrs = tuple[tuple[str, bytes], ...]  # sorted by name
 XattrChanges = Mapping[str, bytes | None]  # the value None removes an attribute
 
@@ -62,7 +63,7 @@ class Preserve(NamedTuple):
         """Whether an extended attribute is copied and removed. A copy must not publish a bucket or expire its files."""
         if name.startswith((SYSTEM_XATTRS, BUCKET_XATTRS)):
             return self.acls and name in ACLS
-        return self.xattrs and (self.is_privileged or name.startswith("user."))
+        return self.xattrs and name != SOURCE_XATTR and (self.is_privileged or name.startswith("user."))
 
     def may_set_group(self, gid: int) -> bool:
         return self.groups and (self.allowed_groups is None or gid in self.allowed_groups)

@@ -49,6 +49,7 @@ class RunOptions(NamedTuple):
     is_quiet: bool = False
     nested_source: str | None = None  # the source's path within the target, if a mount makes them overlap
     check_roots: Callable[[Listing, Listing], None] | None = None  # see `plan_tree`
+    backup_directory: Path | None = None  # keeps what a download deletes or replaces; without symbolic links
 
 
 class Direction(abc.ABC):
@@ -148,6 +149,10 @@ class Direction(abc.ABC):
         """Return the number of hard links of a file in the target."""
 
     @abc.abstractmethod
+    def file_count(self, directory: str) -> int:
+        """Return the number of entries below a directory in the target that are not directories."""
+
+    @abc.abstractmethod
     def make_special(self, step: Step) -> None:
         """Create a named pipe or a socket."""
 
@@ -166,6 +171,12 @@ class Direction(abc.ABC):
     @abc.abstractmethod
     def set_xattrs(self, update: Update) -> None:
         """Set and remove extended attributes and ACLs of an entry in the target."""
+
+    def begin_changes(self) -> None:  # noqa: B027 - an upload needs no preparation
+        """Prepare the target, after all checks have passed and before its first entry is changed."""
+
+    def back_up(self, path: str) -> None:  # noqa: B027 - only a download has a backup directory
+        """Keep a target entry that is about to be removed or replaced."""
 
     def prepare_parent(self, path: str) -> None:  # noqa: B027 - the cluster does not enforce permissions
         """Make the directory that contains a target entry writable."""
@@ -216,9 +227,15 @@ class Direction(abc.ABC):
                 self.transfer.failed(path, error)
                 return None
 
+        def check_roots(source: Listing, target: Listing) -> None:
+            if self.options.check_roots is not None:
+                self.options.check_roots(source, target)
+            if not self.options.is_dry:
+                self.begin_changes()
+
         listers = partial(listed, list_source), partial(listed, list_target)
         plan_options = self.plan_options._replace(time_ms_min=self.time_ms_min)
-        steps = plan_tree(*listers, plan_options, protection, self.options.check_roots)
+        steps = plan_tree(*listers, plan_options, protection, check_roots)
         failed_prefix = "/"  # a directory that could not be created: a symbolic link out of the tree may have its name
         for step in _additions(steps) if self.is_append_only else steps:
             if step.path.startswith(failed_prefix) or self._hard_links.hold(step):
@@ -248,6 +265,7 @@ class Direction(abc.ABC):
         if step.action is Action.COMPARE:
             self.transfer.do(step.path, partial(self.compare, step))
         elif self.options.is_dry:
+            self._count_planned_removal(step)
             self._hard_links.record(step.path, is_replaced=True)
         elif not self.prepare(step):
             return False
@@ -275,7 +293,7 @@ class Direction(abc.ABC):
         self._hard_links.record(path, is_replaced=True)
 
     def prepare(self, step: Step) -> bool:
-        """Remove the old target entry and create a directory, if `step` needs either; return whether that succeeded."""
+        """Back up or remove the old target entry and create a directory, as needed; return whether that succeeded."""
         if step.action in (Action.REMOVE, Action.EXPIRE) and not self.plan_options.is_target_local:
             self.transfer.do(step.path, partial(self._remove_and_count, step))
             return True
@@ -283,6 +301,8 @@ class Direction(abc.ABC):
         with self.transfer.catch():
             if step.old is not None:
                 self._remove_and_count(step)
+            elif step.action not in (Action.ADD, Action.MAKE) and not self._shared:  # not in a repeated pass
+                self.back_up(step.path)
             if step.action is Action.MAKE:
                 self.make(step)
             is_prepared = True
@@ -295,8 +315,24 @@ class Direction(abc.ABC):
                 Step(Action.KEEP, step.path, reason="the source has this name in a different case or Unicode form")
             )
             return
-        self.remove(step.path, step.old, is_part=step.action is Action.EXPIRE)
-        self.transfer.tally.add(removed=step.action is not Action.EXPIRE)
+        if step.action is Action.EXPIRE:
+            self.remove(step.path, step.old, is_part=True)
+            return
+        file_count = self.removed_file_count(step)
+        self.back_up(step.path)
+        self.remove(step.path, step.old, is_part=False)
+        self.transfer.tally.add_removed(file_count)
+
+    def _count_planned_removal(self, step: Step) -> None:
+        if step.old is not None and step.action is not Action.EXPIRE:
+            with self.transfer.catch():
+                self.transfer.tally.add_removed(self.removed_file_count(step))
+
+    def removed_file_count(self, step: Step) -> int:
+        """Return the number of files that `step` removes from the target, not counting expired partial files."""
+        if step.old is None or step.action is Action.EXPIRE:
+            return 0
+        return self.file_count(step.path) if step.old.type is Type.DIRECTORY else 1
 
     def submit(self, path: str, size: int) -> None:
         """Queue the transfer of one file."""
@@ -312,6 +348,7 @@ class Direction(abc.ABC):
             if self.options.is_dry:
                 self._hard_links.record(step.path, is_replaced=True)
             else:
+                self.back_up(step.path)
                 self._transfer(step.path, step.entry.size)
             return
         # A new time must not reach hard links that exist only in the target, so such a file is copied instead.
@@ -332,7 +369,9 @@ class Direction(abc.ABC):
                 step = step._replace(action=Action.UNCHANGED, old=None)  # noqa: PLW2901
             else:
                 self._report.step(step._replace(action=Action.HARD_LINK))
-            if not self.options.is_dry:
+            if self.options.is_dry:
+                self._count_planned_removal(step)
+            else:
                 self.prepare_parent(step.path)
                 if self.prepare(step):
                     self.transfer.do(step.path, partial(self._link_or_copy, primary, step))

@@ -13,15 +13,18 @@ from dfs import paths
 from dfs.client.calls.attributes import set_local
 from dfs.client.local_files import settle
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
-from dfs.errors import DfsError, InvalidName, NotADirectory
+from dfs.errors import DfsError, InvalidArgument, InvalidName, NotADirectory
 from dfs.feature_level import LEVEL_INODES
+from dfs.formatting import count_text
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
 from dfs.sync.attributes import Update
+from dfs.sync.backup_directory import BackupDirectory
 from dfs.sync.direction import Direction, RunOptions
 from dfs.sync.large_files import download_large
 from dfs.sync.local_tree import WritableDirectories, set_local_attributes
-from dfs.sync.plan import Action, Entry, PlanOptions, Step, Type, compared_ms, part_name
+from dfs.sync.plan import Action, Entry, PlanOptions, Step, Type, child_path, compared_ms, part_name, plan_tree
+from dfs.sync.source_cluster import SourceCluster
 from dfs.sync.transfer import Transfer
 from dfs.sync.walk import local_child
 from dfs.sync.xattrs import set_local_xattrs
@@ -37,14 +40,23 @@ class Download(Direction):
     ) -> None:
         super().__init__(transfer, local, remote, plan_options, options)
         self._writable = WritableDirectories()
+        self._backup = BackupDirectory(options.backup_directory, local) if options.backup_directory else None
+        self._backup_path = self._backup.path_in_target if self._backup else None
+        self._source: SourceCluster | None = None  # only with --delete
 
     def execute(self) -> None:
         with self._writable:
             super().execute()
 
     def copy_content(self) -> None:
-        if self.client.stat(self.remote).kind is not Kind.DIRECTORY:
+        root = self.client.stat(self.remote)
+        if root.kind is not Kind.DIRECTORY:
             raise NotADirectory(f"{self.remote!r} is a file; use `dfs get -f`")
+        if self._backup_path and self.client.exists(self.remote_path(self._backup_path)):
+            raise InvalidArgument(f"the source also has {self._backup_path!r}; choose another --backup-dir")
+        if self.plan_options.deletes:
+            self._source = SourceCluster(self.client, self.local)
+            self._check_source(is_foreign=self._source.is_foreign, is_empty=not root.file_count)
         if not self.options.is_dry:
             self.local.mkdir(self._initial_mode(""), parents=True, exist_ok=True)
         small = self.run_plan(self.list_remote, self.list_local, self.protection)
@@ -55,6 +67,33 @@ class Download(Direction):
             return
         events = UnpackEvents(self._downloaded, self._failed, lambda item: self.submit(item.file.path, item.file.size))
         self.client.get_many(self._pages(chain(first, small)), events, overwrite=True)
+
+    def _check_source(self, *, is_foreign: bool, is_empty: bool) -> None:
+        """Refuse to delete or replace any file for a source that looks like a cluster that has lost its data."""
+        if self.plan_options.is_forced or not (is_foreign or is_empty) or not self.local.is_dir():
+            return
+        plan_options = self.plan_options._replace(is_forced=True, time_ms_min=self.time_ms_min)
+        count = sum(
+            self.removed_file_count(step) + (step.action in (Action.REPLACE, Action.COMPARE))
+            for step in plan_tree(self.list_remote, self.list_local, plan_options, self.protection)
+        )
+        if count:
+            problem = "the target is a copy of another cluster" if is_foreign else "the source contains no files"
+            raise InvalidArgument(
+                f"{problem}; this sync would delete or replace {count_text(count, 'file')} in {str(self.local)!r};"
+                " if the cluster has lost its data, restore it first; otherwise add --force to allow this"
+            )
+
+    def begin_changes(self) -> None:
+        if self._source is not None:  # a job that always has --force would never read a new record
+            self._source.record(creates=not self.plan_options.is_forced)
+        if self._backup is not None and self._backup_path:  # the plan must see it, or would remove it with its parent
+            self.prepare_parent(self._backup_path)
+            self._backup.create()
+
+    def back_up(self, path: str) -> None:
+        if self._backup is not None:
+            self._backup.keep(Path(paths.to_local(path)))
 
     def copy_attributes(self) -> None:
         self._writable.restore()
@@ -67,6 +106,8 @@ class Download(Direction):
 
     def protection(self, path: str, kind: Type) -> str:
         """Refuse to remove local entries that cannot be uploaded, because the cluster has no copy of them."""
+        if path == self._backup_path:
+            return "it is the backup directory"
         if not self.plan_options.transfers(kind):
             return f"it is a {kind.value}, which an upload skips"
         if not self._is_valid_name(path):
@@ -159,6 +200,12 @@ class Download(Direction):
 
     def link_count(self, path: str) -> int:
         return self.local_path(path).lstat().st_nlink
+
+    def file_count(self, directory: str) -> int:
+        return sum(
+            self.file_count(child_path(directory, name)) if entry.type is Type.DIRECTORY else 1
+            for name, entry in self.list_local(directory).items()
+        )
 
     def make_special(self, step: Step) -> None:
         target, mode = self._checked_path(step.path), stat.S_IMODE(self.client.lstat(self.remote_path(step.path)).mode)

@@ -8,7 +8,7 @@ from dfs.sync.transfer import Transfer
 
 
 class StepReport:
-    """Lists each changed path once in a verbose sync. Counts skipped entries, and in a dry run the planned changes."""
+    """Lists each changed path once in a verbose sync. Counts skipped entries, and in a dry run the planned copies."""
 
     def __init__(self, transfer: Transfer, *, is_dry: bool, is_verbose: bool, is_quiet: bool) -> None:
         self._transfer = transfer
@@ -27,12 +27,12 @@ class StepReport:
         elif step.action is Action.HARD_LINK:
             self.change(step.action.value, step.path, is_directory=False)
             if self._is_dry:
-                transfer.tally.add(files=1, removed=step.old is not None)
+                transfer.tally.add(files=1)
         elif is_file or step.action in (Action.MAKE, Action.REMOVE):
             is_directory = Type.DIRECTORY in (step.entry.type, step.old.type if step.old else None)
             self.change(step.action.value, step.path, is_directory=is_directory)
             if self._is_dry:
-                transfer.tally.add(files=is_file, size=step.entry.size, removed=step.old is not None)
+                transfer.tally.add(files=is_file, size=step.entry.size)
 
     def change(self, action: str, path: str, *, is_directory: bool) -> None:
         if self._is_verbose and path not in self._listed:

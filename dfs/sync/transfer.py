@@ -116,18 +116,24 @@ class Tally:
     file_count: int = 0
     directory_count: int = 0
     size: int = 0
-    removed_count: int = 0  # from the target of a sync
+    removed_count: int = 0  # from the target of a sync; a directory counts once, whatever it contains
+    removed_file_count: int = 0  # the removed entries that are not directories, at any depth
     skipped_count: int = 0  # links, sockets, devices, and existing files with --skip-existing
     uncertain: set[str] = field(default_factory=set)  # counted directories that a failure may have left uncreated
     lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def add(self, *, files: int = 0, size: int = 0, directories: int = 0, skipped: int = 0, removed: int = 0) -> None:
+    def add(self, *, files: int = 0, size: int = 0, directories: int = 0, skipped: int = 0) -> None:
         with self.lock:
             self.file_count += files
             self.size += size
             self.directory_count += directories
             self.skipped_count += skipped
-            self.removed_count += removed
+
+    def add_removed(self, file_count: int) -> None:
+        """Count a removed entry that was or contained `file_count` files."""
+        with self.lock:
+            self.removed_count += 1
+            self.removed_file_count += file_count
 
     def mark_uncertain(self, directory: str) -> None:
         with self.lock:

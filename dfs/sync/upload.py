@@ -168,6 +168,9 @@ class Upload(Direction):
     def link_count(self, path: str) -> int:
         return self.client.lstat(self.remote_path(path)).link_count
 
+    def file_count(self, directory: str) -> int:
+        return self.client.stat(self.remote_path(directory)).file_count
+
     def make_special(self, step: Step) -> None:
         mode = _SPECIAL_TYPES[step.entry.type] | stat.S_IMODE(self.local_path(step.path).lstat().st_mode)
         attributes = replace(self._preserved(step.path), mode=mode)

@@ -38,6 +38,8 @@ from tests.support.in_process.cluster import MemoryCluster
 pytestmark = pytest.mark.skipif(shutil.which("rsync") is None, reason="rsync is not installed")
 
 CHUNK_SIZE = 256 * 1024
+SHARED_MEMORY = Path("/dev/shm")
+SIDES = ("expected", "actual")  # the targets of rsync and of dfs
 NAMES = ("a", "b", "ab", "a.log", "cache", "2024", "x [1]", "#a#", "a?", "a*", "a\\b", "- a", "!", "-", "]", "A", ".h")
 UNICODE_NAMES = ("é", "new\nline", os.fsdecode(b"caf\xe9"), os.fsdecode(b"\xff\xfe"), "\U0010fee9", "\U0010ffff")
 WILDCARDS = (
@@ -440,14 +442,57 @@ def test_extended_attributes_and_acls_match_rsync(
     compare_with_rsync(client, directory, XattrCase(seed, owners), f"/xattrs-{direction}{seed}", direction)
 
 
-def compare_with_rsync(client: DfsClient, directory: Path, case: Case, remote: str, direction: str) -> None:
+@pytest.mark.parametrize("seed", sampled_seeds(20))
+def test_backup_directory_matches_rsync(
+    client: DfsClient, owners: list[tuple[int, int]], directory: Path, seed: int
+) -> None:
+    assert intended("sync-backup-upload")
+    place = ("other file system", "existing", "relative", "inside")[seed % 4]
+    is_copied = place == "other file system" and intended("sync-backup-copy")
+    case = HardLinkCase(seed, owners) if seed % 3 == 2 else Case(seed, owners, "-a" * is_copied)
+
+    def kept(root: Path) -> Tree:
+        """Return the files in a backup directory. Which names -H links again depends on the one that it keeps."""
+        synced = read_local(directory / "expected") if "H" in case.letters else {}
+        same = {path for path, node in case.target.items() if path in synced and synced[path][:2] == node[:2]}
+        files = {path: node for path, node in read_local(root).items() if node.kind != stat.S_IFDIR}
+        return {path: node._replace(first_name="") for path, node in files.items() if path not in same}
+
+    with contextlib.ExitStack() as stack:
+        pattern = "old" if place == "inside" else "../{}.old"
+        if is_copied:
+            if not os.access(SHARED_MEMORY, os.W_OK) or SHARED_MEMORY.stat().st_dev == directory.stat().st_dev:
+                pytest.skip(f"{SHARED_MEMORY} is not a second file system")
+            pattern = stack.enter_context(tempfile.TemporaryDirectory(dir=SHARED_MEMORY)) + "/{}/1"
+        roots = [Path(os.path.normpath(directory / side / pattern.format(side))) for side in SIDES]
+        if place == "existing":  # mostly the names of the target, some with another type
+            edited = case.edited_copy().items()
+            earlier = {path: node._replace(mode=node.mode | stat.S_IRWXU, first_name="") for path, node in edited}
+            for root in roots:
+                write_local(root, earlier)
+        compare_with_rsync(client, directory, case, f"/backup{seed}", "download", tuple(map(pattern.format, SIDES)))
+        expected, actual = map(kept, roots)
+    assert actual == expected, (place, case.options)
+
+
+def compare_with_rsync(
+    client: DfsClient, directory: Path, case: Case, remote: str, direction: str, backups: tuple[str, ...] = ()
+) -> None:
+    """`backups` are the values of --backup-dir for rsync and for dfs."""
     options = [*case.options, *case.filter_options(directory)]
+    rsync_options, dfs_options = [[f"--backup-dir={one}"] for one in backups] or ([], [])
+    if "old" in backups and intended("sync-backup-inside"):
+        rsync_options.append("--filter=protect /old")
+
+    def read_copy(side: str) -> Tree:
+        return {path: node for path, node in read_local(directory / side).items() if path.split("/")[0] != "old"}
+
     write_local(directory / "source", case.source)
     write_local(directory / "expected", case.target)
     assert intended("sync-trailing-slash")
-    reference = rsync("-rlt", "--numeric-ids", *options, "source/", "expected")
+    reference = rsync("-rlt", "--numeric-ids", *options, *rsync_options, "source/", "expected")
     assert reference.returncode in (0, 23), reference.stderr
-    expected = read_local(directory / "expected")
+    expected = read_copy("expected")
 
     is_upload = direction == "upload"
     write_remote(client, remote, case.target if is_upload else case.source)
@@ -456,11 +501,11 @@ def compare_with_rsync(client: DfsClient, directory: Path, case: Case, remote: s
     force = ["--force"] * (case.deletes and intended("sync-force"))
 
     def sync(*extra: str) -> Result:
-        arguments = ["sync", *options, *force, *extra, *operands]
+        arguments = ["sync", *options, *dfs_options, *force, *extra, *operands]
         return CliRunner().invoke(cli, arguments, obj=Cli(client=client), catch_exceptions=False)
 
     def read_target() -> Tree:
-        return read_remote(client, remote) if is_upload else read_local(directory / "actual")
+        return read_remote(client, remote) if is_upload else read_copy("actual")
 
     assert intended("sync-output")
     planned = sync("--dry-run", "--json")
@@ -474,7 +519,7 @@ def compare_with_rsync(client: DfsClient, directory: Path, case: Case, remote: s
         if actual.get(path) != wanted.get(path)
     }
     assert not differences, options
-    for count in ("file_count", "removed_count", "size"):
+    for count in ("file_count", "removed_count", "removed_file_count", "size"):
         assert json.loads(planned.stdout)[count] == json.loads(result.stdout)[count], "the dry run predicts the sync"
     if not result.exit_code:
         assert sync("--dry-run", "--quiet").stdout == "", "a second sync has nothing to do"

@@ -39,6 +39,7 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
     "sync": {
         "Upload what changed": "dfs sync photos dfs:/photos",
         "Preview a download that also deletes local files": "dfs sync --delete --dry-run dfs:/photos copy",
+        "Keep deleted and replaced files next to the target": "dfs sync --delete --backup-dir ../old dfs:/photos copy",
     },
     "append": {
         "Append a local file": "dfs append more.txt /notes.txt",

@@ -60,8 +60,8 @@ class Run(Transfer):
         """Print the transfer's final summary; for a dry run, omit the duration and throughput."""
         tally, seconds = self.tally, time.monotonic() - self.started_s
         if as_json:
-            names = "file_count removed_count size" if includes_removed else "file_count directory_count size"
-            counts = output.fields(tally, f"{names} skipped_count")
+            names = "removed_count removed_file_count" if includes_removed else "directory_count"
+            counts = output.fields(tally, f"file_count {names} size skipped_count")
             failures = {"failure_count": self.failures.count, "failures": self.failures.kept}
             output.print_json({**counts, **failures, "seconds": round(seconds, 3)})
         elif prints_text:
@@ -71,8 +71,8 @@ class Run(Transfer):
             rate = f", {output.size_text(tally.size / seconds)}/s" if seconds > 0 else ""
             speed = "" if is_dry else f" in {output.duration_text(seconds)}{rate}"
             parts.append(f"({output.size_text(tally.size)}{speed})")
-            if tally.removed_count:
-                parts.append(f"- {tally.removed_count} removed")
+            if tally.removed_file_count:
+                parts.append(f"- {tally.removed_file_count} removed")
             if tally.skipped_count:
                 parts.append(f"- {tally.skipped_count} skipped")
             if self.failures.count:

@@ -17,7 +17,7 @@ from dfs.cli.context import Cli
 from dfs.cli.exit_codes import report
 from dfs.cli.group import F, command, json_option, pass_cli
 from dfs.cli.operands import SyncPath
-from dfs.cli.transfer.cluster_directories import download_rules, source_in_target, upload_rules
+from dfs.cli.transfer.cluster_directories import check_download_target, download_rules, source_in_target, upload_rules
 from dfs.cli.transfer.filters import PatternCommand, pattern_options
 from dfs.cli.transfer.runner import run_transfer
 from dfs.errors import LocalError
@@ -72,9 +72,20 @@ class _SyncCommand(PatternCommand):
 @click.option(
     "--delete",
     is_flag=True,
-    help="Delete files missing from SOURCE. Local files are deleted permanently; cluster files go to the trash.",
+    help="Delete files missing from SOURCE. Cluster files go to the trash; local files are deleted permanently,"
+    " unless --backup-dir is given.",
 )
-@click.option("--force", is_flag=True, help="Allow --delete to remove everything in TARGET.")
+@click.option(
+    "--backup-dir",
+    type=click.Path(),
+    metavar="DIR",
+    help="Keep the files that are deleted or replaced in a local TARGET in DIR. A relative DIR starts at TARGET.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Allow --delete to remove everything in TARGET, or to update a copy of another cluster.",
+)
 @click.option("-n", "--dry-run", is_flag=True, help="List the changes without making them.")
 @click.option("-c", "--checksum", is_flag=True, help="Compare files by content instead of modification time.")
 @pattern_options
@@ -98,6 +109,7 @@ def sync_command(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: boo
             f" use its mount point, or write {shell_quote(f'./{local_operand}')} for the local directory"
         )
     local, remote = Path(local_operand), cli.resolve(remote_operand)
+    backup_directory = _backup_directory(cli, flags["backup_dir"], local, is_upload=is_upload)
     is_dry, is_quiet = flags["dry_run"], flags["quiet"]
     with ExitStack() as stack:
         _lock(stack, f"{cli.find_config()} {remote} {os.path.realpath(local)}")
@@ -127,6 +139,7 @@ def sync_command(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: boo
             is_quiet=is_quiet,
             nested_source=source_in_target(cli, local, remote, is_upload=is_upload),
             check_roots=partial(_confirm_deletion, paths, is_dry) if is_checked else None,
+            backup_directory=backup_directory,
         )
         (Upload if is_upload else Download)(run, local, remote, plan_options, options).execute()
     done = ("would store", "stored") if is_upload else ("would fetch", "fetched")
@@ -149,6 +162,21 @@ def parse_operands(operands: tuple[str, ...]) -> tuple[str, str, bool]:
     if remote.startswith("dfs:") and not remote.startswith("dfs:/"):
         remote = remote.removeprefix("dfs:") or "."  # relative to the current directory in the cluster
     return local, remote, is_remote[1]
+
+
+def _backup_directory(cli: Cli, operand: str | None, target: Path, *, is_upload: bool) -> Path | None:
+    """Return the absolute path of --backup-dir, which is relative to the target, as in rsync."""
+    if operand is None:
+        return None
+    if is_upload:
+        raise click.UsageError("--backup-dir works only for a local target; in the cluster, take a snapshot first")
+    if _REMOTE.match(operand):
+        raise click.UsageError("--backup-dir must be a local directory")
+    directory = Path(os.path.realpath(target / operand))
+    if Path(os.path.realpath(target)).is_relative_to(directory):
+        raise click.UsageError("--backup-dir must not be the target or contain it")
+    check_download_target(cli, directory)
+    return directory
 
 
 def _command(source: str, target: str) -> str:

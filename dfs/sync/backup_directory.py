@@ -1,0 +1,114 @@
+"""The directory in which `dfs sync --backup-dir` keeps the local entries that it deletes or replaces.
+
+An entry is linked or copied there, not moved, so that an interrupted sync leaves no file missing from the target.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import stat
+import threading
+from pathlib import Path
+
+from dfs import paths
+from dfs.client.local_files import settle
+from dfs.errors import LocalError
+from dfs.sync.plan import OTHER, part_name
+from dfs.system.files import sync_directory
+
+
+class BackupDirectory:
+    """Keeps entries of `target` at the same relative paths below `root`, which has no symbolic links. Thread-safe."""
+
+    def __init__(self, root: Path, target: Path) -> None:
+        self._root, self._target = root, Path(os.path.realpath(target))
+        self._lock = threading.Lock()
+        is_inside = root.is_relative_to(self._target)
+        self.path_in_target = paths.from_local(root.relative_to(self._target)) if is_inside else None
+
+    def create(self) -> None:
+        """Create the backup directory and its parents, unless it exists."""
+        if not self._root.is_dir():
+            self._root.parent.mkdir(parents=True, exist_ok=True)
+            _make_directory_like(self._target, self._root)
+
+    def keep(self, path: Path) -> None:
+        """Keep the entry at a relative path, or all files below it. As in rsync, this replaces what is in the way."""
+        try:
+            with self._lock:
+                self._keep(path)
+        except OSError as error:
+            raise LocalError(
+                f"cannot keep {str(self._target / path)!r} in {str(self._root)!r}, so it was not changed:"
+                f" {error.strerror or error}"
+            ) from None
+
+    def _keep(self, path: Path) -> None:
+        source, kept = self._target / path, self._root / path
+        if _is_directory(source):
+            for child in source.iterdir():
+                self._keep(path / child.name)
+            return
+        self._make_parents(path)
+        temporary = kept.with_name(paths.to_local(part_name(paths.from_local(path.name), OTHER)))
+        temporary.unlink(missing_ok=True)  # left by an interrupted sync
+        try:
+            is_copied = _link_or_copy(source, temporary)
+            if _is_directory(kept):
+                shutil.rmtree(kept)
+            temporary.replace(kept)
+        finally:
+            temporary.unlink(missing_ok=True)  # rename(2) does nothing if both names are already the same file
+        if is_copied:  # another file system may commit the removal of the original first
+            sync_directory(kept.parent)
+
+    def _make_parents(self, path: Path) -> None:
+        self.create()
+        for parent in reversed(path.parents):
+            if not _is_directory(self._root / parent):
+                (self._root / parent).unlink(missing_ok=True)
+                _make_directory_like(self._target / parent, self._root / parent)
+
+
+def _is_directory(path: Path) -> bool:
+    return not path.is_symlink() and path.is_dir()
+
+
+def _make_directory_like(source: Path, target: Path) -> None:
+    """Create a directory that is as private as `source`, but writable by its owner."""
+    target.mkdir(stat.S_IRWXU)
+    _copy_attributes(source, target)
+    if (mode := stat.S_IMODE(target.stat().st_mode)) & stat.S_IRWXU != stat.S_IRWXU:
+        target.chmod(mode | stat.S_IRWXU)
+
+
+def _link_or_copy(source: Path, target: Path) -> bool:
+    """Create a hard link, or a copy where the file systems do not allow one; return whether it is a copy."""
+    with contextlib.suppress(OSError):
+        os.link(source, target, follow_symlinks=False)
+        return False
+    mode = source.lstat().st_mode
+    if stat.S_ISREG(mode):
+        target.touch(stat.S_IRUSR | stat.S_IWUSR)
+        shutil.copyfile(source, target)
+        settle(target)
+    elif stat.S_ISLNK(mode):
+        shutil.copyfile(source, target, follow_symlinks=False)
+    else:
+        os.mknod(target, mode)
+    _copy_attributes(source, target)
+    return True
+
+
+def _copy_attributes(source: Path, target: Path) -> None:
+    """Copy the owner, mode, times and extended attributes, as far as the user and the file system allow it."""
+    status = source.lstat()
+    with contextlib.suppress(OSError):
+        os.chown(target, status.st_uid, status.st_gid, follow_symlinks=False)
+    with contextlib.suppress(OSError):
+        shutil.copystat(source, target, follow_symlinks=False)
+        copy = target.lstat()
+        if stat.S_ISREG(copy.st_mode) and (copy.st_uid, copy.st_gid) != (status.st_uid, status.st_gid):
+            target.chmod(stat.S_IMODE(copy.st_mode) & ~(stat.S_ISUID | stat.S_ISGID))  # as `cp -p` does
