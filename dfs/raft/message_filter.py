@@ -112,6 +112,7 @@ class MessageFilter:
 
     def refusal(self, peer: str, introduction: w.Introduction | None) -> tuple[w.Refusal, str] | None:
         """Return the reason to reject a peer, or None to accept it."""
+        self.origins.note_replacement(peer, introduction is not None and self._identity.is_replaced_for(introduction))
         if introduction is not None and (why := self._origin_refusal(peer, introduction)):
             return w.Refusal.OTHER, f"{why}. Keep the data_dir of both, and {RECOVER}"
         level, common = LEVEL_FIRST if introduction is None else introduction.level, self._engine.machine.level

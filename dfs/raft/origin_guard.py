@@ -1,4 +1,7 @@
-"""Applies the rules of dfs.raft.storage.origin to this master's connections, and updates its recorded origin."""
+"""Applies the rules of dfs.raft.storage.origin to this master's connections, and updates its recorded origin.
+
+It also reports the exclusion of a master whose disk the others have seen replaced, which has the same remedy.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from dfs.raft.membership import Membership
 from dfs.raft.peers import Peers
 from dfs.raft.replicated_log import TimedState
 from dfs.raft.storage.origin import conflict, exclusion_text, load_origin, merged, save_origin
+from dfs.raft.storage.records import RECOVER
 from dfs.raft.transport import LOG_REPEAT_S, RaftTransport
 from dfs.raft.wire import Introduction, Origin, OriginUpdate
 
@@ -37,6 +41,7 @@ class OriginGuard:
         self._introduce = introduce
         self._directory = engine.journal.directory.parent
         self._conflicts: dict[str, tuple[float, str, Origin | None]] = {}  # by peer: when, why, and its origin
+        self._replaced_at_s: dict[str, float] = {}  # when each peer last presented another disk as this master's
         self._logged_at_s = float("-inf")
         self.origin = load_origin(self._directory)
         if self.origin is not None and not self.origin.disks and membership.is_member:  # the first start
@@ -115,17 +120,30 @@ class OriginGuard:
         if self.origin is not None and self._membership.is_member:
             self._transport.put(peer, OriginUpdate(self._engine.journal.term, self.origin), 0)
 
+    def note_replacement(self, peer: str, is_replaced: bool) -> None:
+        """Record whether a connecting peer knows a later disk of this master, and therefore refuses it."""
+        if is_replaced:
+            self._replaced_at_s[peer] = time.monotonic()
+        else:
+            self._replaced_at_s.pop(peer, None)
+
     @property
     def exclusion(self) -> str:
-        """Why this master cannot serve, if it refuses masters of another origin and lacks a quorum without them."""
-        if not self._conflicts:
+        """Why this master cannot serve, if it lacks a quorum without the masters that reject its origin or its disk."""
+        if not (self._conflicts or self._replaced_at_s):
             return ""
         engine, connected, oldest_s = self._engine, self._transport.connected, time.monotonic() - CONFLICT_KEEP_S
         recent = [found for _, found in sorted(self._conflicts.items()) if found[0] > oldest_s]
-        voter_count = 1 + sum(peer in connected for peer in engine.other_voters)
+        refusing = sorted(peer for peer, at_s in self._replaced_at_s.items() if at_s > oldest_s)
+        voter_count = 1 + sum(peer in connected and peer not in refusing for peer in engine.other_voters)
         has_quorum = self._membership.may_follow and 2 * voter_count > len(engine.other_voters) + 1
-        if has_quorum or not recent:
+        if has_quorum or not (recent or refusing):
             return ""
+        if not recent:
+            return (
+                f"master {engine.name} has run on another disk or data directory since it last used this one, so "
+                f"{refusing[0]} rejects its votes. It serves nothing. Keep its data_dir, and {RECOVER}"
+            )
         _, why, other = recent[0]
         state_ms = engine.machine.clock_ms if isinstance(engine.machine, TimedState) else 0
         return exclusion_text(why, engine.name, state_ms, other)

@@ -55,7 +55,10 @@ class CommandWriter:
             return [MachineCommand(self.host(it), f"systemctl stop dfs-master@{it.name}") for it in masters]
         if self.supervisor is Supervisor.SERVE:
             return self.on_each_machine(masters, "# stop `dfs serve`, or its container")
-        return self._control(masters, "down", lambda name: f"# stop the process `dfs master --name {name}`")
+        names = [master.name for master in masters] if len(masters) < len(self.masters) else []  # the others serve
+        return self._control(
+            masters, " ".join(["down", *names]), lambda name: f"# stop the process `dfs master --name {name}`"
+        )
 
     def start(self, masters: Sequence[MasterConfig]) -> list[MachineCommand]:
         """Under systemd, `dfs install` also enables the units of a new machine, and is harmless on the wrong one."""

@@ -206,6 +206,11 @@ class Identity:
             return False  # the name was removed and added again while this master was absent
         return self.is_member or introduction.generation < known.generation
 
+    def is_replaced_for(self, introduction: Introduction) -> bool:
+        """Return whether a voting peer knows a later disk of this voting master, and therefore rejects this one."""
+        generation, disk = introduction.masters.get(self._name, (0, ""))
+        return self.is_member and introduction.is_member and disk != self.disk and generation > self.generation
+
     def refusal(self, peer: str, introduction: Introduction) -> tuple[Refusal, str] | None:
         """Return the reason to reject a peer, given its first message, or None to accept it."""
         is_file_binding = not self.is_member and max(introduction.version, self.version) < FIRST_CHANGE

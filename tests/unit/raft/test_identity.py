@@ -150,3 +150,13 @@ def test_config_may_grow(tmp_path: Path) -> None:
     content = msgspec.json.decode((tmp_path / FILE).read_bytes())
     (tmp_path / FILE).write_bytes(msgspec.json.encode(content | {"of_a_later_version": 1}))
     assert identity(tmp_path).disk == content["disk"]
+
+
+def test_only_a_peer_that_knows_a_later_disk_shows_that_this_one_was_replaced(tmp_path: Path) -> None:
+    own = identity(tmp_path)
+    own.generation = 2
+    assert own.is_replaced_for(introduction_of("d2", m1=(3, "later")))
+    assert not own.is_replaced_for(introduction_of("d2", m1=(1, "earlier")))
+    assert not own.is_replaced_for(introduction_of("d2", m1=(3, own.disk)))
+    assert not own.is_replaced_for(introduction_of("d2", is_member=False, m1=(3, "later")))
+    assert not own.is_replaced_for(introduction_of("d2"))
