@@ -20,6 +20,7 @@ services:
     environment:
       DFS_S3_ACCESS_KEY_ID: ${DFS_S3_ACCESS_KEY_ID:?set it to the access key ID, like MINIO_ROOT_USER}
       DFS_S3_SECRET_ACCESS_KEY: ${DFS_S3_SECRET_ACCESS_KEY:?set it to the secret, like MINIO_ROOT_PASSWORD}
+      DFS_NO_CREATE: ${DFS_NO_CREATE:-0} # set it to 1 after the first start, so that an empty volume is an error
     ports: # both serve plain HTTP, so they are published on this machine only
       - 127.0.0.1:9000:9000 # S3
       - 127.0.0.1:7480:7480 # dashboard

@@ -9,6 +9,7 @@ import math
 import os
 import shutil
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -31,6 +32,9 @@ settings.load_profile("any machine")
 # second of CPU time per daemon.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+# Without this, daemons whose home directory is on the same mount as their data would write their records to /var/tmp.
+os.environ.setdefault("TMPDIR", tempfile.gettempdir())
 
 # The programs that `make programs` installs.
 os.environ["PATH"] = f"{Path(sys.prefix, 'programs', 'bin')}{os.pathsep}{os.environ['PATH']}"
@@ -181,7 +185,7 @@ def use_empty_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest
     monkeypatch.setenv("HOME", str(home))
     for variable in ("XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.delenv(variable, raising=False)
-    for variable in ("DFS_CONFIG", "DFS_KEY_FILE", "DFS_SETTINGS", "DFS_LOG_FILE"):
+    for variable in ("DFS_CONFIG", "DFS_KEY_FILE", "DFS_SETTINGS", "DFS_LOG_FILE", "DFS_NO_CREATE"):
         monkeypatch.delenv(variable, raising=False)
     yield home
     shutil.rmtree(home, ignore_errors=True)

@@ -19,6 +19,7 @@ from dfs.chunk.serving.groups import GroupLookup
 from dfs.chunk.serving.service import ChunkService
 from dfs.chunk.storage.disk import CachedSpaceProbe
 from dfs.chunk.storage.disk_watch import DiskMonitor
+from dfs.chunk.storage.identity import can_start_without
 from dfs.chunk.storage.marks import MarkFiles
 from dfs.chunk.storage.scrubber import PositionFiles, Scrubber
 from dfs.chunk.storage.store import FileStore
@@ -33,6 +34,7 @@ from dfs.net.security.auth import ClusterKey
 from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.system.allocator import limit_arenas
+from dfs.system.data_mounts import find_unmounted, refuse_unmounted, remember_mounts
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place
 
@@ -54,6 +56,8 @@ def run(config: ClusterConfig, name: str) -> None:
     configure("chunk", name, "info", None)
     try:
         server = config.chunk_server(name)
+        if not can_start_without(unmounted := find_unmounted(server.data_dirs), server.data_dirs):
+            refuse_unmounted(unmounted)
         config.check_folders(*server.data_dirs)
         key = ClusterKey.load(config.secret_file, config.name, encrypt=config.encrypt)
         raise_descriptor_limit(DESCRIPTORS_WANTED)
@@ -100,8 +104,12 @@ def serve(
         stack.callback(listener.close)
         port = _open_metrics_port(stack, server.metrics_address)
         reserve, fsync, probe = config.disk_reserve, config.fsync, CachedSpaceProbe()
+        unmounted = find_unmounted(server.data_dirs)  # before the store removes `new-disk`
         store = FileStore(server.data_dirs, config.name, disk_reserve=reserve, fsync=fsync, probe=probe)
         stack.callback(store.close)
+        for directory in store.usable_directories():
+            if directory not in unmounted:
+                remember_mounts(directory)
         cluster = ClusterFacts()
         key.hellos.known_level = lambda: cluster.level if cluster.is_reported else LEVEL_UNKNOWN
         masters = MasterAddresses([master.address for master in config.masters], store.usable_directories)

@@ -62,6 +62,12 @@ _log = log.get_logger(__name__)
     is_flag=True,
     help="Start from a restored DIR although the cluster has several machines. The original must never run again.",
 )
+@click.option(
+    "--no-create",
+    is_flag=True,
+    envvar="DFS_NO_CREATE",
+    help="Fail if DIR holds no cluster, as when a container lacks its volume. DFS_NO_CREATE=1 does the same.",
+)
 def serve_command(
     directory: str,
     buckets: tuple[str, ...],
@@ -69,6 +75,7 @@ def serve_command(
     web_listen: str,
     workers: int,
     accept_copy: bool,
+    no_create: bool,
     **options: Any,
 ) -> None:
     """Run a cluster, its S3 gateway and its dashboard until SIGTERM, and keep all data in DIR.
@@ -93,8 +100,11 @@ def serve_command(
     log.configure("serve", "supervisor", "info", None)
     _check_buckets(buckets)
     choices, is_tls = read_choices(options["credentials_file"], os.environ), bool(options["certificate"])
-    with opened(Path(directory).absolute(), accepts_copy=accept_copy) as machine, contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack:
+        path = Path(directory).absolute()
+        machine = stack.enter_context(opened(path, accepts_copy=accept_copy, creates=not no_create))
         config = machine.config
+        is_new = machine.is_new and len(machine.master_directories) == len(config.masters)  # or it may join a cluster
         os.environ[ENVIRONMENT_KEY] = str(config.run_dir / "metadata.json")  # the user's may be for another cluster
         s3_listen, web_listen = _bindable({"--s3-listen": s3_listen, "--web-listen": web_listen}, is_tls=is_tls)
         endpoint = browser_origin(s3_listen, None, is_tls=is_tls, wildcard_host="localhost")
@@ -108,7 +118,7 @@ def serve_command(
         def announce(client: DfsClient) -> None:
             chown_root(client, os.geteuid(), os.getegid())
             link = login_link(client.access, web_listen, origin)
-            text = [*_summary(config, endpoint, origin, link, has_credentials=bool(choices))]
+            text = [*_summary(config, endpoint, origin, link, has_credentials=bool(choices), is_new=is_new)]
             with contextlib.suppress(DfsError):  # the gateway has logged them too
                 text += (f"S3 credentials are refused, because {why}." for why in refusals(client, choices))
             click.echo("\n".join(map(output.escape_controls, text)), err=True)
@@ -158,7 +168,9 @@ def _arguments(server: click.Command, options: Mapping[str, Any]) -> Iterator[st
                 yield option.opts[0] if one is True else f"{option.opts[0]}={one}"
 
 
-def _summary(config: ClusterConfig, endpoint: str, origin: str, link: str, *, has_credentials: bool) -> Iterator[str]:
+def _summary(
+    config: ClusterConfig, endpoint: str, origin: str, link: str, *, has_credentials: bool, is_new: bool
+) -> Iterator[str]:
     from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE
     from dfs.web.links import LINK_LIFETIME_S
 
@@ -169,6 +181,9 @@ def _summary(config: ClusterConfig, endpoint: str, origin: str, link: str, *, ha
     yield f"                (for the operator; works once within {LINK_LIFETIME_S // 60} minutes)"
     yield f"  commands      export DFS_CONFIG={shell_quote(str(config.source))}"
     yield "                then `dfs status`, or `dfs web --link` for a new login link"
+    if is_new:
+        yield f"This is a new, empty cluster in {config.source.parent}."
+        yield "If you expected data there, stop it, and check that the disk or volume is mounted."
     if not has_credentials:
         yield f"No S3 credentials are set. Restart with {ID_VARIABLE} and"
         yield f"{SECRET_VARIABLE}, or create them with:"

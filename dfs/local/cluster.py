@@ -22,6 +22,7 @@ from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, I
 from dfs.formatting import shell_quote
 from dfs.local.health import masters_with_leader, wait_until_healthy, wait_until_joined
 from dfs.local.log_reasons import exit_reason_in, group_by_message, join_failure_in
+from dfs.local.node_disks import refuse_missing_run_files
 from dfs.local.ports import other_port_prefix
 from dfs.local.process import ProcessIdentity, spawn
 from dfs.local.progress import StartupWatch
@@ -100,6 +101,7 @@ class LocalCluster:
     def start_all(self, names: Collection[str]) -> list[str]:
         """Start those of the named nodes that are not running, and return their names. Does not wait for them."""
         self._check(*names)
+        refuse_missing_run_files(self.config)
         self._make_directories()
         with locked(self.config.run_dir):
             running = self.pids()
@@ -139,6 +141,7 @@ class LocalCluster:
     def start(self, name: str) -> int:
         """Start a node unless it is running, and return its pid. Does not wait for it to become healthy."""
         self._check(name)
+        refuse_missing_run_files(self.config)
         self._make_directories()
         with locked(self.config.run_dir):
             running = self.pids().get(name)

@@ -30,6 +30,7 @@ from dfs.local import install_plan as plans
 from dfs.local.install_plan import USER, Entry, Installation, Machine, Node, Put, Run, Service
 from dfs.net.security.secret_file import parse_secrets
 from dfs.net.sockets import is_own_address
+from dfs.system.data_mounts import NEW_DISK_FILE
 from dfs.system.files import Sync, publish_file
 
 COMMAND_TIMEOUT_S: Final = 180.0  # `systemctl start` waits for network-online.target, for up to two minutes
@@ -39,7 +40,7 @@ POLL_S: Final = 0.5
 NOBODY: Final = 65534
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 SYSTEMD_MARKER: Final = Path("/run/systemd/system")  # see sd_booted(3)
-_NOT_DATA: Final = frozenset({"lost+found", "new-disk"})
+_NOT_DATA: Final = frozenset({"lost+found", NEW_DISK_FILE})
 _REINSTALL: Final = "install dfs under /opt with the system's Python and umask 022 (see `dfs help cluster`)"
 
 

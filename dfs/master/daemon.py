@@ -28,6 +28,7 @@ from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.raft.log import RaftLog
 from dfs.raft.replicated_log import ReplicatedLog
+from dfs.system.data_mounts import find_unmounted, refuse_unmounted, remember_mounts
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place
 
@@ -53,6 +54,7 @@ def run(config: ClusterConfig, name: str) -> None:
     configure("master", name, "info", None)
     try:
         master = config.master(name)
+        refuse_unmounted(find_unmounted([master.data_dir]))
         config.check_folders(master.data_dir)
         key = ClusterKey.load(config.secret_file, config.name, encrypt=config.encrypt)
         raise_descriptor_limit(DESCRIPTORS_WANTED)
@@ -82,6 +84,8 @@ async def _serve(config: ClusterConfig, own: MasterConfig, key: ClusterKey) -> b
         if not await _start_log_unless_stopped(master.log, own, stop):
             log.info("master_stopped")
             return False
+        # Earlier versions restore only into a data directory that has nothing beside the Raft directory.
+        await asyncio.to_thread(remember_mounts, own.data_dir, stamp_directory=own.data_dir / RAFT_DIRECTORY)
         if found := differences(config, master.leadership.member_list()):
             log.warning("cluster_ini_differs", text="; ".join(found), why="see `dfs admin masters --ini`")
         server = await master.service.listen(own.bind_address, advertised=own.address)

@@ -29,6 +29,7 @@ from dfs.net.sockets import is_own_address
 from dfs.raft.checksums import load_exclusion
 from dfs.recovery.copies import CopyKind, MetadataCopy
 from dfs.recovery.inventory import MAY_BE_LOADING, Inventory, MasterCondition, Presence
+from dfs.system.data_mounts import find_unmounted
 
 STATUS_TIMEOUT_S: Final = 5.0
 SUMMARY_TIMEOUT_S: Final = 1800.0  # a master without a leader loads its whole state
@@ -60,6 +61,8 @@ def take_inventory(
             copies += [] if path.resolve() in own else [_read_path(path)]
         except DfsError as error:
             unread[str(path)] = error.message
+    for path, point in find_unmounted(master.data_dir for master in config.masters).items():
+        unread[str(path)] = f"{point} is not mounted; mount it, and run this command again"
     masters = _masters(config, key)
     outvoted = [copy.path for copy in copies if copy.path is not None and _is_outvoted(copy.path)]
     return Inventory(masters, (*(master.copy for master in masters if master.copy), *copies), unread, outvoted)

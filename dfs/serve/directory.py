@@ -18,6 +18,7 @@ from dfs.errors import ConfigError, DfsError
 from dfs.formatting import shell_quote
 from dfs.local.cluster import locked
 from dfs.local.new_cluster import SECRET_NAME
+from dfs.local.node_disks import has_node_data, refuse_missing_disks
 from dfs.local.ports import free_ports, reserve_ports
 from dfs.local.served import USER_FILE
 from dfs.log import get_logger
@@ -36,10 +37,19 @@ from dfs.serve.layout import (
     is_standalone,
     with_addresses,
 )
+from dfs.system.data_mounts import (
+    NEW_DISK_FILE,
+    STAMP_FILE,
+    find_unmounted,
+    forget_mounts,
+    refuse_unmounted,
+    remember_mounts,
+)
 from dfs.system.files import Sync, make_directory, opened_fd, publish_file
 
 INITIALIZED_FILE: Final = "initialized"
-_NO_DATA: Final = frozenset({"lost+found", RUN_DIRECTORY, SECRET_NAME})  # all that a new directory may hold
+# All that a new directory may hold.
+_NO_DATA: Final = frozenset({"lost+found", NEW_DISK_FILE, STAMP_FILE, RUN_DIRECTORY, SECRET_NAME})
 _MINIO: Final = ".minio.sys"
 
 log = get_logger(__name__)
@@ -64,6 +74,11 @@ class Machine:
     def is_initialized(self) -> bool:
         return self.config.source.with_name(INITIALIZED_FILE).exists()
 
+    @property
+    def is_new(self) -> bool:
+        """Whether no node has started from this directory yet."""
+        return not (self.is_initialized or has_node_data(self.config))
+
     def mark_initialized(self) -> None:
         """Record, outside the nodes' directories, that the nodes have started and may hold data from now on."""
         if not self.is_initialized:
@@ -78,24 +93,48 @@ class Machine:
 
 
 @contextlib.contextmanager
-def opened(directory: Path, *, accepts_copy: bool = False) -> Iterator[Machine]:
+def opened(directory: Path, *, accepts_copy: bool = False, creates: bool = True) -> Iterator[Machine]:
     """Make a directory ready for its nodes to start, and keep it locked; raise `ConfigError` or `Overloaded`."""
     path = directory / CONFIG_NAME
     with contextlib.ExitStack() as stack:
         try:
+            refuse_unmounted(find_unmounted([directory]))
             if not os.path.lexists(path):
+                if not creates:
+                    raise _no_cluster(directory)
                 _create(directory)
             _require_access(path, os.R_OK, directory)
             config = load_config(path)
+            _check_disks(_machine_of(config), creates=creates)
             make_directory(config.run_dir)
             _require_access(config.run_dir, os.W_OK, directory)
             stack.enter_context(locked(config.run_dir))
             machine = _prepare(load_config(path), accepts_copy=accepts_copy)  # the last holder may have changed it
+            remember_mounts(directory)
         except OSError as error:
             if isinstance(error, DfsError):
                 raise
             raise _unusable(Path(error.filename or directory), error, directory) from None
         yield machine
+
+
+def _no_cluster(directory: Path) -> ConfigError:
+    return ConfigError(
+        f"{directory} holds no cluster, and --no-create or DFS_NO_CREATE is set; mount its disk or volume. To create a "
+        "cluster, start once without that option"
+    )
+
+
+def _check_disks(machine: Machine, *, creates: bool) -> None:
+    """Raise `ConfigError` if a node lacks its disk. `new-disk` in the directory applies to the nodes below it too."""
+    directory = machine.config.source.parent
+    if not creates and machine.is_new:
+        raise _no_cluster(directory)
+    if (directory / NEW_DISK_FILE).exists():
+        for path in (*machine.master_directories, *machine.chunk_directories):
+            if path.is_relative_to(os.path.normpath(directory)):
+                forget_mounts(path)
+    refuse_missing_disks(machine.config, machine.nodes)
 
 
 def _create(directory: Path) -> None:
@@ -120,8 +159,12 @@ def _create(directory: Path) -> None:
         log.info("cluster_created", config=directory / CONFIG_NAME)
 
 
+def _machine_of(config: ClusterConfig) -> Machine:
+    return Machine(config, [name for name, it in config.nodes.items() if is_own_address(it.address, NAME_WAIT_S)])
+
+
 def _prepare(config: ClusterConfig, *, accepts_copy: bool) -> Machine:
-    machine = Machine(config, [name for name, it in config.nodes.items() if is_own_address(it.address, NAME_WAIT_S)])
+    machine = _machine_of(config)
     if not machine.nodes:
         raise ConfigError(f"no node in {config.source} has an address of this machine; correct the addresses")
     raft_directories = [path / RAFT_DIRECTORY for path in machine.master_directories]
@@ -160,12 +203,12 @@ def _refuse_running_node(directory: Path) -> None:
 
 def _refuse_missing_chunks(machine: Machine) -> None:
     """Do not replace the only chunk server by an empty one: its writes would be lost when the real disk returns."""
-    disks, names = machine.chunk_directories, (identity.IDENTITY_FILE, identity.NEW_DISK_FILE)
+    disks, names = machine.chunk_directories, (identity.IDENTITY_FILE, NEW_DISK_FILE)
     if machine.is_initialized and disks and not any((disk / name).exists() for disk in disks for name in names):
         raise ConfigError(
             f"{disks[0]} held the only copy of the data, but has no {identity.IDENTITY_FILE}; mount its disk or "
             f"restore a backup. To continue without that data, run `mkdir -p {shell_quote(str(disks[0]))} && touch "
-            f"{shell_quote(str(disks[0] / identity.NEW_DISK_FILE))}`"
+            f"{shell_quote(str(disks[0] / NEW_DISK_FILE))}`"
         )
 
 

@@ -13,10 +13,8 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import grp
 import os
-import pwd
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -28,13 +26,13 @@ from dfs.errors import ConfigError, DiskFailed
 from dfs.formatting import shell_quote
 from dfs.ids import ID_SIZE, ServerId, id_text, new_server_id
 from dfs.log import get_logger
+from dfs.system.data_mounts import NEW_DISK_FILE, STAMP_FILE, install_command, owner_names
 from dfs.system.file_handle import file_handle
 from dfs.system.files import PRIVATE_MODE, Sync, make_directory, replace_file, sync_directory
 
 DIRECTORY_FORMAT = 1
 IDENTITY_FILE = "server.json"
 LOCK_FILE = "lock"
-NEW_DISK_FILE = "new-disk"  # created by the operator: this empty directory replaces a lost disk
 MOVED_FILE = "moved-here"  # created by the operator: this copy permanently replaces its original
 ADOPT_FILE = "adopt-disk"  # created by the operator: this directory of a lost server now belongs to this one
 DRAINING_FILE = "draining"  # the disk is being emptied (dfs.chunk.drain)
@@ -46,7 +44,7 @@ DATA_DIRS_KNOWN_MAX = 256  # recorded paths; more than any server has disks
 
 log = get_logger(__name__)
 _TEMPORARY_FILE = IDENTITY_FILE + ".new"
-_EMPTY_NAMES = frozenset({LOCK_FILE, NEW_DISK_FILE, _TEMPORARY_FILE, "lost+found"})
+_EMPTY_NAMES = frozenset({LOCK_FILE, NEW_DISK_FILE, STAMP_FILE, _TEMPORARY_FILE, "lost+found"})
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -129,6 +127,11 @@ def claim(paths: Sequence[Path], cluster: str) -> tuple[ServerId, list[DataDirec
     return server_id, directories
 
 
+def can_start_without(unmounted: Collection[Path], paths: Sequence[Path]) -> bool:
+    """Return whether a server has its identity on another disk, so that `claim` marks the `unmounted` ones failed."""
+    return not unmounted or any(os.path.lexists(path / IDENTITY_FILE) for path in paths if path not in unmounted)
+
+
 def check_returned(path: Path, directories: Sequence[DataDirectory]) -> None:
     """Check a data directory that has become available again, before the server restarts to use it.
 
@@ -184,25 +187,12 @@ def _examine(path: Path) -> DataDirectory:
     return found
 
 
-def _owner() -> tuple[str, str]:
-    """Return the user and group of this process, quoted for a shell."""
-    try:
-        return shell_quote(pwd.getpwuid(os.geteuid()).pw_name), shell_quote(grp.getgrgid(os.getegid()).gr_name)
-    except KeyError:
-        return str(os.geteuid()), str(os.getegid())
-
-
-def _install_command(path: Path) -> str:
-    user, group = _owner()
-    return f"install -d -o {user} -g {group} -m 700 {shell_quote(str(path))}"
-
-
 def _touch_command(path: Path, marker: str) -> str:
     return f"touch {shell_quote(str(path / marker))}"
 
 
 def _reason(path: Path, error: OSError) -> str:
-    advice = f"; run as root: chown -R {':'.join(_owner())} {shell_quote(str(path))}"
+    advice = f"; run as root: chown -R {':'.join(owner_names())} {shell_quote(str(path))}"
     return directory_reason(error) + (advice if error.errno == errno.EACCES else "")
 
 
@@ -324,7 +314,7 @@ def _refuse_open_tails(found: DataDirectory, server_id: ServerId) -> None:
 def _check_new_directory(found: DataDirectory, known: set[str], *, is_new_server: bool) -> None:
     """Accept a directory without `server.json` as a new disk, or mark it failed if its disk may be unmounted."""
     path = found.path
-    prepare = _install_command(path) + (f" && {_touch_command(path, NEW_DISK_FILE)}" if str(path) in known else "")
+    prepare = install_command(path) + (f" && {_touch_command(path, NEW_DISK_FILE)}" if str(path) in known else "")
     if not found.exists:
         if not is_new_server:
             found.is_unmounted = True
@@ -338,7 +328,7 @@ def _check_new_directory(found: DataDirectory, known: set[str], *, is_new_server
             _lock(found)
         except OSError as error:
             advice = (
-                f"; mount its disk, then run as root: {_install_command(path)}" if error.errno == errno.EACCES else ""
+                f"; mount its disk, then run as root: {install_command(path)}" if error.errno == errno.EACCES else ""
             )
             found.fail(f"data directory {path} cannot be created: {directory_reason(error)}{advice}")
     elif str(path) in known and not found.is_declared_new:

@@ -20,11 +20,12 @@ from dfs.cli.quantities import Seconds
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.rpc.cluster_search import system_config
 from dfs.clock import Deadline
-from dfs.config import DEFAULT_CONFIG, load_config
+from dfs.config import DEFAULT_CONFIG, load_config, parse_config
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InvalidArgument, LocalError
 from dfs.formatting import shell_quote
 from dfs.local.cluster import LocalCluster
 from dfs.local.health import check_started, single_copy_notes, unresponsive_nodes
+from dfs.local.node_disks import has_node_data, refuse_missing_run_files
 from dfs.net.parts import NewAttributes
 from dfs.net.sockets import is_own_address
 
@@ -71,7 +72,7 @@ def up_command(cli: Cli, names: tuple[str, ...], wait_s: float) -> None:
     if names:
         _up_nodes(cli, path, local, [*dict.fromkeys(names)], wait_s)
         return
-    started_s = time.monotonic()
+    started_s, is_new_cluster = time.monotonic(), not has_node_data(config)
     with _starting(cli, path, local):
         started = local.up(wait_s, _report)
     with DfsClient(ClusterAccess.from_config(config)) as client:
@@ -91,6 +92,8 @@ def up_command(cli: Cli, names: tuple[str, ...], wait_s: float) -> None:
     if (key_file := cli.find_key_file()) is not None:
         hint = "`dfs logout`" if str(key_file) == cli.settings.key_file else "unsetting DFS_KEY_FILE"
         output.message(f"  access key     {output.for_terminal(str(key_file))} (in use until {hint})")
+    if started and is_new_cluster:
+        output.message("This is a new, empty cluster.")
     output.message(NEXT_STEPS)
 
 
@@ -148,6 +151,7 @@ def _config_to_start(cli: Cli, names: Sequence[str] = ()) -> tuple[Path, bool]:
     if names:
         raise InvalidArgument("there is no cluster.ini yet; run `dfs up` without node names, or pass --config FILE")
     text = DEFAULT_CONFIG.read_text(encoding="utf-8")
+    refuse_missing_run_files(parse_config(text, path))
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         with path.open("x", encoding="utf-8") as file:

@@ -22,6 +22,7 @@ from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, rea
 from dfs.raft.storage.journal import Journal, disk_error
 from dfs.raft.storage.offline import DRAFT, LogEnd, keep_stopped, read_data_dir, require_stopped
 from dfs.raft.storage.origin import Origin, digest_of, save_origin
+from dfs.system.data_mounts import NEW_DISK_FILE
 from dfs.system.files import sync_directory
 
 NOTHING = b"\x01"  # a log entry without commands
@@ -38,7 +39,7 @@ def is_set_aside(name: str) -> bool:
 
 def foreign_names(names: Iterable[str]) -> list[str]:
     """Return the names in a data directory that keep it from being empty."""
-    ignored = DRAFT, "lost+found"
+    ignored = DRAFT, NEW_DISK_FILE, "lost+found"
     return sorted(name for name in names if not (name in ignored or is_set_aside(name) or name.startswith(AUDIT_FILE)))
 
 

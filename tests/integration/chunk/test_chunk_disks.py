@@ -217,6 +217,10 @@ def test_unmounted_disk_fails_and_a_wiped_server_rejoins_empty(cluster: ClusterU
         client.put(io.BytesIO(data), "/meanwhile")
         cluster.kill("c1")
         cluster.start("c1")
+        wait_until(lambda: "c1" in cluster.local.died(), WAIT_S, "the server refuses to start")
+        assert cluster.local.reasons()["c1"].startswith(f"{disk} is not mounted")
+        (disk / "new-disk").touch()
+        cluster.start("c1")
 
         def is_back() -> bool:
             found = {server.info.server_id: server for server in servers_named(client, "c1")}
