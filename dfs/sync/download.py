@@ -56,7 +56,8 @@ class Download(Direction):
             raise InvalidArgument(f"the source also has {self._backup_path!r}; choose another --backup-dir")
         if self.plan_options.deletes:
             self._source = SourceCluster(self.client, self.local)
-            self._check_source(is_foreign=self._source.is_foreign, is_empty=not root.file_count)
+            if not self._source.is_same:
+                self._check_source(is_foreign=self._source.is_foreign, is_empty=not root.file_count)
         if not self.options.is_dry:
             self.local.mkdir(self._initial_mode(""), parents=True, exist_ok=True)
         small = self.run_plan(self.list_remote, self.list_local, self.protection)

@@ -31,9 +31,14 @@ class SourceCluster:
                 self._recorded = os.getxattr(self._target, SOURCE_XATTR)
 
     @property
+    def is_same(self) -> bool:
+        """Whether the target is known to be a copy of this cluster."""
+        return self._identity is not None and self._recorded == b"%d" % self._identity
+
+    @property
     def is_foreign(self) -> bool:
         """Whether the target is known to be a copy of another cluster."""
-        return self._recorded is not None and self._identity is not None and self._recorded != b"%d" % self._identity
+        return self._recorded is not None and self._identity is not None and not self.is_same
 
     def record(self, *, creates: bool) -> None:
         """Replace the record of another cluster, and with `creates` add a missing one if the file system allows it."""

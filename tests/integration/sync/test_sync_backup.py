@@ -17,6 +17,7 @@ from dfs.cli.group import cli
 from dfs.errors import ConnectionFailed
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.guarantee("A local backup survives another cluster")
 JOB = "-aHAX --delete dfs:/ backup"
 PHOTOS = {f"data/album/photo{number}": b"photo" for number in range(3)}
 
@@ -102,13 +103,10 @@ def test_backup_without_a_record_survives_a_source_without_files(client, other, 
     assert files("earlier") == PHOTOS
 
 
-def test_snapshot_of_an_emptied_cluster_is_refused_unless_forced(client):
+def test_copy_follows_its_own_cluster_when_the_last_file_is_deleted(client):
     client.delete("/data/album", recursive=True)
-    client.snapshots.create("/", "emptied")
-    assert "contains no files" in sync(client, "--delete dfs:/.snapshot/emptied backup", 1).stderr
-    assert files("backup") == PHOTOS
-    sync(client, "--delete --force dfs:/.snapshot/emptied backup")
-    assert files("backup") == {}
+    sync(client, JOB)
+    assert files(".") == {}
 
 
 def test_file_system_without_extended_attributes_is_protected_from_an_empty_source(client, other, monkeypatch):
