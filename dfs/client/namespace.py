@@ -16,7 +16,7 @@ from dfs.client.calls.trees import TreeCalls
 from dfs.client.calls.undelete import undelete
 from dfs.client.calls.versions import Version, find_versions
 from dfs.client.core import Core
-from dfs.errors import AlreadyExists, DfsError, LinkLoop, NotADirectory, NotFound, Unsupported
+from dfs.errors import AccessDenied, AlreadyExists, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_INODES
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, NewAttributes, TrashEntry
@@ -152,7 +152,7 @@ class NamespaceCalls(LockCalls, TreeCalls):
         try:
             return self._change(lambda call: m.MakeDirectory(call, path, parents, new), m.StatReply).status
         except AlreadyExists:
-            with contextlib.suppress(DfsError):
+            with contextlib.suppress(NotFound, NotADirectory, LinkLoop, InvalidName, AccessDenied):
                 if parents and (status := self.stat(path)).kind is Kind.DIRECTORY:  # a symbolic link to a directory
                     return status
             raise
