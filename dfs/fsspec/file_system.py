@@ -11,7 +11,7 @@ import os
 import stat
 import sys
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,6 +22,7 @@ from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.compression import compr
 from fsspec.core import get_compression, has_magic
 from fsspec.implementations.local import make_path_posix
+from fsspec.mapping import FSMap
 from fsspec.spec import AbstractFileSystem
 from fsspec.utils import isfilelike, stringify_path, tokenize
 
@@ -31,7 +32,16 @@ from dfs.client.links import is_link_to
 from dfs.client.local_files import copy_all
 from dfs.client.packs import PackEvents, PackItem
 from dfs.client.writer import TextWriter
-from dfs.errors import DfsError, InvalidArgument, InvalidName, LinkLoop, NotADirectory, NotFound
+from dfs.errors import (
+    AccessDenied,
+    DfsError,
+    InvalidArgument,
+    InvalidName,
+    IsADirectory,
+    LinkLoop,
+    NotADirectory,
+    NotFound,
+)
 from dfs.fsspec.clients import ClusterOptions, shared_client
 from dfs.fsspec.files import AtomicTransaction, CachedFile, ReadFile, WrittenFile
 from dfs.fsspec.planning import plan_copy, plan_get, plan_put
@@ -41,8 +51,10 @@ from dfs.net.messages import PACKED_FILES_MAX
 PARALLEL_FILES: Final = 8  # files that `cat_ranges` reads concurrently
 # Errors that mean that a path does not resolve to anything.
 UNRESOLVED: Final = (NotFound, NotADirectory, LinkLoop, InvalidName)
-# Modules that pass keys or file names to `rm`, never patterns.
-LITERAL_CALLERS: Final = frozenset({"fsspec.mapping", "pyarrow.fs"})
+# The errors that `on_error="omit"` omits. Any other, such as an outage, would make existing data look absent.
+OMITTED: Final = (*UNRESOLVED, IsADirectory, InvalidArgument, AccessDenied)
+# Modules that pass keys or file names to `rm`, never patterns. In this module, `_Mapper` does.
+LITERAL_CALLERS: Final = frozenset({"fsspec.mapping", "pyarrow.fs", __name__})
 CHECKSUM_KEYS: Final = ("name", "size", "type", "mtime", "inode", "version", "replication")
 
 
@@ -181,6 +193,22 @@ class DfsFileSystem(AbstractFileSystem):
             info = self.info(path)
             return [info if detail else path]
         return [self._describe_entry(entry, name) for name, entry in entries.items()] if detail else list(entries)
+
+    def walk(
+        self, path: str, maxdepth: int | None = None, topdown: bool = True, on_error: Any = "omit", **options: Any
+    ) -> Iterator[Any]:
+        """Yield (path, directories, files) as `os.walk` does. An outage is never omitted.
+
+        fsspec would omit every `OSError`. It calls this method again for each subdirectory, without `on_error`.
+        """
+
+        def handle(error: OSError) -> None:
+            if callable(on_error):
+                on_error(error)
+            elif on_error == "raise" or not isinstance(error, OMITTED):
+                raise error
+
+        yield from super().walk(path, maxdepth=maxdepth, topdown=topdown, on_error=handle, **options)
 
     def find(
         self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **options: Any
@@ -388,6 +416,12 @@ class DfsFileSystem(AbstractFileSystem):
         if self.auto_mkdir:
             self.client.make_directory(paths.parent(path), parents=True)
 
+    def get_mapper(
+        self, root: str = "", check: bool = False, create: bool = False, missing_exceptions: Any = None
+    ) -> FSMap:
+        """Return a mutable mapping of the files below `root`."""
+        return _Mapper(root, self, check=check, create=create, missing_exceptions=missing_exceptions)
+
     # --- open files -------------------------------------------------------------------------------------------------
 
     def open(
@@ -440,8 +474,10 @@ class DfsFileSystem(AbstractFileSystem):
     def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **_: Any) -> Any:
         """Return the content of a file, or a dictionary of contents by path. Small files are read in batches.
 
-        The keywords `start` and `end` select a byte range, as in `cat_file`.
+        The keywords `start` and `end` select a byte range, as in `cat_file`. `on_error="omit"` raises the error of a
+        file that the cluster fails to read.
         """
+        omits = on_error != "return" or _omits_returned_errors(sys._getframe().f_back)
         start, end = _.pop("start", None), _.pop("end", None)
         named = self.expand_path(path, recursive=recursive, **_)
         if isinstance(path, str | os.PathLike) and named == [self._strip_protocol(path)]:
@@ -453,10 +489,11 @@ class DfsFileSystem(AbstractFileSystem):
             contents = zip(named, self.cat_ranges(named, start, end), strict=True)
         found: dict[str, bytes | DfsError] = {}
         for name, content in contents:
-            if isinstance(content, DfsError) and on_error != "return":
-                if on_error == "raise":
+            if isinstance(content, DfsError):
+                if on_error == "raise" or (omits and not isinstance(content, OMITTED)):
                     raise content
-                continue
+                if on_error != "return":
+                    continue
             found[name] = content
         return found
 
@@ -625,6 +662,24 @@ class DfsFileSystem(AbstractFileSystem):
         self.client.get_files(dict(pairs), fetched)
 
 
+class _Mapper(FSMap):
+    """An `FSMap` whose deletions raise an outage. The base class ignores it, or reports it as a missing key."""
+
+    def __delitem__(self, key: str) -> None:
+        try:
+            self.fs.rm(self._key_to_str(key))
+        except OMITTED as error:
+            raise KeyError(key) from error
+
+    def clear(self) -> None:
+        with contextlib.suppress(*OMITTED):
+            self.fs.rm(self.root, recursive=True)
+            self.fs.makedirs(self.root, exist_ok=True)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), super().__reduce__()[1]
+
+
 def _link_fields(status: FileStatus) -> dict[str, Any]:
     return {"islink": True, "destination": paths.decode_name(status.link)} if status.link else {}
 
@@ -657,3 +712,13 @@ def _passes_literal_names(caller: FrameType | None, *, recursive: bool) -> bool:
     """
     module = None if caller is None else caller.f_globals.get("__name__")
     return module in LITERAL_CALLERS or (recursive and module == "concurrent.futures.thread" and "zarr" in sys.modules)
+
+
+def _omits_returned_errors(caller: FrameType | None) -> bool:
+    """Whether the caller of `cat` is `FSMap.getitems(on_error="omit")`, which asks for errors and then drops them all.
+
+    A subclass could not prevent this, because `fsspec.get_mapper` always creates an `FSMap`.
+    """
+    if caller is None or caller.f_globals.get("__name__") != "fsspec.mapping":
+        return False
+    return caller.f_locals.get("on_error") != "return"
