@@ -44,11 +44,13 @@ class Workers:
                 break  # continue with the threads that did start
         return self
 
-    def __exit__(self, *_error: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
         """Stop the workers, waiting briefly for running tasks to notice."""
         self._stop.set()
         for thread in self._threads:
             thread.join(STOP_WAIT_S)
+        if kind is Stopped:  # `check` has interrupted the caller's own thread
+            self._raise_fatal()
 
     def check(self) -> None:
         """Raise `Stopped` if the transfer was aborted; tasks call this as they make progress."""

@@ -18,7 +18,7 @@ from tests.support.outages.calls import CALLS, IRRELEVANT, NEEDS_SECRET
 from tests.support.outages.faults import Fault, Span, all_faults, sampled_faults
 from tests.support.outages.world import OUTAGES, running_world
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("An outage never looks like missing data")]
 
 KEY_CALLS = [name for name in CALLS if not NEEDS_SECRET.search(name)]
 SLOW = re.compile(r"--verify|sync --delete -")  # variants of other calls, which CI leaves out
