@@ -54,7 +54,7 @@ def finish_failover(_source, target):
 def copy_settings(source, target):
     _, save = blocks("back-up-the-whole-cluster", BACKUP_GUIDE)
     _, plan, apply = blocks("restore-into-a-new-cluster", BACKUP_GUIDE)
-    source.run(*save)
+    source.shell(*save)
     shutil.copy(source.folder / "site.json", target.folder)
     target.run(*plan, *confirmed(apply))
 
