@@ -56,6 +56,7 @@ HEDGE_DELAY_FACTOR: Final = 2.0  # hedge delay as a multiple of the quantile
 SHARE_MAX: Final = 0.05  # long-run ratio of hedged requests to reads
 BURST_MAX: Final = 4.0  # hedged requests allowed in a burst
 SIZE_CLASSES: Final = (64 * 1024, 1024 * 1024)  # upper bounds in bytes; larger reads form a third class
+_MASTERS: Final = "the masters"  # among the reasons why a read has failed
 
 log = get_logger(__name__)
 
@@ -153,7 +154,7 @@ class ReplicaReader:
             try:
                 reading.extent, reading.replicas = relocate(reading.plan, reading.deadline)
             except (errors.ConnectionFailed, errors.NoQuorum, errors.DeadlineExceeded) as error:
-                reading.reasons.setdefault("the masters", error.message)
+                reading.reasons.setdefault(_MASTERS, error.message)
                 raise _unreadable(reading, path, self._health) from None
 
     def _record_damaged(self, handle: ChunkHandle) -> None:
@@ -497,7 +498,7 @@ def _unreadable(reading: ChunkRead, path: str, health: ServerHealth) -> DfsError
     )
     cls: type[DfsError] = type(error) if error is not None and reading.reasons else errors.ChunkNotFound
     details, failed = {"handle": id_text(plan.extent.handle)}, health.bad(time.monotonic())
-    if any(not server.is_alive or server.server_id in failed for server in reading.replicas):
+    if _MASTERS in reading.reasons or any(not one.is_alive or one.server_id in failed for one in reading.replicas):
         details[errors.SERVERS_DOWN] = "yes"
     return cls(text, **details)
 

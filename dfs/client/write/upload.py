@@ -354,8 +354,8 @@ class Upload(Caller):
                     allocator.forget()
                 is_overloaded = isinstance(failure.error, errors.Overloaded)
             stalled_s += time.monotonic() - advanced_s
-            is_refused = time.monotonic() - began_s >= min(RESTART_S, self._timeout_s)
-            is_refused &= len(failures) >= CHUNK_TRIES_MIN and self._masters.fails_early
+            refusal_s = min(RESTART_S, self._timeout_s) if self._masters.fails_early else self._timeout_s
+            is_refused = time.monotonic() - began_s >= refusal_s and len(failures) >= CHUNK_TRIES_MIN
             if is_refused or stalled_s >= self._timeout_s + sync_s(part.length):
                 summary = "; ".join(failures[:CHUNK_TRIES_MIN])
                 advice = "" if is_overloaded else "; see `dfs status` for servers that are down or full"

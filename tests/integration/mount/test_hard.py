@@ -10,6 +10,7 @@ import pytest
 
 from dfs import errors
 from dfs.client.rpc.masters import RESEND_WITHIN_S
+from dfs.client.write import upload
 from dfs.mount.fuse import protocol as k
 from dfs.mount.remote import outages
 from dfs.net import messages as m
@@ -28,7 +29,7 @@ class HardMachine(Machine):
     def __init__(self, cluster, **options):
         super().__init__(cluster, features=MANUAL_FEED, **options)
         self.waits, self._uniques = self.client.waits, itertools.count(2, 2)
-        self.waits.is_hard = True
+        self.waits.is_hard, self.client.core.masters.fails_early = True, False
         self.fail = lambda _message, call: call()
         tap, thread = self.client.tap, threading.current_thread()
 
@@ -142,6 +143,45 @@ def test_reads_and_commits_wait_for_the_chunk_servers(hard, cluster, other, monk
         results.append(hard.ask(request))
         assert not starts
     assert (results[0], other.read_file("/written")[1]) == (LARGE[:1000], LARGE[:100_000])
+
+
+def test_a_commit_that_the_chunk_servers_refuse_ends_at_its_timeout(hard, cluster, monkeypatch):
+    _, writer = hard.create("refused")
+    hard.write(writer, LARGE[:100_000])
+    pauses = []
+    clock = SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses))
+    hard.waits.is_hard = False
+    with monkeypatch.context() as patch:
+        patch.setattr(upload, "time", clock)
+        for server in cluster.chunk_servers:
+            server.stop()
+        try:
+            with pytest.raises(errors.ChainBroken):
+                hard.ask(k.Fsync(writer))
+        finally:
+            for server in cluster.chunk_servers:
+                server.start()
+    assert sum(pauses[:-1]) < hard.client.core.timeout_s <= sum(pauses)
+
+
+def test_a_read_waits_for_the_masters_if_its_replicas_have_moved(hard, cluster, other, monkeypatch):
+    other.put(LARGE, "/moved")
+    reader, stores = hard.open(hard.look("moved"), os.O_RDONLY), [server.store for server in cluster.chunk_servers]
+
+    def unreachable(_message, _call):
+        hard.fail = lambda _message, call: call()
+        patch.undo()
+        raise errors.ConnectionFailed("an outage")
+
+    def missing(*_arguments, **_options):
+        raise errors.ChunkNotFound("it has moved")
+
+    with monkeypatch.context() as patch:
+        for store in stores:
+            patch.setattr(store, "open", missing)
+        hard.fail = unreachable
+        assert hard.ask(k.Read(reader, 0, 1000)) == LARGE[:1000]
+    assert hard.fail is not unreachable
 
 
 def test_a_refusal_is_not_an_outage(hard, other):
