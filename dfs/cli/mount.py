@@ -126,9 +126,12 @@ def _report_waiting(error: DfsError) -> None:
 
 
 def _is_missing(mount_point: Path) -> bool:
-    """Return whether the path does not exist. On a mount whose daemon has died, `stat` fails with another error."""
+    """Return whether the path does not exist. On a mount, `stat` could wait for the cluster."""
+    from dfs.mount.device import is_mounted, mounted_at
+
     try:
-        mount_point.stat()
+        if not is_mounted(mounted_at(mount_point.absolute())):
+            mount_point.stat()
     except OSError as error:
         return error.errno == errno.ENOENT
     return False

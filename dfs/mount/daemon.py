@@ -34,7 +34,18 @@ from dfs.errors import (
 from dfs.log import configure, get_logger
 from dfs.mount import earlier_mounts, unsent
 from dfs.mount.access_key import options_for, pinned
-from dfs.mount.device import ROOT, UNMOUNT_WAIT_S, UNSTORED, detach, detach_own, device_at, mount, mounts, set_readahead
+from dfs.mount.device import (
+    ROOT,
+    UNMOUNT_WAIT_S,
+    UNSTORED,
+    detach,
+    detach_own,
+    device_at,
+    is_mounted,
+    mount,
+    mounted_at,
+    set_readahead,
+)
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes
@@ -59,10 +70,12 @@ def check_mount_point(mount_point: Path, *, is_fake: bool = False) -> Path:
 
     Unless `is_fake` is set, create the directory if it is missing, and detach a mount whose daemon has died.
     """
-    mount_point = Path(os.path.realpath(mount_point))
+    mount_point = mounted_at(mount_point.absolute())
+    if not is_mounted(mount_point):  # otherwise this could wait for the cluster
+        mount_point = Path(os.path.realpath(mount_point))
     if mount_point == ROOT:
         raise InvalidArgument("cannot mount on '/': that would hide this machine's root file system")
-    if any(found.mount_point == mount_point for found in mounts()):
+    if is_mounted(mount_point):
         if not _is_dead(mount_point):
             raise AlreadyExists(f"{str(mount_point)!r} is already mounted; use `dfs umount` to unmount it")
         if is_fake:

@@ -37,7 +37,8 @@ RESTART: Final = "user.dfs.restart"  # reading this xattr restarts the daemon; t
 STORED: Final = "system.dfs.stored"  # reading this one commits all dirty data; system.* needs no permission
 UNSTORED: Final = "system.dfs.unstored"  # the paths of some files whose commits fail, as text
 ABANDONED: Final = "system.dfs.abandoned"  # the same for closed files whose changes were not applied
-UNMOUNTING: Final = ("umount", HELPER)  # the names of threads whose requests do not wait through an outage
+UNMOUNTERS: Final = ("umount", HELPER)  # programs that examine a mount first, and unmount it even if that fails
+ASKING_THREAD: Final = "dfs-umount"  # the name of the thread that reads `STORED` and the like
 ROOT: Final = Path("/")
 MS_RDONLY: Final = 1  # flags of mount(2) and umount2(2)
 MS_NOSUID: Final = 2
@@ -139,6 +140,11 @@ def mounted_at(mount_point: Path) -> Path:
     return mount_point
 
 
+def is_mounted(mount_point: Path) -> bool:
+    """Return whether a resolved path is a dfs mount point."""
+    return any(found.mount_point == mount_point for found in mounts())
+
+
 def restart(mount_point: Path) -> str:
     """Replace the daemon of a mount by the installed version of dfs. Return the new version and PID as text."""
     resolved = mounted_at(mount_point.absolute())
@@ -156,7 +162,7 @@ def restart(mount_point: Path) -> str:
 
 def _require_mount(mount_point: Path) -> None:
     """Raise `InvalidArgument` unless the path is a dfs mount point."""
-    if not any(found.mount_point == mount_point for found in mounts()):
+    if not is_mounted(mount_point):
         raise InvalidArgument(f"{str(mount_point)!r} is not a dfs mount point; `dfs mount` lists them")
 
 
@@ -293,12 +299,12 @@ def _wait_until_stored(mount_point: Path) -> None:
 
 
 def _read_attribute(mount_point: Path, name: str) -> bytes:
-    """Ask the daemon in a thread that `is_unmounting`. Ctrl-C could not interrupt the call in the main thread."""
+    """Ask the daemon in a thread that it recognizes. Ctrl-C could not interrupt the call in the main thread."""
     answer: Future[bytes] = Future()
 
     def ask() -> None:
         with contextlib.suppress(OSError):
-            Path("/proc/thread-self/comm").write_text(UNMOUNTING[0], encoding="ascii")
+            Path("/proc/thread-self/comm").write_text(ASKING_THREAD, encoding="ascii")
         try:
             answer.set_result(os.getxattr(mount_point, name))
         except OSError as error:
@@ -306,14 +312,6 @@ def _read_attribute(mount_point: Path, name: str) -> bytes:
 
     threading.Thread(target=ask, daemon=True).start()
     return answer.result()
-
-
-def is_unmounting(thread: int) -> bool:
-    """Return whether a local thread belongs to a program that examines a mount before it unmounts it."""
-    try:
-        return Path(f"/proc/{thread}/comm").read_text(encoding="utf-8", errors="replace").strip() in UNMOUNTING
-    except OSError:
-        return False
 
 
 def _ask(mount_point: Path, name: str) -> str | None:

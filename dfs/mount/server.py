@@ -22,7 +22,7 @@ from typing import Final
 from dfs import __version__
 from dfs.errors import DfsError, ProtocolError, is_out_of_space
 from dfs.log import get_logger
-from dfs.mount.device import RESTART, is_unmounting
+from dfs.mount.device import ASKING_THREAD, RESTART, UNMOUNTERS
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
@@ -31,6 +31,7 @@ from dfs.mount.fuse.threads import RequestThreads
 CRASHES_MAX: Final = 8  # a request fails with EIO after this many daemons have died while handling it
 BULK_SIZE: Final = 128 * 1024  # bytes of a request or reply from which copying it in parallel is worth a thread switch
 TICK_S: Final = 1.0  # between checks for old dirty data
+UNMOUNT_S: Final = 3.0  # how long a request of umount(8) may take
 WATCH_S: Final = 0.05  # between checks whether an interrupted process is being killed
 EXITING: Final = 0x4  # PF_EXITING, in the flags of /proc/PID/stat
 KILLED: Final = 1 << 8  # SIGKILL in the mask of pending signals; the kernel sets it for every fatal signal
@@ -93,7 +94,9 @@ class Server:
         self._interrupted: dict[int, float] = {}  # by request ID: when its process received a signal
         self._has_ended = threading.Event()
         self._tick = threading.Event()
-        self._inspected_s = 0.0  # when the callers were last searched for an unmount
+        self._seen: dict[
+            int, tuple[float, str]
+        ] = {}  # by request ID: the first tick that saw it, and the thread's name
 
     def start(self, *, is_successor: bool = False) -> None:
         """Start serving. A successor first has the kernel resend the unanswered requests."""
@@ -268,17 +271,25 @@ class Server:
                 self._fail(unique, errno.EINTR)
 
     def _reply_to_unmounting(self) -> None:
-        """During an outage, fail the requests of a process that is about to unmount, whatever they wait behind."""
-        if self._waits.is_waiting and time.monotonic() - self._inspected_s >= TICK_S:
-            self._inspected_s = time.monotonic()
-            for unique, thread in tuple(self._waiting.items()):
-                if is_unmounting(thread):
-                    self._fail(unique, errno.ETIMEDOUT)
+        """Keep an outage from blocking a process that is about to unmount, whatever its request waits behind."""
+        now_s, waiting = time.monotonic(), tuple(self._waiting.items())
+        self._seen = {unique: self._seen.get(unique) or (now_s, _name_of(thread)) for unique, thread in waiting}
+        for unique, (seen_s, name) in self._seen.items():
+            is_late = name in UNMOUNTERS and now_s - seen_s >= UNMOUNT_S
+            if is_late or (name == ASKING_THREAD and self._waits.is_waiting):
+                self._fail(unique, errno.ETIMEDOUT)
 
     def _fail(self, unique: int, number: int) -> None:
         """Reply before the handler has returned."""
         if self._waiting.pop(unique, None) is not None:
             self._send(k.failure(unique, number))
+
+
+def _name_of(thread: int) -> str:
+    try:
+        return Path(f"/proc/{thread}/comm").read_text(encoding="utf-8", errors="replace").strip()
+    except OSError:
+        return ""
 
 
 def is_exiting(thread: int) -> bool:

@@ -1,5 +1,6 @@
 """Real programs on real mounts while the whole cluster is stopped."""
 
+import os
 import subprocess
 import sys
 
@@ -55,6 +56,10 @@ def start(point, *command):
     return subprocess.Popen(script, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
+def unmount(point):
+    subprocess.run(["fusermount3", "-u", point] if os.geteuid() else ["umount", point], check=True, timeout=60)
+
+
 def logged(point, text):
     return text in point.with_suffix(".log").read_text()
 
@@ -92,9 +97,10 @@ def test_a_waiting_process_can_be_killed_and_the_mount_ends(site):
         wait_until(lambda: logged(point, "mount_waiting"), 60, "close waits")
         refusal = site.cluster.run_cli("umount", str(point))
         assert (refusal.returncode, b"--lazy" in refusal.stderr, writer.poll()) == (1, True, None)
+        assert b"already mounted" in site.cluster.run_cli("mount", str(point)).stderr
         writer.terminate()
         writer.wait(60)
-    subprocess.run(["fusermount3", "-u", point] if mounts()[-1].user else ["umount", point], check=True, timeout=60)
+    unmount(point)
     wait_until(lambda: logged(point, "mount_changes_saved"), 60, "the data is saved")
     site.cluster.up()
     wait_until(lambda: logged(point, "unmounted"), 90, "the data is sent")
@@ -115,8 +121,9 @@ def test_a_shutdown_ends_the_wait(site):
 
 @pytest.mark.full
 def test_a_soft_mount_uses_its_whole_timeout_while_connections_are_refused(site):
-    point = site.mount("soft", "timeout=10m")
+    point, unused = site.mount("soft", "timeout=10m"), site.mount("unused", "timeout=10m")
     site.stop()
+    unmount(unused)
     with start(point, "sh", "-c", APPEND) as job:
         with pytest.raises(subprocess.TimeoutExpired):
             job.wait(2 * UNREACHABLE_GRACE_S)
