@@ -22,6 +22,7 @@ from dfs.health.checks.machine import DirectoryFacts, MachineFacts
 from dfs.local import sync_probe
 from dfs.local.cluster import LocalCluster
 from dfs.net.sockets import NAME_WAIT_S, is_own_address, loopback_address_of
+from dfs.system.data_mounts import find_unmounted
 
 SYNC_WAIT_S = 10.0  # for a measurement, after which the disk counts as hanging
 _PROC = Path("/proc")
@@ -84,6 +85,8 @@ def _local_directories(config: ClusterConfig) -> Iterator[tuple[str, Path, bool]
 def _inspect_directory(
     node: str, path: Path, *, is_master: bool, mounts: dict[int, _Mount], synced: dict[int, float | None]
 ) -> DirectoryFacts:
+    if point := find_unmounted([path]).get(path):
+        return DirectoryFacts(str(path), node, is_master, exists=False, missing_mount=str(point))
     try:
         device = path.stat().st_dev
         space = os.statvfs(path)

@@ -54,6 +54,7 @@ class DirectoryFacts:
     error: str = ""
     is_foreign: bool = False
     is_hanging: bool = False
+    missing_mount: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,6 +224,10 @@ def _check_directory(directory: DirectoryFacts, config: ClusterConfig) -> Iterat
             why,
             "use a plain path, or create the directory if it is correct",
         )
+        return
+    if directory.missing_mount:
+        why = "it held this directory at the last start, so the daemon does not use it"
+        yield problem(Code.DIRECTORY_UNUSABLE, where, f"{directory.missing_mount} is not mounted", why, "mount it")
         return
     if not directory.exists:
         yield skipped("disk", where, "does not exist yet; the daemon creates it at its first start")

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from dfs.local.machine import inspect_machine
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.disks import mountable_disk
 from tests.support.frontends.serve import running_serve
@@ -70,6 +71,7 @@ def test_nodes_and_dfs_up_create_nothing_without_their_disk(tmp_path):
             assert (code, f"{disk.point} is not mounted" in text) == (6, True), text
             assert list(cluster.folder.iterdir()) == [cluster.config.source]
         assert text.count("\n") == 1
+        assert {it.missing_mount for it in inspect_machine(cluster.config).directories} == {str(disk.point)}
 
         paste(text.partition("run: ")[2])
         try:
