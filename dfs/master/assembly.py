@@ -244,6 +244,7 @@ class Master:
             limits=self.key_limits,
             audit=audit,
             check_state=self.write_guard.check_key_request,
+            require_namespace=self.write_guard.require_namespace,
             dispatch=self.dispatcher.dispatch,
         )
         self.service = MasterService(state, key, self.access_control, self.dispatcher)

@@ -1,6 +1,7 @@
 """Refuse users' changes while the remedy for the masters' state would lose them (docs/admin/recovery.md).
 
-Access keys also wait until the state is confirmed, because a lost state may have revoked them.
+Access keys also wait until the state is confirmed, because a lost state may have revoked them. Masters that may have
+lost their whole state answer no lookup, which would report files as missing.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from dfs.master.state.commands import AsKey, ClearRollback, decode_command
 from dfs.master.state.operations.declarations import COMMANDS
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.paths import ROOT
 
 RECHECK_S: Final = 0.2  # the strays of all servers are counted at most this often
 STARTING: Final = (
@@ -37,6 +39,8 @@ ROLLED_BACK: Final = f"the cluster is read-only, because the masters went back i
 STATE_MISSING: Final = (
     f"the cluster is read-only, because the masters started empty beside existing data; mount their disks. {_DECISION}"
 )
+NO_NAMESPACE: Final = f"the masters started empty beside existing data; mount the masters' disks. {_DECISION}"
+_LOOKUPS: Final = (m.Stat, m.Locate, m.LocateMany, m.ListDirectory, m.ListDirectories, m.ListObjects, m.ListTree)
 _STATUS_QUERIES: Final = (m.Ping, m.GetMasterStatus, m.GetClusterStatus, m.ListSchedules, m.GetKey)
 _LEASE_REQUESTS: Final = (m.KeepOpen, m.KeepWrites, m.AbandonWrites, m.FollowRecalls, m.FollowTurns)
 _NOT_HELD_BACK: Final = (m.Mutation, *_STATUS_QUERIES, *_LEASE_REQUESTS)
@@ -62,7 +66,8 @@ class WriteGuard:
     def component(self) -> Component:
         early = Interceptor((m.Allocate, m.OpenTail), lambda _: not self._is_open(), self._check_request)
         accept = Interceptor((m.AcceptRollback,), lambda _: True, self._accept)
-        return Component(interceptors=[early, accept], on_leadership=self._reset)
+        lookup = Interceptor(_LOOKUPS, lambda _: self._state.parts.is_untouched, self._check_lookup)
+        return Component(interceptors=[early, accept, lookup], on_leadership=self._reset)
 
     async def _accept(self, message: m.AcceptRollback, context: RequestContext, serve: Handler) -> m.Message:
         """Let an administrator keep an unconfirmed or empty start too. The old chunks and backups stay."""
@@ -103,6 +108,19 @@ class WriteGuard:
         if self._history.is_unconfirmed and not self._state.parts.is_untouched:
             self._leadership.require()  # only the leader hears the chunk servers
             raise Overloaded(STARTING)
+
+    def require_namespace(self) -> None:
+        """Raise `Overloaded` if the masters have no file, but should or may have some."""
+        if self._state.parts.is_untouched and self._leadership.is_leader:
+            if self._is_state_missing():
+                raise Overloaded(NO_NAMESPACE)
+            if self._history.is_unconfirmed:
+                raise Overloaded(EMPTIED)
+
+    async def _check_lookup(self, message: m.Message, context: RequestContext, serve: Handler) -> m.Message:
+        if not isinstance(message, m.Stat) or message.path != ROOT:
+            self.require_namespace()
+        return await serve(message, context)
 
     async def _check_request(self, message: m.Message, context: RequestContext, serve: Handler) -> m.Message:
         """Spare a client the transfer of data that it could not commit."""

@@ -15,7 +15,7 @@ from dfs.master.servers import chunk_report
 from dfs.net import messages as m
 from dfs.net.parts import CallId, Kind
 from tests.support.in_process.masters import MIB
-from tests.support.sim.cluster.network import call
+from tests.support.sim.cluster.network import FromKey, call
 from tests.support.sim.cluster.scenarios import (
     restore_newest,
     simulated,
@@ -65,6 +65,21 @@ async def start_empty_without_servers(cluster):
     for server in cluster.servers:
         server.stop()
     await cluster.recovery.start_empty()
+
+
+@simulated("abc")
+async def test_empty_masters_report_neither_files_nor_keys_as_missing(cluster):
+    key_id = await cluster.clients.create_key("app", "/")
+    await start_empty_without_servers(cluster)
+    for _ in range(2):  # before and after a chunk server has revealed the loss
+        await cluster.step(10)
+        for request in m.Stat("/old"), m.Locate("/old"), m.ListDirectory("/", "", 10), FromKey(key_id, m.Stat("/")):
+            with pytest.raises(Overloaded, match=r"mount the masters' disks.*dfs admin accept-rollback"):
+                await cluster.ask(request)
+        for server in cluster.servers:
+            server.start()
+    await cluster.ask(m.AcceptRollback())
+    assert (await cluster.ask(m.ListDirectory("/", "", 10))).entries == ()
 
 
 @simulated("abc")

@@ -78,10 +78,12 @@ class AccessControl:
         limits: KeyLimits,
         audit: AuditLog,
         check_state: Callable[[m.Message], None],
+        require_namespace: Callable[[], None],
         dispatch: Dispatch,
     ) -> None:
-        """`check_state` raises while the state's keys cannot be trusted, and `dispatch` serves an admitted request."""
-        self._check_state = check_state
+        """`check_state` raises while the state's keys cannot be trusted, and `require_namespace` while they may all be
+        missing. `dispatch` serves an admitted request."""
+        self._check_state, self._require_namespace = check_state, require_namespace
         self._state, self._leadership, self._clock = state, leadership, clock
         self._grants, self._limits, self._audit, self._dispatch = grants, limits, audit, dispatch
         self._in_progress: Counter[bytes] = Counter()  # requests by key ID
@@ -187,6 +189,8 @@ class AccessControl:
 
     async def _handle_after_barrier(self, request: m.Message, context: RequestContext) -> m.Message:
         await self._leadership.barrier(context.deadline)
+        if not is_known(self._state.parts.keys, context.caller):
+            self._require_namespace()  # the key may be on a missing disk
         return await self._handle_key(request, context)
 
     def _handle_key(self, request: m.Message, context: RequestContext) -> Awaitable[m.Message]:
