@@ -40,7 +40,8 @@ STATE_MISSING: Final = (
     f"the cluster is read-only, because the masters started empty beside existing data; mount their disks. {_DECISION}"
 )
 NO_NAMESPACE: Final = f"the masters started empty beside existing data; mount the masters' disks. {_DECISION}"
-_LOOKUPS: Final = (m.Stat, m.Locate, m.LocateMany, m.ListDirectory, m.ListDirectories, m.ListObjects, m.ListTree)
+_LISTINGS: Final = (m.ListDirectory, m.ListDirectories, m.ListObjects, m.ListTree, m.ListSnapshots, m.ListTrash)
+_LOOKUPS: Final = (m.Stat, m.Locate, m.LocateMany, m.SurveyFiles, m.DiffDirectories, m.DiffFile, *_LISTINGS)
 _STATUS_QUERIES: Final = (m.Ping, m.GetMasterStatus, m.GetClusterStatus, m.ListSchedules, m.GetKey)
 _LEASE_REQUESTS: Final = (m.KeepOpen, m.KeepWrites, m.AbandonWrites, m.FollowRecalls, m.FollowTurns)
 _NOT_HELD_BACK: Final = (m.Mutation, *_STATUS_QUERIES, *_LEASE_REQUESTS)
@@ -111,7 +112,8 @@ class WriteGuard:
 
     def require_namespace(self) -> None:
         """Raise `Overloaded` if the masters have no file, but should or may have some."""
-        if self._state.parts.is_untouched and self._leadership.is_leader:
+        if self._state.parts.is_untouched:
+            self._leadership.require()  # only the leader hears the chunk servers
             if self._is_state_missing():
                 raise Overloaded(NO_NAMESPACE)
             if self._history.is_unconfirmed:

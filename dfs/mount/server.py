@@ -94,9 +94,7 @@ class Server:
         self._interrupted: dict[int, float] = {}  # by request ID: when its process received a signal
         self._has_ended = threading.Event()
         self._tick = threading.Event()
-        self._seen: dict[
-            int, tuple[float, str]
-        ] = {}  # by request ID: the first tick that saw it, and the thread's name
+        self._seen: dict[int, tuple[float, str]] = {}  # by request ID: its first tick, and its thread's name
 
     def start(self, *, is_successor: bool = False) -> None:
         """Start serving. A successor first has the kernel resend the unanswered requests."""

@@ -118,11 +118,11 @@ def _create_bucket(client: DfsClient, name: str, supervisor: Supervisor) -> None
 
     def create() -> None:
         supervisor.poll()  # raises if a node has exited
-        client.make_directory(path)
+        if not client.exists(path):
+            client.make_directory(path)
+            log.info("bucket_created", bucket=name)
 
     with contextlib.suppress(AlreadyExists, ReadOnly):  # the reason for that was logged
-        if not client.exists(path):
-            once_accepted(create)
-            log.info("bucket_created", bucket=name)
+        once_accepted(create)
     if client.stat(path).kind is not Kind.DIRECTORY:
         raise ConfigError(f"cannot create the bucket {name}: {path} exists and is not a directory")

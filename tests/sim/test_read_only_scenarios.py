@@ -73,7 +73,11 @@ async def test_empty_masters_report_neither_files_nor_keys_as_missing(cluster):
     await start_empty_without_servers(cluster)
     for _ in range(2):  # before and after a chunk server has revealed the loss
         await cluster.step(10)
-        for request in m.Stat("/old"), m.Locate("/old"), m.ListDirectory("/", "", 10), FromKey(key_id, m.Stat("/")):
+        follower = next(it for it in cluster.masters if it is not cluster.leader)
+        with pytest.raises(NotLeader):
+            await call(cluster, None, follower.address, m.Stat("/old", stale_ms=10_000), 5)
+        listings = m.ListDirectory("/", "", 10), m.SurveyFiles("/", "", 0, 10)
+        for request in m.Stat("/old"), m.Locate("/old"), *listings, FromKey(key_id, m.Stat("/")):
             with pytest.raises(Overloaded, match=r"mount the masters' disks.*dfs admin accept-rollback"):
                 await cluster.ask(request)
         for server in cluster.servers:

@@ -202,7 +202,9 @@ def _check_secret(cli: Cli, config: ClusterConfig | None) -> Iterator[Finding]:
 
 def _observe(cli: Cli, config: ClusterConfig | None) -> Observation:
     seen = observe(cli.client, config, Extra.ALL, log_reasons=local_log_reasons(config))
-    if seen.cluster is not None and seen.cluster.level >= LEVEL_OBJECTS and not cli.client.access.uses_key:
+    if seen.cluster is None or seen.cluster.backup.state == "empty":  # empty masters may refuse to list
+        return seen
+    if seen.cluster.level >= LEVEL_OBJECTS and not cli.client.access.uses_key:
         with suppress(DfsError):  # the cluster has just lost its leader
             seen = replace(seen, bucket_settings=survey_settings(cli.client))
     return seen
