@@ -26,6 +26,8 @@ READ = Step("before", "source", "ReadChunk")
 BEGIN = Step("during", "target", "BeginPull")
 APPLY = Step("during", "target", "ApplyPull", 3)
 FINISH = Step("during", "target", "FinishPull")
+# No backup pins garbage, so a pull that depends on an unreferenced chunk fails.
+WITHOUT_BACKUPS = (("garbage_grace", "0 s"), ("backup_interval", "0 s"))
 
 pytestmark = pytest.mark.guarantee("A pulled snapshot equals its original")
 
@@ -78,10 +80,29 @@ def measured_pull(mirror: Mirror) -> tuple[int, int]:
     return link_size, mirror.check(result)["received_size"]
 
 
-class TestWithoutBackups:
-    """No backup pins garbage, so a pull that depends on an unreferenced chunk fails."""
+# These two take dozens of pulls each. As classes they get their own workers, and masters with short logs to replay.
+@pytest.mark.timeout(3600)
+class TestKilledPull:
+    settings = WITHOUT_BACKUPS
 
-    settings = (("garbage_grace", "0 s"), ("backup_interval", "0 s"))
+    def test_killed_pull_resumes(self, new_mirror: Mirror) -> None:
+        fault = faults.PullKilled(new_mirror)
+        inject(fault, [APPLY, APPLY])  # the first pull, and an incremental one
+        inject(faults.PullKilledAndSnapshotExpired(new_mirror), [APPLY, READ, FINISH._replace(phase="before")])
+        inject_at_every_step(fault, "source", "target")
+
+
+@pytest.mark.timeout(3600)
+class TestKilledLeader:
+    settings = WITHOUT_BACKUPS
+
+    @pytest.mark.parametrize("site", ["source", "target"])
+    def test_leader_can_be_killed_at_every_step(self, mirror: Mirror, site: str) -> None:
+        inject_at_every_step(faults.LeaderKilled(mirror, site), site)
+
+
+class TestWithoutBackups:
+    settings = WITHOUT_BACKUPS
 
     @pytest.mark.parametrize("history", range(3))
     def test_generated_history_is_mirrored(self, mirror: Mirror, history: int) -> None:
@@ -111,20 +132,9 @@ class TestWithoutBackups:
         assert data_size == 0
         assert link_size < 64 * KIB, "less than one block of the file"
 
-    @pytest.mark.timeout(3600)
-    def test_killed_pull_resumes(self, new_mirror: Mirror) -> None:
-        fault = faults.PullKilled(new_mirror)
-        inject(fault, [APPLY, APPLY])  # the first pull, and an incremental one
-        inject(faults.PullKilledAndSnapshotExpired(new_mirror), [APPLY, READ, FINISH._replace(phase="before")])
-        inject_at_every_step(fault, "source", "target")
-
     @pytest.mark.parametrize("step", [DIFF_FILE, APPLY], ids=["source", "target"])
     def test_pull_survives_a_killed_leader(self, mirror: Mirror, step: Step) -> None:
         inject(faults.LeaderKilled(mirror, step.site), [step])
-
-    @pytest.mark.parametrize("site", ["source", "target"])
-    def test_leader_can_be_killed_at_every_step(self, mirror: Mirror, site: str) -> None:
-        inject_at_every_step(faults.LeaderKilled(mirror, site), site)
 
     def test_pull_resumes_after_the_link_is_cut(self, mirror: Mirror) -> None:
         inject(faults.LinkCutUntilTimeout(mirror), [DIFF_FILE, READ, APPLY])
