@@ -67,7 +67,7 @@ class WriteGuard:
     def component(self) -> Component:
         early = Interceptor((m.Allocate, m.OpenTail), lambda _: not self._is_open(), self._check_request)
         accept = Interceptor((m.AcceptRollback,), lambda _: True, self._accept)
-        lookup = Interceptor(_LOOKUPS, lambda _: self._state.parts.is_untouched, self._check_lookup)
+        lookup = Interceptor(_LOOKUPS, self._needs_namespace, self._check_lookup)
         return Component(interceptors=[early, accept, lookup], on_leadership=self._reset)
 
     async def _accept(self, message: m.AcceptRollback, context: RequestContext, serve: Handler) -> m.Message:
@@ -119,9 +119,12 @@ class WriteGuard:
             if self._history.is_unconfirmed:
                 raise Overloaded(EMPTIED)
 
+    def _needs_namespace(self, lookup: m.Message) -> bool:
+        """`dfs up` and `dfs serve` read the owner of the root before any chunk server may have reported."""
+        return self._state.parts.is_untouched and not (isinstance(lookup, m.Stat) and lookup.path == ROOT)
+
     async def _check_lookup(self, message: m.Message, context: RequestContext, serve: Handler) -> m.Message:
-        if not isinstance(message, m.Stat) or message.path != ROOT:
-            self.require_namespace()
+        self.require_namespace()
         return await serve(message, context)
 
     async def _check_request(self, message: m.Message, context: RequestContext, serve: Handler) -> m.Message:

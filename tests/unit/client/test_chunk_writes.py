@@ -164,6 +164,7 @@ def test_slow_upload_survives_several_server_failures(monkeypatch: pytest.Monkey
         return "stored"
 
     allocator = cast(Any, SimpleNamespace(inline_size_max=0, take=lambda _: None, keep=lambda _: None))
-    upload = Upload(*cast(Any, (None, None)), 30.0, cast(Any, SimpleNamespace(write=write)), *cast(Any, (None, 1)))
+    masters, writer = cast(Any, (SimpleNamespace(fails_early=True), SimpleNamespace(write=write)))
+    upload = Upload(masters, cast(Any, None), 30.0, writer, *cast(Any, (None, 1)))
     part = cast(Any, SimpleNamespace(offset=0, length=60_000))
     assert upload.store_part(part, "/file", allocator, lambda _: None, Cancellation()) == cast(Any, "stored")
