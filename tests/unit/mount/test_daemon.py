@@ -31,7 +31,7 @@ def detached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     folder, found = tmp_path / "mounted", list[Path]()
     folder.mkdir()
     (tmp_path / "link").symlink_to(folder)
-    monkeypatch.setattr(daemon, "mounts", lambda: [Mount(folder, "memory:/", "1", "")])
+    monkeypatch.setattr("dfs.mount.device.mounts", lambda: [Mount(folder, "memory:/", "1", "")])
     monkeypatch.setattr(daemon, "detach", found.append)
     return found
 
