@@ -56,7 +56,9 @@ class History:
         self._change_contents()
         while len(self._entries()) > ENTRIES_MAX:
             self._remove(self._pick(self._entries()))
-        while len(self._entries()) < ENTRIES_MIN:
+        while len(entries := self._entries()) < ENTRIES_MIN:
+            if set(entries) == {f"tree/{name}" for name in NAMES}:  # no path is free until one becomes a directory
+                self._replace()
             self._add()
         operations = [self._add, self._add, self._rename, self._link, self._overwrite, self._set_attribute] * 2
         operations += [self._rename_directory, self._swap, self._invert, self._replace, self._set_attribute]
