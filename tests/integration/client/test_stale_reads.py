@@ -36,6 +36,7 @@ def test_single_master_serves_stale_reads_until_the_bound_expires(cluster: Clust
     for name in ("m1", "m2", "m3"):
         if name != left:
             cluster.kill(name)
+    killed_s = time.monotonic()
     with cluster.client(stale_s=3600) as client:
         assert client.stat("/d/file").size == len(CONTENT)
         assert [entry.path for entry in client.list("/d")] == ["file"]
@@ -45,6 +46,7 @@ def test_single_master_serves_stale_reads_until_the_bound_expires(cluster: Clust
     for arguments in (["ls", "/d"], ["stat", "/d/file"], ["cat", "/d/file"], ["find", "/"], ["tree", "/"], ["du", "/"]):
         done = cluster.run_cli(*arguments, "--stale", "3600")
         assert done.returncode == 0, done.stderr
+    wait_until(lambda: time.monotonic() - killed_s > 0.5, 30, "the bound elapses")
     with cluster.client(stale_s=0.5, timeout_s=5) as client, pytest.raises(NoQuorum):
         client.stat("/d/file")
     with cluster.client(timeout_s=5) as client, pytest.raises(NoQuorum):
