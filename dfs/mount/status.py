@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import astuple, replace
 
@@ -45,6 +45,19 @@ def is_growing(listed: FileStatus) -> bool:
     """Return whether a listed file has an open tail, whose records count in `size` but not in `stored_size`."""
     is_file = listed.kind is Kind.FILE and not listed.link
     return is_file and listed.size * listed.replication != listed.stored_size
+
+
+class LastRecord(NamedTuple):
+    """The last record that this mount has appended to a file. The masters may not have its time yet."""
+
+    version: Version  # of the file with the record
+    tail_serial: int  # 0 if the cluster does not number its tails
+    time_ns: int
+
+    def is_in_tail_of(self, status: FileStatus) -> bool:
+        """Return whether the record is in the open tail of a file: no seal has moved it, and no restore has lost it."""
+        is_sealed = status.version > self.tail_serial > 0
+        return isinstance(status, GrowingStatus) and version_of(status) >= self.version and not is_sealed
 
 
 def with_mtime(new: NewAttributes, mtime_ns: int | None) -> NewAttributes:

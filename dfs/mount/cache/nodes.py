@@ -32,7 +32,7 @@ from dfs.mount.cache.kernel_size import KernelSize
 from dfs.mount.fuse.barriers import Barriers
 from dfs.mount.fuse.protocol import ROOT
 from dfs.mount.handover.state import HandoverState, NodeNote, Orphan
-from dfs.mount.status import NO_VERSION, GrowingStatus, growing, is_growing, is_set_back
+from dfs.mount.status import NO_VERSION, GrowingStatus, LastRecord, growing, is_growing, is_set_back
 from dfs.net.parts import FileStatus, Kind
 
 LISTED_MAX: Final = 100_000  # entries in all cached listings, about 50 MiB
@@ -89,7 +89,6 @@ class Node:
         "absent",
         "acls",
         "aliases",
-        "appended_ns",
         "atime_ns",
         "attributes_s",
         "cached_version",
@@ -110,6 +109,7 @@ class Node:
         "kernel_size",
         "kernel_version",
         "kind",
+        "last_record",
         "listed_s",
         "listing",
         "lookup_name",
@@ -171,7 +171,7 @@ class Node:
         self.has_pages = False  # whether the page cache may hold any of its data
         self.pages_s = NEVER  # when the status was requested that last confirmed `cached_version`
         self.paged_s = NEVER  # when the kernel last read into the page cache
-        self.appended_ns = 0  # when this mount last appended a record to its open tail
+        self.last_record: LastRecord | None = None
         self.touched_s = -math.inf  # when this mount last updated the mtime for such a record
         # Directories
         self.children = {} if kind is Kind.DIRECTORY else _NO_CHILDREN

@@ -20,7 +20,7 @@ from dfs.mount.data.services import Services
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
-from dfs.mount.status import NO_VERSION, Version, version_of
+from dfs.mount.status import NO_VERSION, LastRecord, Version, version_of
 from dfs.net.parts import TIME_NOW, FileStatus, NewAttributes
 
 TOUCH_INTERVAL_S: Final = 1.0  # between mtime updates of a file that receives records
@@ -83,7 +83,7 @@ class AppendSender:
             raise
         with layers.lock:
             if is_record:
-                node.appended_ns = layers.mtime_ns
+                node.last_record = LastRecord(version_of(status), self._base.tail_serial, layers.mtime_ns)
             elif status.size == layers.base.size + len(data):
                 layers.keep_ctime(status)
             layers.appended.drop_sent()

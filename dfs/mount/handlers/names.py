@@ -96,7 +96,7 @@ class Names:
         if content is not None and content.is_dirty and status.inode == node.inode:
             content.update(status)  # so that its queued ctime does not replace a later one
         found = self._shown(node, status, version)
-        if isinstance(status, GrowingStatus) and (appended_ns := node.appended_ns) > found.mtime_ns:
+        if (last := node.last_record) and last.is_in_tail_of(status) and (appended_ns := last.time_ns) > found.mtime_ns:
             ctime_ns = max(found.ctime_ns, appended_ns)  # the masters lag by up to `TOUCH_INTERVAL_S`
             atime_ns = appended_ns if node.atime_ns is None else node.atime_ns
             return found._replace(atime_ns=atime_ns, mtime_ns=appended_ns, ctime_ns=ctime_ns)

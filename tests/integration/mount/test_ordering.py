@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import itertools
+import math
 import os
 import stat
 import struct
@@ -23,10 +24,11 @@ from dfs.mount.data.appenders import EXTENTS_MIN
 from dfs.mount.data.commit import COMMIT_AFTER_S
 from dfs.mount.data.content import CAPABILITY
 from dfs.mount.fuse import protocol as k
+from dfs.mount.status import GrowingStatus
 from dfs.net.parts import NewAttributes
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server
-from tests.support.mount.machine import CHUNK, HEADER, Machine
+from tests.support.mount.machine import CHUNK, HEADER, Machine, mtime_us_in
 from tests.support.mount.requests import acl_of, setattr_
 
 NOBODY = HEADER._replace(uid=65534, gid=65534)
@@ -45,11 +47,6 @@ def ask_as(machine: Machine, caller: k.Header, body: Any, node: int) -> bytes:
 
 def mode_in(machine: Machine, node: int) -> int:
     return stat.S_IMODE(struct.unpack_from("=I", machine.ask(k.GetAttributes(0, 0), node), 76)[0])
-
-
-def mtime_us_in(machine: Machine, node: int) -> int:
-    answer = machine.ask(k.GetAttributes(0, 0), node)
-    return struct.unpack_from("=Q", answer, 48)[0] * 10**6 + struct.unpack_from("=I", answer, 68)[0] // 1000
 
 
 # --- mode, owner, ACL -----------------------------------------------------------------------------------------
@@ -131,6 +128,20 @@ def test_the_mtime_of_a_log_follows_its_last_line(
     assert (other.stat(f"/{name}").mtime_us > stored_us) == (not interval_s), (
         "the masters are updated once per interval"
     )
+
+
+def test_a_later_tail_does_not_bring_back_the_time_of_the_last_line(here, other, name):
+    """Closing the idle appender opens an empty tail."""
+    node = here.put(name, b"")
+    for _ in range(EXTENTS_MIN + 1):
+        handle = here.open(node, os.O_WRONLY | os.O_APPEND)
+        here.write(handle, b"line\n")
+        here.close(handle)
+    here.ask(setattr_(k.SET_MTIME, mtime_s=77), node)
+    here.filesystem._files._appenders.close_idle(0)
+    assert isinstance(here.client.lookup(f"/{name}"), GrowingStatus)
+    here.filesystem._nodes.track(math.inf)  # discards the cached status
+    assert mtime_us_in(here, node) == other.stat(f"/{name}").mtime_us == 77_000_000
 
 
 # --- truncation -----------------------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.mount.machine import MANUAL_FEED, Machine
+from tests.support.mount.machine import MANUAL_FEED, Machine, mtime_us_in
 
 OLD = b"at the copy\n"
 APPEND = os.O_WRONLY | os.O_APPEND
@@ -254,6 +254,15 @@ def test_restore_just_before_the_first_record_of_an_appender_is_noticed(cluster,
     with pytest.raises(errors.Conflict, match="lost when the metadata was restored"):
         commit(mount, handle, b"after a gap\n")
     assert (client.read_file("/log")[1], saved(client)) == (OLD * EXTENTS_MIN, [b"after a gap\n"])
+
+
+def test_restored_log_does_not_show_the_mtime_of_a_lost_record(cluster, client, mount):
+    handle, restore, stored_us = open_log(client, mount), take_copy(cluster), client.stat("/log").mtime_us
+    commit(mount, handle, b"lost\n")
+    mount.close(handle)
+    restore()
+    mount.filesystem._files._appenders.close_idle(0)  # opens an empty tail
+    assert mtime_us_in(mount, mount.look("log")) == stored_us
 
 
 def test_log_continues_if_the_copy_has_its_tail(cluster, client, mount):

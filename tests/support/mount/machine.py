@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import struct
 from typing import Any
 
 from dfs import errors
@@ -100,6 +101,11 @@ class Machine:
 def node_on(machine, path):
     wait_until(lambda: machine.look(path[1:]), 30, "the mount sees the file")
     return machine.look(path[1:])
+
+
+def mtime_us_in(machine, node):
+    answer = machine.ask(k.GetAttributes(0, 0), node)
+    return struct.unpack_from("=Q", answer, 48)[0] * 10**6 + struct.unpack_from("=I", answer, 68)[0] // 1000
 
 
 def refuse(*_arguments, **_options):
