@@ -309,6 +309,7 @@ class DiskReport(Part, frozen=True, array_like=True):
     left_size: int = 0
     is_blocked: bool = False  # a draining disk cannot move something to the other disks; `reason` says why
     reserved_size: int = 0  # free bytes that `free` omits because of disk_reserve
+    device: int = 0  # the file system's device number, comparable within one machine; 0 if unknown
 
     @property
     def is_leaving(self) -> bool:
@@ -380,6 +381,14 @@ class ScrubStatus(Part, frozen=True, array_like=True):
     corrupt_count: int = 0  # replicas that the scrubber or a reader found corrupt or missing since then
     lap_progress: float = 0.0  # of the current pass over all replicas, 0.0 to 1.0
     last_lap_ms: int = 0  # when the last complete pass ended; 0 = never
+    overdue_s: float = 0.0  # the time for which some replica may have gone unverified, if that is too long; otherwise 0
+
+
+class StartProgress(Part, frozen=True, array_like=True):
+    """How far a starting chunk server has loaded its disks."""
+
+    loaded_count: int  # replicas found so far
+    fraction: float  # an estimate, 0.0 to 1.0
 
 
 class CheckpointStatus(Part, frozen=True, array_like=True):

@@ -38,6 +38,7 @@ class RegisterServer(Message, frozen=True, array_like=True):
     incarnation: bytes
     capacity: int
     level: int = 1  # the highest feature level that the daemon supports
+    boot_id: str = ""  # of the kernel, which all servers of a machine share; "" if unknown
 
 
 @message(0x0301)
@@ -115,6 +116,18 @@ class ChunkReport(Message, frozen=True, array_like=True):
 @message(0x0305)
 class ChunkReportReply(Message, frozen=True, array_like=True):
     orders: tuple[p.DeleteReplica, ...] = ()
+
+
+@message(0x0306)
+class ReportStart(Message, frozen=True, array_like=True):
+    """A chunk server that is still loading its disks, sent every `heartbeat_interval` until it registers. Reply: Done.
+
+    The leader postpones repairs that are not urgent for as long as `progress` changes.
+    """
+
+    name: str
+    address: str
+    progress: p.StartProgress
 
 
 # --- administrators to the leader
