@@ -34,6 +34,7 @@ from dfs.net.security.auth import ClusterKey
 from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.system.allocator import limit_arenas
+from dfs.system.boot import boot_id
 from dfs.system.data_mounts import find_unmounted, refuse_unmounted, remember_mounts
 from dfs.system.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place
@@ -140,7 +141,7 @@ def serve(
             leader=leader,
             orders=orders,
             replicator=replicator,
-            card=ServerRegistration(server.name, server.address, server.rack, os.urandom(16)),
+            card=ServerRegistration(server.name, server.address, server.rack, os.urandom(16), boot_id()),
             cluster=cluster,
             interval_s=config.heartbeat_interval_s,
             active_streams=lambda: service.active_streams,

@@ -49,6 +49,7 @@ class ServerRegistration:
     address: str
     rack: str
     incarnation: bytes
+    boot_id: str = ""  # tells the leader which servers share a machine
 
 
 @dataclass(kw_only=True, eq=False)
@@ -199,6 +200,7 @@ class Heartbeats:
                     incarnation=self.card.incarnation,
                     capacity=self.store.space().capacity,
                     level=LEVEL,
+                    boot_id=self.card.boot_id,
                 ),
                 m.RegisterServerReply,
             )

@@ -23,6 +23,7 @@ from typing import Any
 
 from dfs.errors import ConfigError, InternalError
 from dfs.log import FILE_VARIABLE
+from dfs.system.boot import BOOT_ID_FILE, boot_id
 from dfs.system.files import Sync, publish_file
 from dfs.system.syscalls import pidfd_open, pidfd_send_signal
 
@@ -47,7 +48,7 @@ class ProcessIdentity:
     def of(cls, pid: int) -> ProcessIdentity | None:
         """Return the identity of the process with this pid, or None if it does not exist or is a zombie."""
         found = _state_and_start(pid)
-        return None if found is None or found[0] in _DEAD_STATES else cls(pid, found[1], _boot_id())
+        return None if found is None or found[0] in _DEAD_STATES else cls(pid, found[1], _required_boot_id())
 
     @classmethod
     def load(cls, path: Path) -> ProcessIdentity | None:
@@ -143,7 +144,7 @@ class ProcessIdentity:
     def _state(self) -> str | None:
         """Return the state letter of the main thread, or None if the process no longer exists."""
         found = _state_and_start(self.pid)
-        return found[0] if found and found[1] == self.start_ticks and self.boot_id == _boot_id() else None
+        return found[0] if found and found[1] == self.start_ticks and self.boot_id == _required_boot_id() else None
 
 
 def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> ProcessIdentity:
@@ -218,8 +219,7 @@ def _state_and_start(pid: int) -> tuple[str, int] | None:
     return fields[0], int(fields[19])
 
 
-def _boot_id() -> str:
-    try:
-        return (_PROC / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-    except OSError as error:
-        raise ConfigError(f"cannot read the boot id: {error.strerror or error}; local clusters need Linux") from None
+def _required_boot_id() -> str:
+    if not (found := boot_id()):
+        raise ConfigError(f"cannot read the boot id from {BOOT_ID_FILE}; local clusters need Linux")
+    return found

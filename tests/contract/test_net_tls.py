@@ -317,7 +317,7 @@ def test_local_socket_proof_is_bound_to_the_machine(monkeypatch: pytest.MonkeyPa
             assert channel.call(Ping(), soon()) == PONG
         with pytest.raises(AuthenticationFailed):
             LocalChannel.enter(server_id, user_key(), soon())
-        monkeypatch.setattr(local, "_boot_id", lambda: str(threading.current_thread() is here))
+        monkeypatch.setattr(local, "boot_id", lambda: str(threading.current_thread() is here))
         with pytest.raises(ConnectionFailed, match="not the one at the dialled address"):
             LocalChannel.enter(server_id, node_key(encrypt=True), soon())
 

@@ -309,7 +309,7 @@ class Disk:
             left = drain.left_count, drain.left_size, bool(drain.problem)
         reserved = self._reserve if space.free else min(self._reserve, 2 * self.space(uses_reserve=True).free)
         counts = self.chunk_count, state, reason, kept.count, kept.size
-        return DiskReport(str(self.path), space.capacity, space.free, *counts, *left, reserved)
+        return DiskReport(str(self.path), space.capacity, space.free, *counts, *left, reserved, max(0, self.device))
 
     # --- files ------------------------------------------------------------------------------------------
 

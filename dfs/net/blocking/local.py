@@ -10,11 +10,9 @@ connect, and falls back to TCP.
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import socket
 import struct
-from pathlib import Path
 from typing import Final
 
 from dfs.clock import Deadline
@@ -25,6 +23,7 @@ from dfs.net.blocking.listener import STOP_POLL_S, Listener
 from dfs.net.blocking.stream import SocketStream
 from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import BACKLOG, connect_error
+from dfs.system.boot import boot_id
 
 _DESCRIPTOR = struct.Struct("@i")
 _ROOM: Final = socket.CMSG_LEN(_DESCRIPTOR.size)  # ancillary space for one descriptor; the kernel closes any others
@@ -43,14 +42,6 @@ def _name(server_id: ServerId) -> str:
     return f"\0dfs/{id_text(server_id)}"
 
 
-@functools.cache
-def _boot_id() -> str:
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return ""
-
-
 class LocalStream(SocketStream):
     """A stream that can receive file descriptors. It holds at most one, so a peer cannot exhaust them."""
 
@@ -62,7 +53,7 @@ class LocalStream(SocketStream):
 
     def endpoint(self, *, is_ours: bool) -> str:
         """Return the socket's name with the kernel's boot ID, so that a proof for it is useless on other machines."""
-        return f"{super().endpoint(is_ours=is_ours)} on boot {_boot_id()}"
+        return f"{super().endpoint(is_ours=is_ours)} on boot {boot_id()}"
 
     def _receive_some(self, buffer: memoryview, flags: int = 0) -> int:
         count, extras, _, _ = self._socket.recvmsg_into([buffer], _ROOM, flags | socket.MSG_CMSG_CLOEXEC)

@@ -50,7 +50,7 @@ from tests.support.doubles.memory_store import MemoryStore
 
 KEY = ClusterKey.from_secret(b"0" * 64, "test")
 SERVER = ServerId(bytes(range(16)))
-CARD = ServerRegistration("c1", "127.0.0.1:7421", "r1", b"incarnation 1")
+CARD = ServerRegistration("c1", "127.0.0.1:7421", "r1", b"incarnation 1", "boot 1")
 INTERVAL_S = 1.0
 SCRUB = ScrubStatus(verified_count=1, verified_size=2, corrupt_count=3, lap_progress=0.5, last_lap_ms=4)
 ALIVE = HeartbeatReply(must_register=False, must_report=False)
@@ -399,6 +399,12 @@ def test_deletion_can_be_cancelled_while_its_keeper_verifies(store: MemoryStore,
 
     orders.add([held.handle], verify_slowly)
     assert (orders.run_once(), store.handles()) == (0, [held.handle])
+
+
+def test_registration_carries_the_boot_id(store: MemoryStore) -> None:
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, _):
+        heartbeats.beat()
+        assert [it.boot_id for it in master.take() if isinstance(it, RegisterServer)] == ["boot 1"]
 
 
 def test_pending_deletions_are_bounded_and_deduplicated(store: MemoryStore) -> None:

@@ -249,6 +249,13 @@ def test_new_replicas_go_to_the_disk_with_most_free_space(tmp_path: Path) -> Non
         assert path_of(tmp_path / "a", handle).exists()
 
 
+def test_disk_report_names_the_device(tmp_path: Path) -> None:
+    with opened(tmp_path / "a"):
+        pass
+    with opened(tmp_path / "a", tmp_path / "unmounted") as store:
+        assert [report.device for report in store.disks()] == [tmp_path.stat().st_dev, 0]
+
+
 def test_parallel_writes_use_all_disks(tmp_path: Path) -> None:
     disks = [tmp_path / "a", tmp_path / "b", tmp_path / "c"]
     with opened(*disks) as store:
