@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final
 
 LEVEL_FIRST: Final = 1  # assumed for a node that reports no level
-LEVEL: Final = 5  # the highest level that this release supports
+LEVEL: Final = 6  # the highest level that this release supports
 LEVEL_WRITERS: Final = 2  # chunk handles identify their writer, so that an abandoned upload can be collected
 LEVEL_NAMES: Final = 2  # a directory cannot be moved, copied or restored so that a path below it exceeds the limits
 LEVEL_IMPORTS: Final = 2  # the state records whether it was created by an import
@@ -71,3 +71,4 @@ LEVEL_ANY_SNAPSHOT: Final = 5  # neither long paths nor large sparse files in a 
 LEVEL_YIELDING_TRASH: Final = 5  # on a full cluster, the trash of an access key expires to make room for its writes
 LEVEL_EDITS: Final = 5  # the masters record recent changes of files, and merge a delayed truncation with them
 LEVEL_LATER_VERSIONS: Final = 5  # a change of a file can accept any later version than the one it names
+LEVEL_RETAINED_REPLICAS: Final = 6  # `setrep` raises the factor of files in snapshots, the trash and the unlinked list

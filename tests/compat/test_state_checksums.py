@@ -14,16 +14,17 @@ import pytest
 from dfs.feature_level import LEVEL
 from dfs.master.raft_state import MasterState
 from tests.compat.commands import ROOT
-from tests.compat.releases import RELEASES, last_release_at, source_of
+from tests.compat.releases import LAST_RELEASE, RELEASES, last_release_at, source_of
 from tests.support.sim.raft.state_logs import StateLog, checksum_of, random_log
 
 SAME_LEVEL = [commit for commit, level in RELEASES.items() if level == LEVEL]
+SEEDS = range(int(os.environ.get("SEEDS", "8")))
 PROGRAM = ROOT / "tests" / "compat" / "programs" / "replay_log.py"
 
 
 @pytest.fixture(scope="module")
 def logs() -> list[StateLog]:
-    return [random_log(seed, 200) for seed in range(int(os.environ.get("SEEDS", "8")))]
+    return [random_log(seed, 200) for seed in SEEDS]
 
 
 def replay(tree: Path, mode: str, entries: list[list[bytes]], hash_seed: int) -> Any:
@@ -39,12 +40,10 @@ def test_checksum_does_not_depend_on_the_hash_seed(logs: list[StateLog], hash_se
     assert replay(ROOT, "checksums", [log.entries for log in logs], hash_seed) == [log.checksums for log in logs]
 
 
-@pytest.mark.parametrize("commit", SAME_LEVEL)
-def test_release_of_the_same_level_computes_the_same_checksums(
-    logs: list[StateLog], commit: str, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    """Such masters compare their checksums during a rolling upgrade, and a difference stops one of them."""
-    computed = replay(source_of(commit, tmp_path_factory), "checksums", [log.entries for log in logs], 3)
+def test_last_release_computes_the_same_checksums_at_its_level(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Both versions apply the same log during a rolling upgrade."""
+    logs = [random_log(seed, 200, RELEASES[LAST_RELEASE]) for seed in SEEDS]
+    computed = replay(source_of(LAST_RELEASE, tmp_path_factory), "checksums", [log.entries for log in logs], 3)
     assert computed == [log.checksums for log in logs]
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 
-from dfs.feature_level import LEVEL, LEVEL_DELEGATIONS, LEVEL_LOCKS
+from dfs.feature_level import LEVEL, LEVEL_DELEGATIONS, LEVEL_LOCK_RETENTION, LEVEL_LOCKS
 from dfs.master.raft_state import MasterState
 from dfs.master.state import commands
 from dfs.net import messages as m
@@ -26,7 +26,7 @@ def checksum_of(state: MasterState) -> str:
 
 @dataclass
 class StateLog:
-    """`upgrade_at` is the position of the entry that raises the feature level to the current one."""
+    """`upgrade_at` is the position of the entry that raises the feature level to the last one."""
 
     upgrade_at: int
     entries: list[bytes] = field(default_factory=list)
@@ -34,8 +34,8 @@ class StateLog:
     seen: set[str] = field(default_factory=set)  # what the state has held
 
 
-def random_log(seed: int, count: int) -> StateLog:
-    """Return a log that passes through every feature level. The leader also serves reads, unlike a follower."""
+def random_log(seed: int, count: int, level: int = LEVEL) -> StateLog:
+    """Return a log that ends at feature level `level`. The leader also serves reads, unlike a follower."""
     rng, state, now_ms = Random(seed), MasterState(), 1_000
     chooser, log = StateChooser(rng, state), StateLog(count // 2)
     fixed: dict[int, m.Message] = {
@@ -43,7 +43,7 @@ def random_log(seed: int, count: int) -> StateLog:
         3: commands.SetOptions(KEEP_MS, 2),
         count // 16: commands.RaiseLevel(2),
         count // 5: commands.RaiseLevel(3),
-        log.upgrade_at: commands.RaiseLevel(LEVEL),
+        log.upgrade_at: commands.RaiseLevel(level),
     }
     sequences: Counter[tuple[bytes, bytes]] = Counter()
     for number in range(count):
@@ -90,6 +90,6 @@ def _lock_command(rng: Random, state: MasterState, inodes: list[int]) -> Callabl
             lambda call: m.AcquireDelegation(call, holder, delegation, True),
             commands.RevokeDelegations(holder, delegation),
         ]
-    if state.level == LEVEL:
+    if state.level >= LEVEL_LOCK_RETENTION:
         makers.append(commands.PinInodes(tuple(inodes[-6:]), holder))
     return rng.choice(makers)
