@@ -51,6 +51,7 @@ TYPO_LIKENESS = 0.8  # the difflib similarity above which a word counts as a typ
 ELECTION_TIMEOUT_MIN_S = 0.05  # a shorter timeout causes endless elections on a busy machine
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # of a cluster, a node, a rack
+RACK_UNSET: Final = "default"  # the rack of a chunk server whose section names none
 _QUANTITY = re.compile(r"(\d{1,15}(?:\.\d{1,6})?)\s*([A-Za-z]*)", re.ASCII)
 _SIZE_UNITS = {"B": 1, "KiB": KIB, "MiB": MIB, "GiB": GIB, "TiB": 1024 * GIB}
 _DURATION_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
@@ -117,7 +118,7 @@ class ChunkServerConfig:
     name: str
     address: str
     data_dirs: tuple[Path, ...]
-    rack: str = "default"
+    rack: str = RACK_UNSET
     metrics_address: str = ""
     listen_address: str = ""  # bound instead of `address`
 
@@ -598,7 +599,7 @@ class _Reader:
             name=section.partition(":")[2],
             address=self._get(section, "address", self._address),
             data_dirs=self._get(section, "data_dirs", self._paths),
-            rack=self._get(section, "rack", _node_name, "default"),
+            rack=self._get(section, "rack", _node_name, RACK_UNSET),
             metrics_address=self._get(section, "metrics_address", self._listen_address, ""),
             listen_address=self._get(section, "listen_address", self._listen_address, ""),
         )

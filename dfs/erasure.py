@@ -56,9 +56,9 @@ class Code(NamedTuple):
 
 
 def losses_tolerated(domains: Iterable[Hashable], needed: int) -> int:
-    """Return how many servers or racks a group can lose in the worst case, or `UNREADABLE`.
+    """Return how many servers or domains a group can lose in the worst case, or `UNREADABLE`.
 
-    `domains` has the server or the rack of each available member. `needed` is the number of data members.
+    `domains` has the server or the domain of each available member. `needed` is the number of data members.
     """
     counts = sorted(Counter(domains).values(), reverse=True)
     left, losses = sum(counts), UNREADABLE
@@ -69,14 +69,14 @@ def losses_tolerated(domains: Iterable[Hashable], needed: int) -> int:
     return losses
 
 
-def coded_capacity(code: Code, racks: Iterable[Collection[int]]) -> int:
-    """Return how many bytes of data fit on servers of these sizes, given for each rack, if all of it is coded."""
-    sizes = list(racks)
-    rack_max = code.parity_count if len(sizes) > 1 else code.width
+def coded_capacity(code: Code, domains: Iterable[Collection[int]]) -> int:
+    """Return how many bytes of data fit on servers of these sizes, given for each domain, if all of it is coded."""
+    sizes = list(domains)
+    domain_max = code.parity_count if len(sizes) > 1 else code.width
 
     def overflows(member_size: int) -> bool:
         """Every group has at most one member on a server, so none holds more than the size of one member of each."""
-        held = [min(rack_max * member_size, sum([min(size, member_size) for size in rack])) for rack in sizes]
+        held = [min(domain_max * member_size, sum([min(size, member_size) for size in domain])) for domain in sizes]
         return sum(held) < code.width * member_size
 
     return code.data_count * (bisect_left(range(sum(map(sum, sizes)) + 2), True, key=overflows) - 1)

@@ -71,4 +71,5 @@ LEVEL_ANY_SNAPSHOT: Final = 5  # neither long paths nor large sparse files in a 
 LEVEL_YIELDING_TRASH: Final = 5  # on a full cluster, the trash of an access key expires to make room for its writes
 LEVEL_EDITS: Final = 5  # the masters record recent changes of files, and merge a delayed truncation with them
 LEVEL_LATER_VERSIONS: Final = 5  # a change of a file can accept any later version than the one it names
+LEVEL_MACHINES: Final = 6  # the state records the machine and disks of each chunk server, and derives failure domains
 LEVEL_RETAINED_REPLICAS: Final = 6  # `setrep` raises the factor of files in snapshots, the trash and the unlinked list

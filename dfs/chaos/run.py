@@ -26,6 +26,7 @@ from dfs.errors import DfsError
 from dfs.health.collector import observe
 from dfs.health.fsck import classify_chunk
 from dfs.net.messages import GetClusterStatusReply
+from dfs.protection import UNKNOWN_LAYOUT
 
 TICK_S = 0.05
 POLL_TIMEOUT_S = 3.0  # a paused master delays a poll by this long
@@ -98,7 +99,7 @@ def find_least_replicated(client: DfsClient) -> LeastReplicated:
     """Scan all files and return the one with the chunk that has the fewest live replicas, outside erasure groups."""
     least_replicated = LeastReplicated()
     for page in client.inspection.survey("/"):
-        counts = [classify_chunk(chunk, page.servers, {}, frozenset()).good_count for chunk in page.chunks]
+        counts = [classify_chunk(chunk, page.servers, {}, UNKNOWN_LAYOUT).good_count for chunk in page.chunks]
         for file in page.files:
             for extent in (it for it in file.extents if page.chunks[it.chunk].group is None):
                 if not least_replicated.path or counts[extent.chunk] < least_replicated.replicas:

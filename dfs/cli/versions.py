@@ -49,10 +49,11 @@ def first_readable(client: DfsClient, found: Sequence[Version]) -> Version | Non
 
 def _has_lost_data(client: DfsClient, path: str) -> bool:
     from dfs.health.fsck import Problem, classify_chunk  # keeps the startup of the command line short
+    from dfs.protection import UNKNOWN_LAYOUT
 
     with suppress(DfsError):  # advice is no reason to fail a command
         for page in client.inspection.survey(path):
-            verdicts = (classify_chunk(chunk, page.servers, {}, frozenset()) for chunk in page.chunks)
+            verdicts = (classify_chunk(chunk, page.servers, {}, UNKNOWN_LAYOUT) for chunk in page.chunks)
             if any(it in (Problem.MISSING, Problem.DAMAGED) for verdict in verdicts for it in verdict.problems):
                 return True
     return False

@@ -74,6 +74,7 @@ class Code(enum.Enum):
     SERVER_UNREGISTERED = "server_unregistered", "servers", _WARN, _NOTE
     SERVER_DEAD = "server_dead", "servers", _FAIL, _DEGRADED
     SERVER_LATE = "server_late", "servers", _WARN, _DEGRADED
+    SERVER_STARTING = "server_starting", "servers", _WARN, _DEGRADED
     SERVER_SLOW = "server_slow", "servers", _WARN, _DEGRADED
     SERVER_OFFLINE = "server_offline", "servers", _WARN, _NONE
     SERVER_UNREACHABLE = "server_unreachable", "servers", _FAIL, _DEGRADED
@@ -86,6 +87,7 @@ class Code(enum.Enum):
     DISK_DRAIN_BLOCKED = "disk_drain_blocked", "disk", _WARN, _NOTE
     DISK_SLOW = "disk_slow", "disk", _WARN, _NONE
     REPLICAS_CORRUPT = "replicas_corrupt", "disk", _WARN, _NONE
+    SCRUB_OVERDUE = "scrub_overdue", "disk", _WARN, _NOTE
 
     # chunks
     CLUSTER_FULL = "cluster_full", "space", _FAIL, _DEGRADED
@@ -136,6 +138,7 @@ class Code(enum.Enum):
     MASTERS_SHARE_MACHINE = "masters_share_machine", "layout", _WARN, _NONE
     SERVERS_SHARE_MACHINE = "servers_share_machine", "layout", _WARN, _NONE
     SINGLE_RACK = "single_rack", "layout", _WARN, _NONE
+    RACKS_CONFLICT = "racks_conflict", "layout", _WARN, _NONE
     NO_SPARE_SERVER = "no_spare_server", "layout", _WARN, _NONE
     SECRET_UNUSABLE = "secret_unusable", "secret", _FAIL, _NONE
     SECRET_REPLACEABLE = "secret_replaceable", "secret", _WARN, _NONE

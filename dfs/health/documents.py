@@ -8,9 +8,10 @@ from dfs.documents import Json, fields, mirror_json, space_figures_for_key, usag
 from dfs.health.checks.erasure import fewest_losses
 from dfs.health.codes import Level
 from dfs.health.diagnosis import Diagnosis
-from dfs.health.observation import Encryption
+from dfs.health.observation import Encryption, is_starting
+from dfs.health.survival import Survival, survival
 from dfs.net.messages import BackupFile, BackupStatus, CompactionStatus, ErasureStatus, GetClusterStatusReply
-from dfs.net.parts import BalanceStatus, HealingStatus, MasterStatus, ServerStatus
+from dfs.net.parts import BalanceStatus, HealingStatus, MasterStatus, ProtectionStatus, ServerStatus
 
 _SERVER_FIGURES_FOR_KEYS = ("capacity", "free", "heartbeat_age_s", "level")
 
@@ -46,10 +47,14 @@ def status_json(diagnosis: Diagnosis) -> Json:
         "rollback": None if cluster.rollback is None else asdict(cluster.rollback),
         "rejections": [asdict(rejection) for rejection in cluster.rejections],
         **fields(cluster, "replication chunk_size level stray_count lost_tail_count time_ahead_ms"),
-        "protection": asdict(cluster.protection),
+        "protection": _protection_json(cluster.protection, survival(seen)),
         "error": None,
     }
     return _without_withheld(value, cluster) if seen.uses_key else value
+
+
+def _protection_json(protection: ProtectionStatus, found: Survival) -> Json:
+    return {**asdict(protection), **fields(found, "master_losses machine_losses"), "summary": found.text or None}
 
 
 def _without_withheld(value: Json, cluster: GetClusterStatusReply) -> Json:
@@ -93,6 +98,8 @@ def server_json(server: ServerStatus) -> Json:
         "mode": server.mode or None,
         "probe_failure": server.probe_failure or None,
         "codec_error": server.codec_error or None,
+        "machine": server.machine or None,
+        "start": asdict(server.start) if server.start is not None and is_starting(server) else None,
         "disks": [{**asdict(disk), "reason": disk.reason or None} for disk in server.disks],
     }
 

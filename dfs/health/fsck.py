@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -13,8 +13,8 @@ from dfs.erasure import UNREADABLE, Code
 from dfs.formatting import count_text
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import SurveyFilesReply
-from dfs.net.parts import ServerInfo, ServerStatus, SurveyedChunk, SurveyedFile, SurveyedGroup
-from dfs.protection import Losses, group_losses, promised_losses, replica_losses
+from dfs.net.parts import ServerInfo, SurveyedChunk, SurveyedFile, SurveyedGroup
+from dfs.protection import Layout, Location, Losses, Topology, group_losses, promised_losses, replica_losses
 
 MEMBER_FINDINGS_MAX: Final = 500_000  # about 100 MB; a replica whose result was evicted is verified again
 
@@ -23,14 +23,14 @@ class Problem(enum.Enum):
     """The problems a chunk can have, most severe first.
 
     An erasure-coded chunk is missing or damaged only if it cannot be decoded either. It is under-replicated if it
-    survives fewer server losses than its code should, and misplaced if it would not survive the loss of a rack.
+    survives fewer server losses than its code should, and misplaced if it would not survive a failure domain.
     """
 
     MISSING = "missing"  # no live replica: the data is currently unreadable
     DAMAGED = "damaged"  # all live replicas are corrupt: a block is readable if any of them has it intact
     CORRUPT = "corrupt"  # at least one replica failed verification
     UNDER_REPLICATED = "under-replicated"  # fewer good live replicas than its goal
-    MISPLACED = "misplaced"  # enough replicas, but all in one rack although the cluster has several
+    MISPLACED = "misplaced"  # enough replicas, but all in one failure domain although the cluster has several
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,10 +71,11 @@ class GroupVerdict:
     server_losses: int
     rack_losses: int
     members: tuple[Member, ...]  # empty for an access key
+    topology: Topology
 
     @property
     def survival(self) -> str:
-        return Losses(self.server_losses, self.rack_losses).text
+        return Losses(self.server_losses, self.rack_losses).text(self.topology)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,9 +136,9 @@ def classify_chunk(
     chunk: SurveyedChunk,
     servers: Sequence[ServerInfo],
     findings: Mapping[tuple[ChunkHandle, ServerId], Finding],
-    racks: frozenset[str],
+    layout: Layout,
 ) -> ChunkVerdict:
-    """Classify a chunk. `racks` are the racks of the cluster, which determine its promise."""
+    """Classify a chunk. The cluster's `layout` determines its promise."""
     holders = sorted((servers[index] for index in chunk.replicas), key=lambda server: server.name)
     replicas = tuple(Replica(server, _state(chunk.handle, server, findings)) for server in holders)
     if chunk.is_inline:
@@ -147,8 +148,8 @@ def classify_chunk(
         replicas += tuple(Replica(server, "corrupt" if server.is_alive else "dead") for server in damaged)
     good = [replica for replica in replicas if replica.is_good]
     if chunk.group is not None:
-        group = _classify_group(chunk.group, good, servers, findings)
-        return ChunkVerdict(chunk, replicas, tuple(_coded_problems(chunk, replicas, group, racks)), group)
+        group = _classify_group(chunk.group, good, servers, findings, layout)
+        return ChunkVerdict(chunk, replicas, tuple(_coded_problems(chunk, replicas, group, layout)), group)
     found = []
     is_corrupt = any(replica.state == "corrupt" for replica in replicas)
     if not good:
@@ -156,8 +157,16 @@ def classify_chunk(
     if is_corrupt:
         found.append(Problem.CORRUPT)
     if good:
-        found += _shortcomings(replica_losses([it.server for it in good]), promised_losses(chunk.goal, 0, len(racks)))
+        found += _shortcomings(
+            replica_losses(locations(good, layout)), promised_losses(chunk.goal, 0, layout.domain_count)
+        )
     return ChunkVerdict(chunk, replicas, tuple(found))
+
+
+def locations(replicas: Sequence[Replica], layout: Layout) -> list[Location]:
+    """Return where the good ones among these replicas are. A server that is newer than `layout` goes by its rack."""
+    servers = (replica.server for replica in replicas if replica.is_good)
+    return [layout.locations.get(it.server_id) or Location(it.server_id, it.rack) for it in servers]
 
 
 def _classify_group(
@@ -165,6 +174,7 @@ def _classify_group(
     good: Sequence[Replica],
     servers: Sequence[ServerInfo],
     findings: Mapping[tuple[ChunkHandle, ServerId], Finding],
+    layout: Layout,
 ) -> GroupVerdict:
     """Return the leader's assessment, lowered by what verification has found. `good` are the chunk's own replicas."""
     code, server_losses, rack_losses = Code.parse(group.code), group.server_losses, group.rack_losses
@@ -173,14 +183,14 @@ def _classify_group(
         replicas = (Replica(servers[it], _state(member.handle, servers[it], findings)) for it in member.replicas)
         members.append(Member(member.handle, number >= needed, tuple(replicas)))
     if any(replica.state in ("corrupt", "absent") for member in members for replica in member.replicas):
-        places = [[it.server for it in member.replicas if it.is_good] for member in members]
-        found = group_losses(places, code.parity_count).at_least(replica_losses([it.server for it in good]))
+        places = [locations(member.replicas, layout) for member in members]
+        found = group_losses(places, code.parity_count).at_least(replica_losses(locations(good, layout)))
         server_losses, rack_losses = found.at_most(Losses(server_losses, rack_losses))
-    return GroupVerdict(code, server_losses, rack_losses, tuple(members))
+    return GroupVerdict(code, server_losses, rack_losses, tuple(members), layout.topology)
 
 
 def _coded_problems(
-    chunk: SurveyedChunk, replicas: Sequence[Replica], group: GroupVerdict, racks: frozenset[str]
+    chunk: SurveyedChunk, replicas: Sequence[Replica], group: GroupVerdict, layout: Layout
 ) -> Iterator[Problem]:
     is_corrupt = any(replica.state == "corrupt" for replica in replicas)
     corrupt = [member for member in group.members if any(it.state == "corrupt" for it in member.replicas)]
@@ -191,7 +201,7 @@ def _coded_problems(
     if is_corrupt or any(member.is_parity for member in corrupt):  # no file would report parity otherwise
         yield Problem.CORRUPT
     if group.server_losses != UNREADABLE:
-        promise = promised_losses(chunk.goal, group.code.parity_count, len(racks))
+        promise = promised_losses(chunk.goal, group.code.parity_count, layout.domain_count)
         yield from _shortcomings(Losses(group.server_losses, group.rack_losses), promise)
 
 
@@ -237,6 +247,7 @@ class Totals:
     problems: dict[Problem, int] = field(default_factory=lambda: dict.fromkeys(Problem, 0))  # chunks
     coded_count: int = 0  # chunks in erasure groups
     losses: tuple[int, int] | None = None  # the further server losses and rack losses that all of those survive
+    _topology: Topology = field(default_factory=Topology)
     _last_bad: str | None = None  # a file with many extents spans consecutive pages; count it once
 
     @property
@@ -260,7 +271,7 @@ class Totals:
         if self.losses is None:
             return ""
         subject = "the chunk with the least redundancy" if any(self.problems.values()) else "each"
-        return f"{subject} {Losses(*self.losses).text}"
+        return f"{subject} {Losses(*self.losses).text(self._topology)}"
 
     def add_page(
         self,
@@ -274,7 +285,7 @@ class Totals:
         for verdict in verdicts:
             self.replica_count += verdict.good_count
             if (group := verdict.group) is not None:
-                self.coded_count += 1
+                self.coded_count, self._topology = self.coded_count + 1, group.topology
                 servers, racks = self.losses or (group.server_losses, group.rack_losses)
                 self.losses = min(servers, group.server_losses), min(racks, group.rack_losses)
             for problem in verdict.problems:
@@ -294,8 +305,3 @@ class Totals:
 
 def is_file_healthy(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]) -> bool:
     return all(verdicts[extent.chunk].is_healthy for extent in file.extents)
-
-
-def promised_racks(servers: Iterable[ServerStatus]) -> frozenset[str]:
-    """Return the racks that count for the promise: those with a server that is not draining, even if it is down."""
-    return frozenset(server.info.rack for server in servers if server.mode not in ("draining", "drained"))

@@ -103,6 +103,16 @@ def is_running(server: ServerStatus) -> bool:
     return server.state in ("alive", "slow")
 
 
+def is_starting(server: ServerStatus) -> bool:
+    """Whether the server is loading its disks, for so long that its heartbeats are missed."""
+    return server.start is not None and not is_running(server)
+
+
+def start_text(server: ServerStatus) -> str:
+    """Return the state of a starting server, such as `starting: 40% loaded`."""
+    return f"starting: {0 if server.start is None else server.start.fraction:.0%} loaded"
+
+
 def may_be_offline(server: ServerStatus) -> bool:
     return server.mode in ("maintenance", "drained")
 

@@ -155,6 +155,7 @@ class MasterMetrics:
             space.under_replicated_live,
         )
         losses = {"server": view.protection.server_losses, "rack": view.protection.rack_losses}
+        losses["machine"] = view.protection.machine_losses
         known = {domain: count for domain, count in losses.items() if count is not None}
         text = "Further losses that all data with redundancy survives; -1 if some is unreadable."
         yield gauge("dfs_losses_tolerated", text, *_by("domain", known))

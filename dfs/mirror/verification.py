@@ -22,6 +22,7 @@ from dfs.mirror.reader import SourceReader, grouped, without_replicas
 from dfs.mirror.site import Site
 from dfs.net.messages import LOCATE_FILES_MAX, LocateFiles, LocateManyReply
 from dfs.net.parts import CRC_HIDDEN, FileStatus, Kind
+from dfs.protection import UNKNOWN_LAYOUT
 from dfs.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
 
 
@@ -158,7 +159,7 @@ def known_damage(target: Site, root: str, omitted: Omissions) -> Iterator[str]:
 def _in_damaged_chunks(site: Site, root: str, lost_chunks: Container[str]) -> Iterator[str]:
     """Yield the files that `fsck` would reject, although their own part of a damaged chunk may be intact."""
     for page in site.client.inspection.survey(root):
-        found = (classify_chunk(chunk, page.servers, {}, frozenset()) for chunk in page.chunks)
+        found = (classify_chunk(chunk, page.servers, {}, UNKNOWN_LAYOUT) for chunk in page.chunks)
         is_lost = [id_text(it.chunk.handle) in lost_chunks or _is_lost(it) for it in found]
         yield from (file.path for file in page.files if any(is_lost[extent.chunk] for extent in file.extents))
 

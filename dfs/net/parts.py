@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from dfs.ids import ChunkHandle, ServerId, SessionId
+from dfs.protection import Losses, Topology
 
 BUCKET_XATTRS: Final = "trusted.dfs.s3."  # prefix of the attributes that hold the settings of an S3 bucket (level 4)
 CONTENT_XATTRS: Final = "system.dfs.content."  # prefix of the attributes that a change of content removes (level 3)
@@ -431,6 +432,12 @@ class MasterStatus(Part, frozen=True, array_like=True):
     checksum_pending: int = 0  # log index of the checksum that it is computing, 0 when there is none
     checksum_dispute: str = ""  # set if the masters' checksums differ and no quorum agrees
     is_checksum_unconfirmed: bool = False  # the state is a copy of a leader's, so `checksum` cannot outvote another
+    boot_id: str = ""  # of its machine's kernel; "" if unknown
+
+    @property
+    def is_voting(self) -> bool:
+        """Whether it counts towards the quorum."""
+        return self.role in ("leader", "follower") and not self.excluded
 
 
 class BalanceStatus(Part, frozen=True, array_like=True):
@@ -485,6 +492,20 @@ class ProtectionStatus(Part, frozen=True, array_like=True):
     single_copy_size: int = 0
     is_current: bool = True  # false if an erasure group may have lost protection since it was assessed
     unchecked_servers: tuple[str, ...] = ()  # may have lost replicas in a restart or an election, and are reporting
+    domain_kind: str = "rack"  # what the failure domains are, which `rack_losses` counts: rack or machine
+    is_one_machine: bool = False  # all chunk servers are on one machine
+    disk_losses: int | None = None  # lower than `server_losses` if servers that share a disk have the same data
+
+    @property
+    def topology(self) -> Topology:
+        return Topology(self.domain_kind, self.is_one_machine)
+
+    @property
+    def machine_losses(self) -> int | None:
+        """The machine losses that the chunks survive, whatever becomes of the masters."""
+        if self.server_losses is None or self.rack_losses is None:
+            return None
+        return Losses(self.server_losses, self.rack_losses).machines(self.topology)
 
 
 class PlannedMove(Part, frozen=True, array_like=True):
@@ -520,6 +541,10 @@ class ServerStatus(Part, frozen=True, array_like=True):
     probe_failure: str = ""  # why the leader cannot reach it despite its heartbeats: connection or large_packets
     codec_error: str = ""  # why it cannot encode or decode erasure groups
     surplus_size: int = 0  # of its replicas that have left the chunk map, and await deletion
+    domain: str = ""  # its failure domain (dfs.protection); "" from older masters, which go by its rack
+    machine: str = ""
+    start: StartProgress | None = None  # while it loads its disks
+    scrub_overdue_s: float = 0.0  # as in ScrubStatus
 
 
 class SpaceStatus(Part, frozen=True, array_like=True):

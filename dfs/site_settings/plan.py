@@ -15,9 +15,9 @@ from dfs.client.keys import parse_rights
 from dfs.erasure import Code
 from dfs.formatting import count_text, shell_quote, size_text, utc_time
 from dfs.master.state.cluster.topology import why_unplaceable
-from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
+from dfs.protection import UNKNOWN_LAYOUT, Layout
 from dfs.s3.bucket_settings import OWNER_RIGHTS, Setting
 from dfs.s3.credentials import REVOKED_SUFFIX
 from dfs.s3.protocol import lifecycle
@@ -67,7 +67,7 @@ class Target:
     now_ms: int
     directories: Mapping[str, FileStatus]  # those of the file's paths that are directories, without symbolic links
     mirrors: Collection[m.MirrorStatus] = ()
-    servers: Collection[RegisteredServer] = ()
+    servers: Layout = UNKNOWN_LAYOUT
     key_problem: str = ""  # why no key can be created
     key_files: Mapping[str, bool] | None = None  # whether each existing file holds its key; None without a directory
     key_ids: Mapping[str, bytes] = field(default_factory=dict)  # of the keys that are not revoked

@@ -18,7 +18,7 @@ from dfs.config import ClusterConfig
 from dfs.errors import AccessDenied, ConfigError, Conflict, LinkLoop, LocalError, NotADirectory, NotFound, Unsupported
 from dfs.feature_level import LEVEL_BUCKET_SETTINGS
 from dfs.health.collector import check_keys_are_usable
-from dfs.master.state.views import RegisteredServer
+from dfs.health.survival import reported_layout
 from dfs.net import messages as m
 from dfs.net.key_file import KeyFile
 from dfs.net.parts import FileStatus, Kind
@@ -56,12 +56,7 @@ def observe(node: DfsClient, saved: SiteSettings, key_dir: Path | None, config: 
     named.update(source for mirror in mirrors if (source := mirror.source.partition(":")[2]))
     directories = {path: status for path in named if (status := _directory(node, path))}
     settings, records = _read(node, directories)
-    servers = [
-        RegisteredServer(
-            it.info.server_id, it.info.name, it.info.address, it.info.rack, it.mode in ("draining", "drained")
-        )
-        for it in node.cluster_status().servers
-    ]
+    servers = reported_layout(node.cluster_status())
     key_problem = ""
     try:
         check_keys_are_usable(node, config)

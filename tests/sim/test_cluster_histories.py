@@ -8,11 +8,11 @@ import sys
 
 import pytest
 
-from tests.support.sim.cluster.history import TOPOLOGIES, History
+from tests.support.sim.cluster.history import LAYOUTS, History
 from tests.support.sim.cluster.regressions import REGRESSIONS
 from tests.support.tiers import sampled
 
-SEEDS = int(os.environ.get("SEEDS", 2 * len(TOPOLOGIES)))
+SEEDS = int(os.environ.get("SEEDS", len(LAYOUTS) + 5))
 
 
 @pytest.mark.guarantee("Needed replicas are never removed")

@@ -43,11 +43,11 @@ detects = MUTATIONS.detects
 # --- choosing the replicas to trim
 
 
-def surplus(goal=1, racks="abcde", **changes):
+def surplus(goal=1, domains="abcde", **changes):
     """Assess a 2+1 group at home on p, q and r, whose first member is also on s and t. Keywords change a server."""
     servers = [
-        ServerSnapshot(ServerId(name.encode()), name, rack, Availability.PRESENT, is_confirmed=True)
-        for name, rack in zip("pqrst", racks, strict=True)
+        ServerSnapshot(ServerId(name.encode()), name, domain, Availability.PRESENT, is_confirmed=True)
+        for name, domain in zip("pqrst", domains, strict=True)
     ]
     server_set = ServerSet([replace(it, **changes.get(it.name, {})) for it in servers])
     slots = [Slot(b"p", (b"p", b"s", b"t"), 2, goal), Slot(b"q", (b"q",), 2, 1), Slot(b"r", (b"r",), 0, 1)]
@@ -62,7 +62,7 @@ def test_nothing_is_surplus_until_every_home_is_reliable():
         assert not surplus(r={"availability": availability})
     assert not surplus(r={"is_confirmed": False})
     assert not surplus(r={"is_reachable": False})
-    assert not surplus(racks="abbde")
+    assert not surplus(domains="abbde")
 
 
 @detects(GroupHealth.surplus, "it.server_id != slot.home", "True")
@@ -78,10 +78,10 @@ def test_a_member_keeps_its_goal_on_confirmed_staying_servers():
     assert not surplus(2, s={"is_confirmed": False})
 
 
-@detects(GroupHealth.surplus, "it.rack == self._server_set[slot.home].rack", "False")
-def test_a_member_that_is_leaving_keeps_a_second_rack():
-    assert surplus(2, racks="abcad") == "s"
-    assert surplus(2, racks="abcda") == "t"
+@detects(GroupHealth.surplus, "it.domain == self._server_set[slot.home].domain", "False")
+def test_a_member_that_is_leaving_keeps_a_second_domain():
+    assert surplus(2, domains="abcad") == "s"
+    assert surplus(2, domains="abcda") == "t"
 
 
 # --- deleting trimmed replicas
@@ -298,12 +298,12 @@ async def test_no_group_is_dissolved_while_a_replica_is_silent(cluster):
     assert cluster.chunks.groups
 
 
-@detects(can_leave, "len(server_set.rack_sizes)", "1")
+@detects(can_leave, "len(server_set.domain_sizes)", "1")
 @simulated("aabbcc")
-async def test_no_member_leaves_with_all_its_replicas_in_one_rack(cluster):
+async def test_no_member_leaves_with_all_its_replicas_in_one_domain(cluster):
     group = await convert(cluster, "2+1", replication=2)
-    rack = homes_of(cluster, group)[0].rack
-    full = [server for server in cluster.servers if server.rack != rack]
+    domain = homes_of(cluster, group)[0].domain
+    full = [server for server in cluster.servers if server.domain != domain]
     for server in full:
         server.capacity = server.used or 1
     await cluster.step(2)
@@ -464,12 +464,12 @@ async def test_a_drain_must_leave_enough_servers_for_a_policy(cluster):
 
 
 @detects(ServerAdministration._check_erasure_codes, "parts.chunks.groups.shapes()", "()")
-@detects(why_indispensable, "if rack_limit(", "if False and rack_limit(")
+@detects(why_indispensable, "if domain_limit(", "if False and domain_limit(")
 @simulated("aaabb")
-async def test_a_drain_must_leave_enough_racks_for_a_group(cluster):
+async def test_a_drain_must_leave_enough_domains_for_a_group(cluster):
     await convert(cluster)
     await cluster.change(m.UnsetErasure, "/cold")
-    with pytest.raises(Conflict, match="loss of a rack"):
+    with pytest.raises(Conflict, match="loss of a domain"):
         await cluster.ask(m.DecommissionServer("c5"))
     await cluster.ask(m.DecommissionServer("c1"))
 

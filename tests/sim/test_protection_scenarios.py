@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from dfs.errors import Conflict
 from dfs.health.codes import Code, Effect
 from dfs.health.diagnosis import diagnose
-from dfs.health.fsck import classify_chunk, promised_racks
+from dfs.health.fsck import classify_chunk
 from dfs.health.observation import Observation
+from dfs.health.survival import reported_layout
 from dfs.ids import id_text
 from dfs.local.health import pending_healing
 from dfs.master.compaction.compactor import SALVAGE_RETRY_S, Compactor
@@ -342,8 +343,8 @@ async def test_the_replicas_of_a_wiped_server_do_not_count_for_a_new_leader(clus
     cluster.elect()
     await cluster.step(5)
     assert codes(cluster) == {Code.CHUNKS_UNDER_REPLICATED}
-    page, servers = await cluster.ask(m.SurveyFiles("/", "", 0, 100)), cluster.master.cluster_status.current().servers
-    verdict = classify_chunk(page.chunks[0], page.servers, {}, promised_racks(servers))
+    page, status = await cluster.ask(m.SurveyFiles("/", "", 0, 100)), cluster.master.cluster_status.current()
+    verdict = classify_chunk(page.chunks[0], page.servers, {}, reported_layout(status))
     assert (verdict.good_count, verdict.is_healthy) == (2, False)
 
 

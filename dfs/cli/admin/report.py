@@ -66,7 +66,7 @@ def admin_report(cli: Cli, only_live: bool, only_dead: bool, as_json: bool) -> N
     names = (f"{one.name} {one.role}" if isinstance(one, MasterStatus) else f"{one[0]} unreachable" for one in masters)
     _print_rows([("Masters", ", ".join(names))])
     for text in (
-        *erasure_lines(status.erasure),
+        *erasure_lines(status.erasure, status.protection.topology),
         *healing_lines(status.healing, has_groups=bool(status.erasure.groups)),
     ):
         topic, _, rest = text.partition(": ")

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from dfs.erasure import UNREADABLE
 from dfs.formatting import count_text, size_text
 from dfs.net.messages import ErasureStatus
-from dfs.protection import Losses
+from dfs.protection import Losses, Topology
 
 
-def erasure_lines(status: ErasureStatus) -> Iterator[str]:
+def erasure_lines(status: ErasureStatus, topology: Topology) -> Iterator[str]:
     """Yield the space that coding saves and the losses that the data survives; nothing if it is not in use."""
     if not (status.is_assessed and (status.policy_count or status.stored_size)):
         return
@@ -24,7 +24,7 @@ def erasure_lines(status: ErasureStatus) -> Iterator[str]:
         parts.append(f"{size_text(status.pending_size)} to convert")
     yield f"erasure coding: {'; '.join(parts)}"
     for group in status.groups:
-        survival = Losses(group.server_losses, group.rack_losses).text
+        survival = Losses(group.server_losses, group.rack_losses).text(topology)
         if group.server_losses == UNREADABLE:
             survival += "; only the chunks on live servers are readable"
         groups = count_text(group.count, "group")

@@ -16,7 +16,7 @@ from dfs.cli.operands import REMOTE
 from dfs.cli.versions import deleted_below_text, first_readable, restore_text, without_current
 from dfs.client.calls.versions import Version
 from dfs.errors import NotADirectory, NotFound
-from dfs.health.fsck import ChunkVerdict, Totals, classify_chunk, is_file_healthy, promised_racks
+from dfs.health.fsck import ChunkVerdict, Totals, classify_chunk, is_file_healthy
 from dfs.net.parts import FileStatus, Kind
 
 TRASHED_KEPT_MAX: Final = 5  # most recent deletions shown for a path
@@ -58,12 +58,11 @@ def explain_command(cli: Cli, path: str, as_json: bool) -> None:
 
 def _present(cli: Cli, status: FileStatus, facts: explanation.Facts) -> tuple[list[str], list[dict[str, Any]] | None]:
     """Return the explanation of an existing path and, for a file, its chunks as JSON."""
-    racks = promised_racks(facts.servers.values())
     totals = Totals()
     endangered: list[str] = []
     found: list[tuple[int, int, ChunkVerdict]] = []
     for page in cli.client.inspection.survey(status.path):
-        verdicts = [classify_chunk(chunk, page.servers, {}, racks) for chunk in page.chunks]
+        verdicts = [classify_chunk(chunk, page.servers, {}, facts.layout) for chunk in page.chunks]
         totals.add_page(page, verdicts, {})
         for file in page.files:
             if not is_file_healthy(file, verdicts) and len(endangered) < ENDANGERED_MAX:

@@ -16,10 +16,13 @@ from dfs.cli.output import count_text, display, duration_text, size_text
 from dfs.cli.versions import list_command, snapshot_text
 from dfs.erasure import UNREADABLE
 from dfs.formatting import shell_quote
-from dfs.health.fsck import ChunkVerdict, GroupVerdict, Member, Problem, Totals
+from dfs.health.fsck import ChunkVerdict, GroupVerdict, Member, Problem, Totals, locations
+from dfs.health.observation import is_starting, start_text
+from dfs.health.survival import reported_layout
 from dfs.ids import ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import FileStatus, Kind, ServerStatus
+from dfs.protection import Layout
 
 if TYPE_CHECKING:
     from dfs.client.calls.versions import Version
@@ -38,6 +41,14 @@ class Facts:
     @cached_property
     def servers(self) -> Mapping[ServerId, ServerStatus]:
         return {server.info.server_id: server for server in self.status.servers}
+
+    @cached_property
+    def layout(self) -> Layout:
+        return reported_layout(self.status)
+
+    @property
+    def domain_kind(self) -> str:
+        return self.status.protection.domain_kind
 
 
 class Restorable(NamedTuple):
@@ -102,7 +113,7 @@ def explain_file(status: FileStatus, groups: Sequence[Group], facts: Facts) -> l
         lines.append(f"It has {status.link_count} hard links, which all share these chunks.")
     for group in groups:
         numbers = _numbers(group.numbers, total)
-        lines += ["", f"{numbers} ({size_text(group.size)}): {_placement_text(group)}"]
+        lines += ["", f"{numbers} ({size_text(group.size)}): {_placement_text(group, facts)}"]
         lines += (f"  {text}" for text in _replica_lines(group.verdict, facts))
         lines += (f"  {text}" for text in explain_chunk(group.verdict, status.replication, facts))
     return lines
@@ -127,7 +138,9 @@ def explain_directory(status: FileStatus, totals: Totals, endangered: Sequence[s
         lines.append(f"{count_text(count, 'chunk is', 'chunks are')} readable but under-replicated.")
     if count := totals.problems[Problem.MISPLACED]:
         coded = ", or too many members of an erasure group," if totals.coded_count else ""
-        lines.append(f"{count_text(count, 'chunk has', 'chunks have')} all live replicas{coded} in one rack.")
+        lines.append(
+            f"{count_text(count, 'chunk has', 'chunks have')} all live replicas{coded} in one {facts.domain_kind}."
+        )
     if endangered:
         more = " and others" if totals.bad_files > len(endangered) else ""
         names = ", ".join(map(display, endangered))
@@ -155,7 +168,7 @@ def _numbers(numbers: Sequence[int], total: int) -> str:
     return f"Chunk{'s' if len(numbers) > 1 else ''} {', '.join(texts[:NAMES_MAX])}{more}"
 
 
-def _placement_text(group: Group) -> str:
+def _placement_text(group: Group, facts: Facts) -> str:
     verdict = group.verdict
     goal, good = verdict.chunk.goal, verdict.good_count
     each = "each " if len(group.numbers) > 1 else ""
@@ -170,8 +183,9 @@ def _placement_text(group: Group) -> str:
         return f"{each}DAMAGED: no intact replica of {goal}"
     if good < goal:
         return f"{each}{good} of {goal} replicas can be read"
-    racks = len({replica.server.rack for replica in verdict.replicas if replica.is_good})
-    return f"{each}{count_text(good, 'live replica')} in {count_text(racks, 'rack')}"
+    domains = count_text(len({it.domain for it in locations(verdict.replicas, facts.layout)}), facts.domain_kind)
+    where = "on one machine" if facts.layout.topology.is_one_machine else f"in {domains}"
+    return f"{each}{count_text(good, 'live replica')} {where}"
 
 
 def _replica_lines(verdict: ChunkVerdict, facts: Facts) -> Iterator[str]:
@@ -185,7 +199,9 @@ def _replica_lines(verdict: ChunkVerdict, facts: Facts) -> Iterator[str]:
 def _condition(server: ServerStatus, facts: Facts) -> str:
     """Describe a server's state, such as `alive` or `dead: no heartbeat for 31s`."""
     text = server.state
-    if server.state not in UP:
+    if is_starting(server):
+        text = start_text(server)
+    elif server.state not in UP:
         if server.heartbeat_age_s < 0:
             text += f": no heartbeat since the leader was elected {duration_text(facts.report.leading_s)} ago"
         else:
@@ -235,8 +251,8 @@ def explain_chunk(verdict: ChunkVerdict, replication: int, facts: Facts) -> Iter
         surplus = count_text(verdict.good_count - chunk.goal, "replica")
         yield f"Next: {surplus} in excess will be removed, from the fullest server first."
     elif Problem.MISPLACED in verdict.problems:
-        when = "one replica moves to another rack once urgent repairs are done and a server there has space"
-        yield f"Next: all replicas are in rack {verdict.replicas[0].server.rack}; {when}."
+        when = "one replica moves to another once urgent repairs are done and a server there has space"
+        yield f"Next: all replicas are in one {facts.domain_kind}; {when}."
     elif verdict.is_single_copy and facts.status.replication > 1:
         yield f"Next: nothing, but this is the only copy. `dfs setrep {facts.status.replication}` adds replicas."
     else:
@@ -281,8 +297,8 @@ def _explain_coded(verdict: ChunkVerdict, group: GroupVerdict, facts: Facts) -> 
     elif draining := [server.info.name for server in holders if server.mode == "draining"]:
         yield f"Next: the drain of {_listed(draining)} moves the members there to other servers."
     elif Problem.MISPLACED in verdict.problems:
-        yield "Next: one rack has too many members; one is moved or copied to another rack that has space."
-    elif _needs_extra_replicas(group):
+        yield f"Next: one {facts.domain_kind} has too many members; one is moved or copied to another that has space."
+    elif _needs_extra_replicas(group, facts.layout):
         yield "Next: extra replicas make up for missing servers or racks, and are deleted once these are replaced."
     elif verdict.good_count > 1:
         surplus = count_text(verdict.good_count - 1, "replica")
@@ -291,11 +307,11 @@ def _explain_coded(verdict: ChunkVerdict, group: GroupVerdict, facts: Facts) -> 
         yield "Next: no repair is needed."
 
 
-def _needs_extra_replicas(group: GroupVerdict) -> bool:
-    """Whether one replica of each member would leave two on a server, or too many in one of several racks."""
-    homes = [member.server for member in group.members if member.server is not None]
-    racks = Counter(server.rack for server in homes)
-    return len(set(homes)) < len(homes) or (len(racks) > 1 and max(racks.values()) > group.code.parity_count)
+def _needs_extra_replicas(group: GroupVerdict, layout: Layout) -> bool:
+    """Whether one replica of each member would leave two on a server, or too many in one of several domains."""
+    homes = [home for member in group.members for home in locations(member.replicas, layout)[:1]]
+    domains = Counter(home.domain for home in homes)
+    return len(set(homes)) < len(homes) or (len(domains) > 1 and max(domains.values()) > group.code.parity_count)
 
 
 def _explain_undecodable(

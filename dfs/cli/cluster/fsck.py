@@ -28,8 +28,8 @@ from dfs.health.fsck import (
     Replica,
     Totals,
     classify_chunk,
-    promised_racks,
 )
+from dfs.health.survival import reported_layout
 from dfs.net.messages import SurveyFilesReply
 from dfs.net.parts import SurveyedFile
 
@@ -67,10 +67,10 @@ def fsck_command(
 
     Lists chunks that are missing (no live replica, so the data is unreadable), damaged (only corrupt replicas, whose
     good blocks stay readable), corrupt (a replica failed its checksums), under-replicated, or misplaced (all replicas
-    in one rack of several), then prints a summary. Without --verify, only the masters are queried, so only known
-    corruption is listed. Files may change or be deleted during the check. A chunk that is open for appends is counted,
-    but verified only once it is sealed. With --snapshots, each snapshot is checked as a separate directory, so shared
-    chunks are counted again.
+    in one failure domain of several), then prints a summary. Without --verify, only the masters are queried, so
+    only known corruption is listed. Files may change or be deleted during the check. A chunk that is open for appends
+    is counted, but verified only once it is sealed. With --snapshots, each snapshot is checked as a separate directory,
+    so shared chunks are counted again.
 
     An erasure-coded chunk is missing only if it cannot be decoded. It is under-replicated if it survives fewer server
     losses than its code should. --verify also reads the parity and the other members of its group.
@@ -84,7 +84,7 @@ def fsck_command(
         raise InvalidArgument(f"the pattern {path!r} matches {len(found)} paths; fsck checks one tree at a time")
     root = found[0].path
     status, singles = cli.client.cluster_status(), _SingleCopies()
-    racks = promised_racks(status.servers)
+    layout = reported_layout(status)
     totals, raised_count, earlier = Totals(), 0, MemberFindings()
     printer = (_JsonPrinter if as_json else _Printer)(root, with_files, with_blocks or with_locations, with_locations)
     inspection, trees = cli.client.inspection, [root]
@@ -96,7 +96,7 @@ def fsck_command(
             for page in inspection.survey(tree, with_tokens=verify, with_tails=True):
                 findings = inspection.verify(tree, page, skip=earlier) if verify else {}
                 known = ChainMap(findings, earlier) if earlier else findings
-                verdicts = [classify_chunk(chunk, page.servers, known, racks) for chunk in page.chunks]
+                verdicts = [classify_chunk(chunk, page.servers, known, layout) for chunk in page.chunks]
                 earlier.add_page(page, findings)
                 totals.add_page(page, verdicts, findings)
                 printer.page(tree, page, verdicts)

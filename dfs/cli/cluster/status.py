@@ -14,7 +14,6 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.mirror_table import mirror_table
 from dfs.cli.output import count_text, duration_text, keyed_table, size_text
-from dfs.erasure import UNREADABLE
 from dfs.formatting import shell_quote
 from dfs.health.checks.backups import backup_text
 from dfs.health.checks.chunks import lost_count
@@ -22,14 +21,14 @@ from dfs.health.codes import Code
 from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import Diagnosis, diagnose
 from dfs.health.documents import encryption_json, status_json
-from dfs.health.observation import Observation
+from dfs.health.observation import Observation, is_starting, start_text
 from dfs.health.selections import STATUS_EXPLAINS
+from dfs.health.survival import survival
 from dfs.local.cluster import local_log_reasons
 from dfs.local.log_reasons import group_by_message
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import HealingStatus, ServerStatus, SpaceStatus
 from dfs.net.probes import LARGE_PACKETS
-from dfs.protection import Losses
 
 _COLOUR: Final = {"healthy": "good", "degraded": "doubtful", "unreachable": "bad"}
 
@@ -83,7 +82,7 @@ def _lines(diagnosis: Diagnosis, root: str) -> Iterator[str]:
     if seen.cluster is not None:
         yield from _server_lines(seen.cluster, uses_key=seen.uses_key)
         yield ""
-        yield from _key_lines(seen.cluster) if seen.uses_key else _cluster_lines(seen.cluster)
+        yield from _key_lines(seen.cluster) if seen.uses_key else _cluster_lines(seen.cluster, survival(seen).text)
     elif seen.error is not None:
         yield f"chunk servers unknown: {exit_codes.describe(seen.error)}"
     yield from (output.escape_controls(note) for note in diagnosis.notes if note not in singles)
@@ -126,7 +125,7 @@ def _key_lines(cluster: GetClusterStatusReply) -> list[str]:
     return [_files_text(cluster.space)] if cluster.space.inode_count else []
 
 
-def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
+def _cluster_lines(cluster: GetClusterStatusReply, protection: str) -> Iterator[str]:
     space, parity = cluster.space, " and parity" if cluster.erasure.parity_size else ""
     snapshots = f"; {count_text(space.snapshot_count, 'snapshot')}" if space.snapshot_count else ""
     yield f"{_files_text(space)}; trash {size_text(space.trash_size)}{snapshots}"
@@ -135,10 +134,8 @@ def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
         f" {space.under_replicated_live} under-replicated, {lost_count(cluster)} missing,"
         f" {count_text(space.garbage_count, 'chunk')} of garbage"
     )
-    protection = cluster.protection
-    if protection.server_losses is not None and protection.server_losses != UNREADABLE and not space.missing:
-        subject = "data with redundancy" if protection.single_copy_count or cluster.replication == 1 else "all data"
-        yield f"protection: {subject} {Losses(protection.server_losses, protection.rack_losses or 0).text}"
+    if protection:
+        yield f"protection: {protection}"
     if cluster.backup.state:
         yield f"metadata backup: {backup_text(cluster.backup)}"
     if space.unclaimed_count:
@@ -146,7 +143,7 @@ def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
             f"{count_text(space.unclaimed_count, 'chunk')}, {size_text(space.unclaimed_stored_size)},"
             " of unfinished puts: chunks of interrupted uploads are removed within minutes"
         )
-    yield from erasure_lines(cluster.erasure)
+    yield from erasure_lines(cluster.erasure, cluster.protection.topology)
     yield from compaction_lines(cluster.compaction)
     yield from healing_lines(cluster.healing, has_groups=bool(cluster.erasure.groups))
 
@@ -156,7 +153,7 @@ def _cluster_lines(cluster: GetClusterStatusReply) -> Iterator[str]:
 
 def mode_text(server: ServerStatus) -> str:
     """Return a server's state together with its administrative mode."""
-    state = server.state
+    state = start_text(server) if is_starting(server) else server.state
     if server.probe_failure:
         state += ", drops large packets" if server.probe_failure == LARGE_PACKETS else ", unreachable"
     match server.mode:
@@ -199,7 +196,7 @@ def healing_lines(healing: HealingStatus, *, has_groups: bool = False) -> Iterat
     if healing.surplus_count or healing.misplaced_count:
         yield (
             f"surplus: {count_text(healing.surplus_count, 'chunk')} with too many replicas;"
-            f" {count_text(healing.misplaced_count, 'chunk')} in one rack that could be in several"
+            f" {count_text(healing.misplaced_count, 'chunk')} in one failure domain that could be in several"
         )
     balance = healing.balance
     spread = f"disk usage differs by {balance.spread * 100:.1f} points"

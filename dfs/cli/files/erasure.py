@@ -17,8 +17,10 @@ from dfs.client.servers import room
 from dfs.documents import coded_share, erasure_policy_json
 from dfs.erasure import AFTER_DEFAULT_S, Code, coded_capacity
 from dfs.errors import InvalidArgument
-from dfs.formatting import count_text, shell_quote, size_text
+from dfs.formatting import shell_quote, size_text
+from dfs.health.survival import reported_layout
 from dfs.net.messages import ErasurePolicy, GetClusterStatusReply
+from dfs.protection import Layout, promised_losses
 
 USED_SHARE_MIN: Final = 0.9  # of the disks; if coded data cannot use that much, `set` says why
 HEADER: Final = ("CODE", "AFTER", "CODED%", "CODED", "PENDING", "RECENT", "SMALL", "EXCLUDED", "DIRECTORY")
@@ -66,7 +68,9 @@ def erasure_set(cli: Cli, directory: str, code: Code, after_s: float, as_json: b
     if policy is None or policy.path != path:  # the path has a symbolic link, or was renamed meanwhile
         policy = ErasurePolicy(path, str(code), after_s)
     if as_json:
-        output.print_json({**erasure_policy_json(policy), "capacity": _capacity(code, status)[0]})
+        output.print_json(
+            {**erasure_policy_json(policy), "capacity": _capacity(code, status, reported_layout(status))[0]}
+        )
     else:
         output.messages(_effect_lines(policy, code, status))
     if not code.covers(status.replication):
@@ -82,28 +86,29 @@ def erasure_set(cli: Cli, directory: str, code: Code, after_s: float, as_json: b
 def _effect_lines(policy: ErasurePolicy, code: Code, status: GetClusterStatusReply) -> Iterator[str]:
     delay = f"{_delay_text(policy.after_s)} after it was written" if policy.after_s else "without a delay"
     yield f"{output.display(policy.path)}: data is converted to {code} in the background, {delay}"
-    racks = {server.info.rack for server in status.servers if server.mode not in ("draining", "drained")}
-    rack = " or 1 rack" if len(racks) > 1 else ""  # the masters refuse a code that would not survive that
+    layout = reported_layout(status)  # the masters refuse a code that would not keep this promise
+    promise = promised_losses(1, code.parity_count, layout.domain_count)
     yield (
         f"{code} stores {code.width / code.data_count:.3g} bytes per byte (replication: {status.replication}), and"
-        f" survives the loss of {count_text(code.parity_count, 'chunk server')}{rack}"
+        f" {promise.text(layout.topology)}"
     )
-    capacity, total = _capacity(code, status)
+    capacity, total = _capacity(code, status, layout)
     is_limited = capacity * code.width < USED_SHARE_MIN * total * code.data_count
     limit = f", which uses only {size_text(capacity * code.width // code.data_count)} of {size_text(total)}"
-    limit += "; the smallest servers or racks are the limit"
+    limit += f"; the smallest servers or {layout.topology.domain_kind}s are the limit"
     yield f"the disks can hold about {size_text(capacity)} of data as {code}{limit if is_limited else ''}"
 
 
-def _capacity(code: Code, status: GetClusterStatusReply) -> tuple[int, int]:
+def _capacity(code: Code, status: GetClusterStatusReply, layout: Layout) -> tuple[int, int]:
     """Return how much data can be coded, and the space that the servers have for chunks."""
     servers = [it for it in status.servers if it.state != "dead" and it.mode not in ("draining", "drained")]
     free = sum([server.free for server in servers])
     share = room(servers)[1] / free if free else 1.0  # servers on one machine may share a disk
-    racks = defaultdict[str, list[int]](list)
+    domains = defaultdict[str, list[int]](list)
     for server in servers:
-        racks[server.info.rack].append(int(share * server.free) + server.stored_size + server.surplus_size)
-    return coded_capacity(code, racks.values()), sum(map(sum, racks.values()))
+        size = int(share * server.free) + server.stored_size + server.surplus_size
+        domains[layout[server.info.server_id].domain].append(size)
+    return coded_capacity(code, domains.values()), sum(map(sum, domains.values()))
 
 
 @erasure_command.command("ls", cls=Command)

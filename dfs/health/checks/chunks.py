@@ -106,19 +106,20 @@ def _check_replicas(status: GetClusterStatusReply) -> Iterator[Finding]:
 
 
 def _check_protection(protection: ProtectionStatus) -> Iterator[Finding]:
+    domain = protection.domain_kind
     if names := protection.unchecked_servers:
         what = f"the leader is still checking the replicas of {names_text(names)}"
         why = "a server may have lost replicas while it was stopped, or during an election"
         todo = "wait before you stop a chunk server; this takes seconds, or minutes on a large cluster"
         yield problem(Code.REPLICAS_UNCHECKED, "cluster", what, why, todo, summary=what)
     if count := protection.single_rack_count:
-        what = f"{count_text(count, 'chunk')} would not survive the loss of a rack"
-        why = "all their replicas are in one rack"
-        todo = "replicas move automatically; if this persists, add servers or space in other racks"
+        what = f"{count_text(count, 'chunk')} would not survive the loss of a {domain}"
+        why = f"all their replicas are in one {domain}"
+        todo = f"replicas move automatically; if this persists, add servers or space in other {domain}s"
         yield problem(Code.CHUNKS_SINGLE_RACK, "cluster", what, why, todo, summary=what)
     if count := protection.weak_tail_count:
         what = f"the appended records of {count_text(count, 'file')} have too few replicas"
-        why = "the newest records are on too few servers, or in only one rack"
+        why = f"the newest records are on too few servers, or in only one {domain}"
         todo = "restart or add chunk servers; the tails are then sealed and repaired automatically"
         todo += ". If no server has the records, see `dfs admin seal --help`"
         yield problem(Code.TAILS_UNDER_REPLICATED, "cluster", what, why, todo, summary=what)

@@ -33,7 +33,9 @@ def check_erasure(seen: Observation) -> Iterator[Finding]:
             todo = "reinstall pyeclib on its machine, and restart the server"
             yield problem(Code.CODEC_UNUSABLE, name, server.codec_error, why, todo, summary=summary, node=name)
     if (losses := fewest_losses(status)) is not None:
-        yield from _check_groups(status, f"coded data {losses.text}" if losses.servers != UNREADABLE else "")
+        topology = seen.cluster.protection.topology
+        survival = f"coded data {losses.text(topology)}" if losses.servers != UNREADABLE else ""
+        yield from _check_groups(status, survival, topology.domain_kind)
     if status.problem:
         what = f"conversion is blocked: {status.problem}"
         why = "new data stays replicated, and the space of deleted coded data may not be freed"
@@ -41,7 +43,7 @@ def check_erasure(seen: Observation) -> Iterator[Finding]:
         yield problem(Code.ERASURE_BLOCKED, "cluster", what, why, todo, summary=f"erasure coding: {what}")
 
 
-def _check_groups(status: ErasureStatus, survival: str) -> Iterator[Finding]:
+def _check_groups(status: ErasureStatus, survival: str, domain: str) -> Iterator[Finding]:
     groups = count_text(sum(group.count for group in status.groups), "erasure group")
     if count := status.degraded_count:
         what = f"{count} of {groups} {'is' if count == 1 else 'are'} degraded"
@@ -53,9 +55,9 @@ def _check_groups(status: ErasureStatus, survival: str) -> Iterator[Finding]:
         summary = f"{count_text(count, 'erasure group')} degraded"
         yield problem(Code.GROUPS_DEGRADED, "cluster", what, why, todo, summary=summary)
     if count := status.misplaced_count:
-        what = f"{count} of {groups} would not survive the loss of a rack"
-        why = "one rack holds more members of a group than its parity can replace"
-        todo = "members move or are replicated automatically; if this persists, add servers or space in other racks"
+        what = f"{count} of {groups} would not survive the loss of a {domain}"
+        why = f"one {domain} holds more members of a group than its parity can replace"
+        todo = f"members move or are copied automatically; if this persists, add servers or space in other {domain}s"
         yield problem(Code.GROUPS_MISPLACED, "cluster", what, why, todo, summary=what)
     if count := status.homeless_count:
         what = f"{count} of {groups} {'has' if count == 1 else 'have'} a member for which no server is free"
@@ -68,7 +70,7 @@ def _check_groups(status: ErasureStatus, survival: str) -> Iterator[Finding]:
 
 
 def fewest_losses(status: ErasureStatus) -> Losses | None:
-    """Return the further server losses and rack losses that all coded data survives; None if there is none."""
+    """Return the further losses that all coded data survives; None if there is none."""
     if not status.groups:
         return None
     return reduce(Losses.at_most, [Losses(group.server_losses, group.rack_losses) for group in status.groups])

@@ -118,15 +118,19 @@ def _check_layout(config: ClusterConfig, actual_racks: Mapping[str, str]) -> Ite
         yield ok("layout", where, "all nodes are on this machine: fine for evaluation, but a single point of failure")
     elif servers:
         master_hosts = Counter(host_of(master.address) for master in config.masters)
-        crowded = [host for host, count in master_hosts.items() if 2 * count > len(config.masters) > 1]
-        if crowded:
-            what = f"a majority of the masters is on one machine ({crowded[0]})"
+        ((host, count),) = master_hosts.most_common(1)
+        if len(config.masters) == 1 < len(set(hosts)):
+            what = f"the only master is on one machine ({host})"
+            why = "the loss of that machine costs all changes since the last metadata backup"
+            yield problem(Code.MASTERS_SHARE_MACHINE, where, what, why, "run three masters on separate machines")
+        elif 2 * count > len(config.masters) > 1:
+            what = f"a majority of the masters is on one machine ({host})"
             why = "if that machine fails, the namespace cannot be read or changed"
             yield problem(Code.MASTERS_SHARE_MACHINE, where, what, why, "run each master on a separate machine")
         if wanted > 1 and len(set(hosts)) < min(wanted, len(servers)):
             machines = count_text(len(set(hosts)), "machine")
             what = f"{len(servers)} chunk servers are on {machines}, replication is {wanted}"
-            todo = "give chunk servers on the same machine the same rack, and use more machines than replicas"
+            todo = "use at least as many machines as replicas"
             yield problem(
                 Code.SERVERS_SHARE_MACHINE, where, what, "one machine failure may lose two replicas of a chunk", todo
             )

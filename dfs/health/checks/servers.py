@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from dfs.formatting import count_text, names_text
+from dfs.config import RACK_UNSET
+from dfs.formatting import count_text, duration_text, names_text
 from dfs.health.checks.nodes import unreported_log_reason
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
-from dfs.health.observation import Observation, is_intentionally_offline, is_running
+from dfs.health.observation import Observation, is_intentionally_offline, is_running, start_text
 from dfs.net.parts import DiskReport, ServerStatus
 from dfs.net.probes import LARGE_PACKETS
 
@@ -33,11 +35,14 @@ def check_servers(seen: Observation) -> Iterator[Finding]:
         if is_running(server):
             yield from _check_probes(server, seen.probe_failures.get(server.info.name, ""))
             yield from _check_hanging_disk(server)
+            yield from _check_scrubbing(server)
     if up := [server.info.name for server in seen.servers if is_running(server) and not server.probe_failure]:
         yield ok("servers", names_text(up), "alive")
     for server in seen.servers:
         yield from (_disk_finding(server.info.name, disk) for disk in server.disks if disk.state != "ok")
     yield from _check_disk_activity(seen)
+    if not seen.cluster.protection.is_one_machine:
+        yield from _check_racks(seen)
 
 
 def unregistered_servers(seen: Observation) -> list[str]:
@@ -71,6 +76,11 @@ def _check_heartbeats(server: ServerStatus, log_reason: str, *, has_groups: bool
         code, what = Code.SERVER_OFFLINE, f"{server.state}, as expected in mode {server.mode}"
         why = "chunks of a server in maintenance are not re-replicated; a drained server can be removed permanently"
         todo = "end maintenance with `dfs admin maintenance`, or remove the server with `dfs admin remove`"
+    elif server.start is not None:
+        code, what = Code.SERVER_STARTING, f"{start_text(server)}, {count_text(server.start.loaded_count, 'replica')}"
+        summary = f"chunk server {name} is {start_text(server)}"
+        why = "its replicas are unavailable until it has loaded its disks; only urgent repairs begin while it advances"
+        todo = "wait; if the progress stops, check the server's log and its disks"
     else:
         code = Code.SERVER_DEAD if server.state == "dead" else Code.SERVER_LATE
         silence = f"no heartbeat for {age_s:.0f} s" if age_s >= 0 else "no heartbeat to the current leader yet"
@@ -118,6 +128,27 @@ def _check_hanging_disk(server: ServerStatus) -> Iterator[Finding]:
         yield problem(
             Code.DISK_HANGING, name, what, why, todo, summary=f"a disk of chunk server {name} hangs", node=name
         )
+
+
+def _check_scrubbing(server: ServerStatus) -> Iterator[Finding]:
+    if server.scrub_overdue_s:
+        name, age = server.info.name, duration_text(server.scrub_overdue_s)
+        what = f"scrubbing is overdue: some replicas were not verified for {age}"
+        why = "corruption that goes unnoticed can reach all copies of a chunk"
+        todo = "remove or raise scrub_rate in cluster.ini, or raise scrub_period, and restart the server"
+        yield problem(Code.SCRUB_OVERDUE, name, what, why, todo, summary=f"chunk server {name}: {what}", node=name)
+
+
+def _check_racks(seen: Observation) -> Iterator[Finding]:
+    racks = defaultdict[str, set[str]](set)
+    for server in seen.servers:
+        if server.machine and server.info.rack != RACK_UNSET:
+            racks[server.machine].add(server.info.rack)
+    for machine, labels in sorted(racks.items()):
+        if len(labels) > 1:
+            what = f"the chunk servers of this machine name different racks: {names_text(sorted(labels))}"
+            why = "the machine counts as in the rack that most of them name, or else as a rack of its own"
+            yield problem(Code.RACKS_CONFLICT, machine, what, why, "give them the same `rack` in cluster.ini")
 
 
 def _disk_finding(name: str, disk: DiskReport) -> Finding:

@@ -23,6 +23,7 @@ from dfs.net.parts import (
     FileLock,
     FileStatus,
     Kind,
+    ProtectionStatus,
     QuotaStatus,
     ServerStatus,
     SpaceStatus,
@@ -216,8 +217,11 @@ def cluster_status(key: m.KeyRecord, root: Directory | None, status: m.GetCluste
             inode_count=root.file_count + root.directory_count + 1,
         )
     servers = tuple(map(_server, status.servers))
+    topology = ProtectionStatus(
+        domain_kind=status.protection.domain_kind, is_one_machine=status.protection.is_one_machine
+    )
     reduced = m.GetClusterStatusReply(servers, space, status.replication, status.chunk_size, level=status.level)
-    reduced = replace(reduced, has_hard_mounts=status.has_hard_mounts)
+    reduced = replace(reduced, has_hard_mounts=status.has_hard_mounts, protection=topology)
     own = tuple(it for it in status.expired_trash if it.key_name == key.name)
     waits = {"is_unconfirmed": status.is_unconfirmed, "is_audit_backlogged": status.is_audit_backlogged}
     return replace(reduced, expired_trash=own, **waits)  # the reasons why its requests wait
@@ -228,4 +232,4 @@ def _server(server: ServerStatus) -> ServerStatus:
     disks = server.disks if is_loopback(host_of(server.info.address)) else ()
     plain = tuple(DiskReport(disk.path, disk.capacity, disk.free, 0, disk.state) for disk in disks)
     reduced = ServerStatus(server.info, server.state, server.heartbeat_age_s, server.capacity, server.free, 0, plain)
-    return replace(reduced, level=server.level, disk_wait_ms=server.disk_wait_ms)
+    return replace(reduced, level=server.level, disk_wait_ms=server.disk_wait_ms, domain=server.domain)

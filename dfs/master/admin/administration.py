@@ -129,7 +129,7 @@ class ServerAdministration:
         widths |= {(policy.code, policy.code.width) for policy in parts.erasure_policies.values()}
         if reason := why_indispensable(server.server_id, widths, server_set):
             raise Conflict(
-                f"cannot drain chunk server {server.name}: {reason}; add a server to rack {server.rack} first, or "
+                f"cannot drain chunk server {server.name}: {reason}; add a server in its place first, or "
                 "set a smaller code (dfs erasure set) and wait for the conversion"
             )
 

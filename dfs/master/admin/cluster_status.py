@@ -121,6 +121,7 @@ class ClusterStatusReporter:
         survey, wall_ms = self._monitor.survey, self._state.parts.clock_at(self._clock.wall_ms())
         mode = server_mode(self._state, server, survey, wall_ms, self.depends_on)
         left_count, left_size = survey.left.get(server.server_id, (0, 0)) if survey is not None else (0, 0)
+        location = self._state.parts.servers.layout[server.server_id]
         is_slow = liveness is Liveness.ALIVE and self._view.is_slow(server.server_id)
         return ServerStatus(
             info,
@@ -142,4 +143,8 @@ class ClusterStatusReporter:
             probe_failure=seen.probes.failure if liveness is Liveness.ALIVE else "",
             codec_error=seen.codec_error,
             surplus_size=self._monitor.healing.trims.size_on(server.server_id),
+            domain=location.domain,
+            machine=location.machine,
+            start=self._view.starts.progress(server.address, now_s - self._config.dead_after_s),
+            scrub_overdue_s=seen.scrub.overdue_s,
         )

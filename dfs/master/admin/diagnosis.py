@@ -189,7 +189,7 @@ class _ChunkTable:
             )
             for member, slot in zip(group.members, slots, strict=True)
         )
-        return SurveyedGroup(str(group.code), losses.servers, losses.racks, slots[index].replication, tuple(members))
+        return SurveyedGroup(str(group.code), losses.servers, losses.domains, slots[index].replication, tuple(members))
 
     def _tail_index(self, tail: TailRecord, goal: int) -> int:
         replicas = self._servers.indexes(tail.servers)

@@ -20,6 +20,7 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import MasterStatus
 from dfs.raft.replicated_log import ReplicatedLog
+from dfs.system.boot import boot_id
 
 
 def disk_space(config: ClusterConfig, name: str) -> tuple[int, int]:
@@ -91,4 +92,5 @@ class MasterStatusReporter:
             checksum_pending=checksums.pending_index,
             checksum_dispute=checksums.dispute,
             is_checksum_unconfirmed=checksums.is_unconfirmed,
+            boot_id=boot_id(),
         )

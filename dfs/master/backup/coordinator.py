@@ -543,7 +543,7 @@ class BackupCoordinator:
                     server.server_id,
                     server.name,
                     server.address,
-                    server.rack,
+                    self._state.parts.servers.layout[server.server_id].domain,
                     is_live=liveness is not Liveness.DEAD,
                     is_staying=not server.is_leaving and not view.is_replaced(server),
                     is_reachable=is_responsive and seen is not None and seen.level >= LEVEL_BACKUPS,

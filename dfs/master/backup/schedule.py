@@ -26,7 +26,7 @@ class Server:
     server_id: ServerId
     name: str
     address: str
-    rack: str
+    domain: str
     is_live: bool  # not dead
     is_staying: bool  # neither draining nor replaced
     is_reachable: bool  # sends heartbeats, answers probes, and its release supports backups
@@ -58,17 +58,17 @@ def copies_wanted(servers: Collection[Server], replication: int) -> int:
 def choose_targets(
     servers: Collection[Server], holders: Collection[ServerId], used: Collection[Server], count: int
 ) -> list[Server]:
-    """Choose up to `count` servers besides those in `used`, spread across racks.
+    """Choose up to `count` servers besides those in `used`, spread across failure domains.
 
     Servers that hold the previous backup are preferred, because they have space preallocated for the next.
     """
     pool = [server for server in servers if server.accepts_backups]
-    racks = Counter(server.rack for server in used)
+    domains = Counter(server.domain for server in used)
     chosen: list[Server] = []
     while pool and len(chosen) < count:
-        best = min(pool, key=lambda it: (racks[it.rack], it.server_id not in holders, -it.room, it.name))
+        best = min(pool, key=lambda it: (domains[it.domain], it.server_id not in holders, -it.room, it.name))
         pool.remove(best)
-        racks[best.rack] += 1
+        domains[best.domain] += 1
         chosen.append(best)
     return chosen
 

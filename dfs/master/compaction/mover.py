@@ -25,7 +25,6 @@ from dfs.master.healing.orders import Healing
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, room_of, why_ineligible
-from dfs.master.state.cluster.topology import rack_sizes
 from dfs.master.state.commands import FormGroups
 from dfs.master.state.handlers.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
 from dfs.master.state.queries.groups import code_to_keep
@@ -161,16 +160,16 @@ class Mover:
         damaged chunks count as if they were on all servers.
         """
         parts, live, views = self._state.parts, self.live_servers(), self._views(sources)
-        rack_count = len(rack_sizes(parts.servers.all()))
-        needed = promised_losses(1, code.parity_count if code else 0, rack_count)
+        domain_count = parts.servers.layout.domain_count
+        needed = promised_losses(1, code.parity_count if code else 0, domain_count)
         for view in views.values():
             servers = parts.servers if view.is_inline or view.group or not view.servers else view.servers
             survived = self._losses(live.intersection(servers)).at_least(Losses(min(1, len(servers) - 1), 0))
-            needed = needed.at_least(survived.at_most(promised_losses(view.replication, 0, rack_count)))
+            needed = needed.at_least(survived.at_most(promised_losses(view.replication, 0, domain_count)))
         return needed
 
     def _losses(self, server_ids: Iterable[ServerId]) -> Losses:
-        return replica_losses(list(filter(None, map(self._state.parts.servers.get, server_ids))))
+        return replica_losses(self._state.parts.servers.layout.of(server_ids))
 
     def _place(self, sources: Sequence[ChunkRange], failed: set[ServerId], job: Job) -> _Target:
         """Choose the servers of a new chunk, for the current replication factor of its data.
@@ -184,19 +183,22 @@ class Mover:
         if code is not None:
             failed = failed.union(filter(self._view.codec_error, self._state.parts.servers))
         with contextlib.suppress(NotEnoughServers):
-            if replica_losses(chain := self._locator.chain(count, failed)).covers(needed):
+            chain = self._locator.chain(count, failed)
+            if self._losses(it.server_id for it in chain).covers(needed):
                 return _Target(chain, replica_count, code, Rights.WRITE)
         servers, largest = self._writable(failed), max(views.values(), key=lambda view: view.length)
-        if not replica_losses(servers).covers(needed):
-            racks = f" in {needed.racks + 1} racks" if needed.racks else ""
+        layout = self._state.parts.servers.layout
+        if not self._losses(it.server_id for it in servers).covers(needed):
+            domains = f" in {needed.domains + 1} {layout.topology.domain_kind}s" if needed.domains else ""
             raise NotEnoughServers(
-                f"compaction needs {needed.servers + 1} chunk servers{racks} with space for a copy of the data, but "
+                f"compaction needs {needed.servers + 1} chunk servers{domains} with space for a copy of the data, but "
                 f"{len(servers)} have it"
             )
         servers.sort(key=lambda server: (server.server_id not in largest.servers, -self._room(server)))
         servers.sort(key=lambda server: self._view.is_unreachable(server.server_id))
-        if replica_losses(servers[:count]).racks < needed.racks:
-            servers[count - 1] = next(server for server in servers if server.rack != servers[0].rack)
+        if self._losses(it.server_id for it in servers[:count]).domains < needed.domains:
+            first = layout[servers[0].server_id].domain
+            servers[count - 1] = next(it for it in servers if layout[it.server_id].domain != first)
         return _Target(servers[:count], replica_count, code, Rights.WRITE | Rights.RESERVE)
 
     def _writable(self, failed: Collection[ServerId]) -> list[RegisteredServer]:

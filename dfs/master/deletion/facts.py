@@ -14,7 +14,7 @@ from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state.queries.groups import is_protecting
 from dfs.master.state.views import ChunkView
 from dfs.net.parts import ReplicaReport
-from dfs.protection import RACKS_PROMISED, group_losses
+from dfs.protection import DOMAINS_PROMISED, group_losses
 
 
 class FactFinder:
@@ -45,7 +45,7 @@ class FactFinder:
             reliable_count=sum(self._is_reliable(it, counts_late) for it in others),
             goal=0 if chunk is None else chunk.goal,
             membership=self._membership(chunk, counts_late),
-            adds_rack=form is Form.REPLICA and self._adds_rack(server_id, replica.handle, counts_late),
+            adds_domain=form is Form.REPLICA and self._adds_domain(server_id, replica.handle, counts_late),
             has_consent=False,
             may_hold_records=form is Form.TAIL,
         )
@@ -86,7 +86,7 @@ class FactFinder:
         liveness = self._view.liveness(server_id, self._clock.monotonic())
         return liveness is Liveness.ALIVE or (counts_late and liveness is Liveness.LATE)
 
-    def _adds_rack(self, server_id: ServerId, handle: ChunkHandle, counts_late: bool) -> bool:
+    def _adds_domain(self, server_id: ServerId, handle: ChunkHandle, counts_late: bool) -> bool:
         """The other replicas may have been lost and replaced, or their servers moved, since this one was trimmed."""
         parts = self._state.parts
         chunk, server = parts.chunks.view(handle), parts.servers.get(server_id)
@@ -99,17 +99,16 @@ class FactFinder:
         ):
             return False
         views = {handle: chunk} if chunk.group is None else parts.chunks.member_views(chunk.group)
+        layout = parts.servers.layout
         places = {
-            member: [
-                it for it in map(parts.servers.get, view.servers) if it and self._is_reliable(it.server_id, counts_late)
-            ]
+            member: layout.of(it for it in view.servers if self._is_reliable(it, counts_late))
             for member, view in views.items()
         }
         count = chunk.group.code.parity_count if chunk.group else 0
-        if group_losses(list(places.values()), count).racks >= RACKS_PROMISED:
+        if group_losses(list(places.values()), count).domains >= DOMAINS_PROMISED:
             return False
-        places[handle].append(server)
-        return group_losses(list(places.values()), count).racks >= RACKS_PROMISED
+        places[handle].append(layout[server_id])
+        return group_losses(list(places.values()), count).domains >= DOMAINS_PROMISED
 
     def _membership(self, chunk: ChunkView | None, counts_late: bool) -> Membership:
         if chunk is None or chunk.group is None:

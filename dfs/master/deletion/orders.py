@@ -184,7 +184,7 @@ def backup_order(
         reliable_count=0,
         goal=0,
         membership=Membership.NONE,
-        adds_rack=False,
+        adds_domain=False,
         has_consent=False,
         may_hold_records=False,
     )

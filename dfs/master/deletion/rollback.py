@@ -21,6 +21,7 @@ from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.protection import is_enough_to_start
 
 BARRIER_TIMEOUT_S = 2.0  # less than a chunk server waits for the reply to a heartbeat
 SERVER_WAIT_S = 10.0  # for a running chunk server to find a new leader; well within a client's timeout
@@ -119,9 +120,14 @@ class RollbackGuard:
         awaited = {it.server_id for it in servers if it.server_id in self._heard or it.name not in names}
         awaited -= replaced_servers(servers, self._view)
         # A server may have been rolled back with the masters, or have stopped then, so every running one gets its turn.
-        has_majority = 2 * len(self._witnesses) > len(awaited) and not self._is_starting
-        self._is_confirmed = awaited <= self._heard or has_majority
+        self._is_confirmed = awaited <= self._heard or (not self._is_starting and self._has_enough_witnesses(awaited))
         return not self._is_confirmed
+
+    def _has_enough_witnesses(self, awaited: set[ServerId]) -> bool:
+        layout, masters = self._state.parts.servers.layout, [it.address for it in self._leadership.masters]
+        return 2 * len(self._witnesses) > len(awaited) or is_enough_to_start(
+            layout.of(self._witnesses), layout.of(awaited - self._heard), masters
+        )
 
     def _heard_names(self) -> set[str]:
         return {server.name for server in self._state.parts.servers.all() if server.server_id in self._heard}

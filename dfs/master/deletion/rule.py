@@ -59,7 +59,7 @@ class Facts(NamedTuple):
     reliable_count: int  # the other reliable servers with a registered replica
     goal: int
     membership: Membership
-    adds_rack: bool  # only with this copy do the reliable servers keep the promise to survive the loss of a rack
+    adds_domain: bool  # only with this copy do the reliable servers keep the promise to survive a failure domain
     has_consent: bool  # an administrator has asked for the deletion of strays
     may_hold_records: bool  # for a stray: it is a tail that has not been found to lack acknowledged records
 
@@ -90,7 +90,7 @@ def is_redundant(it: Facts) -> bool:
         return it.reliable_count >= 1
     if it.membership is not Membership.NONE and not (it.membership is Membership.PROTECTED and it.trust.is_settled):
         return False  # a newer copy of the metadata may not know the parity
-    return it.reliable_count >= it.goal and not it.adds_rack
+    return it.reliable_count >= it.goal and not it.adds_domain
 
 
 def _decide_stray(it: Facts) -> Decision:

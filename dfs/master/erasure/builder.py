@@ -113,7 +113,7 @@ class GroupBuilder:
             waiting = {it.server_id for it in servers if surplus[it.server_id] > it.room}
             servers = [self._unpromised(it).above_watermark() for it in servers]
         staying = [it for it in server_set if it.is_staying and it.availability is not Availability.LOST]
-        placement = Placement(servers, server_set.rack_sizes, involved.values(), self._rng.random, staying, waiting)
+        placement = Placement(servers, server_set.domain_sizes, involved.values(), self._rng.random, staying, waiting)
         for group in job.groups:
             deleting = [self._healing.trims.servers_of(handle) for handle in group.data]
             if (homes := placement.homes(group.code, [involved[it] for it in group.data], deleting)) is None:
@@ -153,7 +153,7 @@ class GroupBuilder:
                     raise Conflict(f"chunk {id_text(handle)} has too few live replicas to leave its erasure group")
 
     def _check_protection(self, job: Job, homes: Sequence[Sequence[ServerId]]) -> None:
-        """If the racks cannot hold a group, the extra replicas of the old parity may be what protects its data."""
+        """If the domains cannot hold a group, the extra replicas of the old parity may be what protects its data."""
         chunks, server_set = self._state.parts.chunks, self._monitor.server_set()
         for group, servers in zip(job.groups, homes, strict=True):
             views, count = list(filter(None, map(chunks.view, group.data))), group.code.parity_count
@@ -165,7 +165,7 @@ class GroupBuilder:
                 before = replica_losses(own)
                 if (old := view.group) is not None:
                     before = GroupHealth(old.code, chunks.slots(old), server_set).losses_of(old.members.index(handle))
-                promise = promised_losses(view.replication, count if old else 0, len(server_set.rack_sizes))
+                promise = promised_losses(view.replication, count if old else 0, len(server_set.domain_sizes))
                 if not together.at_least(replica_losses(own)).covers(before.at_most(promise)):
                     raise Conflict(f"chunk {id_text(handle)} would survive fewer losses in a new {group.code} group")
 

@@ -33,11 +33,12 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView
 from dfs.master.state.cluster.erasure_policies import Policy
-from dfs.master.state.cluster.topology import rack_limit, why_unplaceable
+from dfs.master.state.cluster.topology import domain_limit, why_unplaceable
 from dfs.master.state.commands import ExpandMembers
 from dfs.master.state.operations.declarations import read, request
 from dfs.master.state.operations.lookups import LITERAL
 from dfs.master.state.operations.rights import NODE_ONLY
+from dfs.master.state.queries.groups import why_code_is_refused
 from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
@@ -143,12 +144,13 @@ class ErasureCoordinator:
             return f"conversion waits for a metadata backup, which failed: {error}"
         if not (trust := self._trust.current()).is_settled and trust.first_doubt is not Doubt.MARKS_UNCHECKED:
             return "a newer copy of the metadata may exist; start any stopped nodes, and see `dfs admin recover`"
-        if reason := why_unplaceable(code, self._state.parts.servers.all()):
+        parts = self._state.parts  # before the upgrade is finished, the state and the leader may judge differently
+        if reason := why_code_is_refused(parts, code) or why_unplaceable(code, parts.servers.layout):
             return reason
         running = [it for it in server_set if it.is_staying and it.availability.is_live]
-        sizes = Counter([it.rack for it in running if it.has_codec]).values()
-        rack_max = rack_limit(server_set.rack_sizes, code.parity_count, code.width)
-        if sum([min(size, rack_max) for size in sizes]) < code.width:
+        sizes = Counter([it.domain for it in running if it.has_codec]).values()
+        domain_max = domain_limit(server_set.domain_sizes, code.parity_count, code.width)
+        if sum([min(size, domain_max) for size in sizes]) < code.width:
             codec = "" if all(it.has_codec for it in running) else " with a working codec"
             return f"too few chunk servers are running{codec} to place a {code} group"
         return ""

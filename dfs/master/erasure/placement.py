@@ -10,10 +10,11 @@ from typing import Final
 from dfs.erasure import Code
 from dfs.ids import ServerId
 from dfs.master.healing.copysets import copysets
-from dfs.master.healing.placement import Candidate, choose_server
+from dfs.master.healing.placement import choose_server
 from dfs.master.healing.server_set import ServerSnapshot
-from dfs.master.state.cluster.topology import rack_limit
+from dfs.master.state.cluster.topology import domain_limit
 from dfs.master.state.views import ChunkView
+from dfs.protection import Occupancy
 
 TRIES_MAX: Final = 200  # assignments of data members to their replicas; the first nearly always fits
 SETS_TRIED_MAX: Final = 8  # copysets, before any servers are used
@@ -30,15 +31,15 @@ class Placement:
     def __init__(
         self,
         servers: Iterable[ServerSnapshot],
-        rack_sizes: Sequence[int],
+        domain_sizes: Sequence[int],
         involved: Iterable[ChunkView],
         rand: Callable[[], float],
         staying: Iterable[ServerSnapshot] = (),
         waiting: Container[ServerId] = (),
     ) -> None:
-        self._staying, self._waiting = tuple([(it.server_id, it.rack) for it in staying]), waiting
+        self._staying, self._waiting = tuple([(it.server_id, it.domain) for it in staying]), waiting
         self._servers = {server.server_id: server for server in servers}
-        self._rack_sizes, self._rand = rack_sizes, rand
+        self._domain_sizes, self._rand = domain_sizes, rand
         self._written, self._freed = Counter[ServerId](), Counter[ServerId]()
         for chunk in involved:
             self._freed.update(dict.fromkeys(chunk.servers, chunk.length))
@@ -51,11 +52,11 @@ class Placement:
         self, code: Code, data: Sequence[ChunkView], barred: Sequence[Container[ServerId]]
     ) -> tuple[ServerId, ...] | None:
         """Return the homes of the data and parity members, or None. No data member is copied to one of its `barred`."""
-        rack_max = rack_limit(self._rack_sizes, code.parity_count, len(data) + code.parity_count)
+        domain_max = domain_limit(self._domain_sizes, code.parity_count, len(data) + code.parity_count)
         lengths = [chunk.length for chunk in data]
         lengths += [max(lengths)] * code.parity_count
         for servers in (*self._copysets(code, data, max(lengths)), self._servers):
-            if (homes := self._among(servers, data, lengths, barred, rack_max)) is not None:
+            if (homes := self._among(servers, data, lengths, barred, domain_max)) is not None:
                 for index, (home, length) in enumerate(zip(homes, lengths, strict=True)):
                     self._written[home] += 0 if index < len(data) and home in data[index].servers else length
                     self._freed[home] -= length
@@ -64,15 +65,15 @@ class Placement:
 
     def _copysets(self, code: Code, data: Sequence[ChunkView], length: int) -> list[list[ServerId]]:
         """Return the best sets of usable servers: those that have most of the data, and then those with more room."""
-        rack_max = rack_limit(self._rack_sizes, code.parity_count, code.width)
+        domain_max = domain_limit(self._domain_sizes, code.parity_count, code.width)
         roomy = {server_id for server_id, it in self._servers.items() if it.room - self._written[server_id] >= length}
         for servers in (self._staying, tuple([it for it in self._staying if it[0] in roomy])):
-            if found := [it for it in copysets(servers, code.width, rack_max) if it <= roomy]:
+            if found := [it for it in copysets(servers, code.width, domain_max) if it <= roomy]:
                 break
         held = [sum([not it.isdisjoint(chunk.servers) for chunk in data]) for it in found]
         most = max(held, default=0)
         best = [it for it, count in zip(found, held, strict=True) if count == most]
-        best.sort(key=lambda servers: -min([self._servers[it].room for it in servers]) * self._rand())
+        best.sort(key=lambda servers: -min([self._servers[it].free for it in servers]) * self._rand())
         return list(map(sorted, best[:SETS_TRIED_MAX]))
 
     def _among(
@@ -81,19 +82,24 @@ class Placement:
         data: Sequence[ChunkView],
         lengths: Sequence[int],
         barred: Sequence[Container[ServerId]],
-        rack_max: int,
+        domain_max: int,
     ) -> tuple[ServerId, ...] | None:
-        homes: list[ServerId | None] = [*self._in_place(servers, data, rack_max), *[None] * (len(lengths) - len(data))]
+        homes: list[ServerId | None] = [
+            *self._in_place(servers, data, domain_max),
+            *[None] * (len(lengths) - len(data)),
+        ]
         for index, length in enumerate(lengths):
             if homes[index] is None:
-                free = [it for it in servers if self._fits(it, homes, rack_max)]
+                free = [it for it in servers if self._fits(it, homes, domain_max)]
                 allowed = [it for it in free if index >= len(data) or it not in barred[index]]
                 if (home := self._target(allowed, homes, length)) is None:
                     return None
                 homes[index] = home
         return tuple(filter(None, homes))
 
-    def _in_place(self, among: Container[ServerId], data: Sequence[ChunkView], rack_max: int) -> list[ServerId | None]:
+    def _in_place(
+        self, among: Container[ServerId], data: Sequence[ChunkView], domain_max: int
+    ) -> list[ServerId | None]:
         """Return a replica for as many chunks as possible: the present home, or else one on an emptier server."""
         holders = []
         for chunk in data:
@@ -105,7 +111,7 @@ class Placement:
             if len(homes) == len(data):
                 yield homes
                 return
-            fitting: list[ServerId | None] = [it for it in holders[len(homes)] if self._fits(it, homes, rack_max)]
+            fitting: list[ServerId | None] = [it for it in holders[len(homes)] if self._fits(it, homes, domain_max)]
             for home in fitting or [None]:
                 yield from assignments([*homes, home])
 
@@ -116,16 +122,17 @@ class Placement:
                 break
         return best
 
-    def _racks(self, homes: Iterable[ServerId | None]) -> list[str]:
-        return [self._servers[home].rack for home in homes if home is not None]
+    def _domains(self, homes: Iterable[ServerId | None]) -> list[str]:
+        return [self._servers[home].domain for home in homes if home is not None]
 
-    def _fits(self, server_id: ServerId, homes: Sequence[ServerId | None], rack_max: int) -> bool:
-        return server_id not in homes and self._racks(homes).count(self._servers[server_id].rack) < rack_max
+    def _fits(self, server_id: ServerId, homes: Sequence[ServerId | None], domain_max: int) -> bool:
+        return server_id not in homes and self._domains(homes).count(self._servers[server_id].domain) < domain_max
 
     def _target(self, allowed: Sequence[ServerId], homes: Sequence[ServerId | None], length: int) -> ServerId | None:
         servers = map(self._servers.__getitem__, allowed)
-        candidates = [Candidate(it.server_id, it.rack, it.room, self._written[it.server_id], it.load) for it in servers]
-        if (chosen := choose_server(candidates, Counter(self._racks(homes)), length, self._rand)) is not None:
+        candidates = [it.candidate(self._written[it.server_id], 0) for it in servers]
+        taken = Occupancy(self._servers[home] for home in homes if home is not None)
+        if (chosen := choose_server(candidates, taken, length, self._rand)) is not None:
             return chosen
         freeing = [it for it in allowed if self._freed[it] >= FREED_SHARE_MIN * length and it not in self._waiting]
         return max(freeing, key=lambda it: self._freed[it], default=None)

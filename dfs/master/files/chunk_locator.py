@@ -20,7 +20,7 @@ from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.formatting import size_text
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
 from dfs.master.files.file_versions import FileVersions
-from dfs.master.files.sampling import ChainSampler
+from dfs.master.files.sampling import ChainSampler, candidate_of
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
 from dfs.master.raft_state import MasterState
@@ -414,8 +414,7 @@ class ChunkLocator:
             if reason or seen is None:
                 refused.append(f"{server.name} ({server.address}) {reason}")
                 continue
-            load = seen.active_streams + seen.promised_count
-            candidates.append(Candidate(server.server_id, server.rack, seen.free, seen.promised_size, load))
+            candidates.append(candidate_of(seen, self._state.parts.servers.layout[server.server_id]))
         return candidates, refused
 
     def _not_enough_servers(self, replication: int, needed: int, usable: int, refused: list[str]) -> NotEnoughServers:

@@ -11,9 +11,10 @@ from collections.abc import Callable, Collection
 from dfs.clock import Clock
 from dfs.config import ClusterConfig
 from dfs.ids import ServerId
-from dfs.master.healing.placement import Candidate, RackIndex, plan_chains
+from dfs.master.healing.placement import Candidate, DomainIndex, plan_chains
 from dfs.master.raft_state import MasterState
-from dfs.master.servers.view import ClusterView, why_ineligible
+from dfs.master.servers.view import ClusterView, ServerView, why_ineligible
+from dfs.protection import Location
 
 SAMPLES_MAX = 3  # tried per chunk before the caller examines all servers
 
@@ -25,16 +26,16 @@ class ChainSampler:
         self, config: ClusterConfig, state: MasterState, view: ClusterView, clock: Clock, rand: Callable[[], float]
     ) -> None:
         self._config, self._state, self._view, self._clock, self._rand = config, state, view, clock, rand
-        self._index = RackIndex(())
+        self._index = DomainIndex(())
         self._built_s: float | None = None
 
-    def index(self) -> RackIndex:
+    def index(self) -> DomainIndex:
         """Return the servers that could accept a chunk at most one heartbeat interval ago."""
         now_s = self._clock.monotonic()
         if self._built_s is None or now_s - self._built_s >= self._config.heartbeat_interval_s:
             wall_ms = self._wall_ms()
             found = (self._candidate(server.server_id, now_s, wall_ms) for server in self._state.parts.servers.all())
-            self._index = RackIndex((candidate.server_id, candidate.rack) for candidate in found if candidate)
+            self._index = DomainIndex((candidate.server_id, candidate.domain) for candidate in found if candidate)
             self._built_s = now_s
         return self._index
 
@@ -54,8 +55,8 @@ class ChainSampler:
                         seen[server_id] = self._candidate(server_id, now_s, wall_ms)
                     if (candidate := seen[server_id]) is not None:
                         sample[server_id] = candidate
-                racks = {candidate.rack for candidate in sample.values()}
-                if len(sample) >= replication and len(racks) >= min(replication, index.rack_count):
+                domains = {candidate.domain for candidate in sample.values()}
+                if len(sample) >= replication and len(domains) >= min(replication, index.domain_count):
                     break
             else:
                 return None
@@ -76,6 +77,12 @@ class ChainSampler:
             return None
         if why_ineligible(server, self._view, now_s, wall_ms, self._config.chunk_size):
             return None
-        return Candidate(
-            server_id, server.rack, seen.free, seen.promised_size, seen.active_streams + seen.promised_count
-        )
+        return candidate_of(seen, self._state.parts.servers.layout[server_id])
+
+
+def candidate_of(seen: ServerView, location: Location) -> Candidate:
+    """Return an eligible server as a candidate for new chunks."""
+    space = seen.free, seen.promised_size, seen.active_streams + seen.promised_count
+    return Candidate(
+        seen.server_id, location.domain, *space, location.machine, location.disk, disk_count=seen.usable_disk_count
+    )

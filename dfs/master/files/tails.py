@@ -189,7 +189,7 @@ class TailCoordinator:
             elif self._sealer.may_search(tail, now_s):
                 found.append((tail, "it was reopened by an import"))
             elif tail.handle in weak:
-                found.append((tail, "its chain is too short or in one rack, and a better one is available"))
+                found.append((tail, "its chain is too short or in one failure domain, and a better one is available"))
             elif now_s - changed_s >= IDLE_S:
                 found.append((tail, "nothing was appended for a while"))
         self.reports.forget_sealed()

@@ -19,7 +19,7 @@ from dfs.ids import ServerId
 RINGS: Final = 5  # sets per server
 FREE_SETS_MAX: Final = 200  # a cluster with no more possible sets than this needs no restriction
 
-Placed: TypeAlias = tuple[ServerId, str]  # a server and its rack
+Placed: TypeAlias = tuple[ServerId, str]  # a server and its domain
 
 
 def is_restricted(server_count: int, width: int) -> bool:
@@ -27,20 +27,20 @@ def is_restricted(server_count: int, width: int) -> bool:
 
 
 @lru_cache(16)
-def copysets(servers: tuple[Placed, ...], width: int, rack_max: int) -> list[frozenset[ServerId]]:
-    """Return the sets of `width` servers with at most `rack_max` in one rack; none if placement is free."""
+def copysets(servers: tuple[Placed, ...], width: int, domain_max: int) -> list[frozenset[ServerId]]:
+    """Return the sets of `width` servers with at most `domain_max` in one domain; none if placement is free."""
     rings = (sorted(servers, key=lambda it: _hash([it[0]], bytes([number]))) for number in range(RINGS))
-    windows = (it for ring in rings for it in _windows(ring, width, rack_max))
+    windows = (it for ring in rings for it in _windows(ring, width, domain_max))
     return list(dict.fromkeys(windows)) if is_restricted(len(servers), width) else []
 
 
-def _windows(ring: Sequence[Placed], width: int, rack_max: int) -> Iterator[frozenset[ServerId]]:
+def _windows(ring: Sequence[Placed], width: int, domain_max: int) -> Iterator[frozenset[ServerId]]:
     for start in range(len(ring)):
-        found, racks = list[ServerId](), Counter[str]()
+        found, domains = list[ServerId](), Counter[str]()
         for index in range(start - len(ring), start):
-            server_id, rack = ring[index]
-            if racks[rack] < rack_max:
-                racks[rack] += 1
+            server_id, domain = ring[index]
+            if domains[domain] < domain_max:
+                domains[domain] += 1
                 found.append(server_id)
             if len(found) == width:
                 yield frozenset(found)

@@ -2,7 +2,7 @@
 
 Repair, drain, balancing, trimming and the status all use it. Members are identified by their index in `slots`.
 
-A member that cannot have a safe home gets *extra replicas*. With m + 1 of them in two racks, no promised loss can
+A member that cannot have a safe home gets *extra replicas*. With m + 1 of them in two domains, no promised loss can
 take it, so the group is as safe as a complete one.
 """
 
@@ -19,9 +19,9 @@ from dfs.ids import ServerId
 from dfs.master.healing.copysets import is_restricted, replacement_rank
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Work, assess
-from dfs.master.state.cluster.topology import rack_limit
+from dfs.master.state.cluster.topology import domain_limit
 from dfs.master.state.content.groups import Slot
-from dfs.protection import Losses, group_losses, promised_losses, replica_losses
+from dfs.protection import Losses, Occupancy, group_losses, promised_losses, replica_losses
 
 HOMES_PREFERRED = 2  # of the possible new homes of a member, in a large cluster
 _MAY_RETURN = (Availability.AWAITED, Availability.EXCUSED)
@@ -43,9 +43,9 @@ class GroupHealth:
         self.code, self.slots, self._server_set, self._length = code, slots, server_set, length
         self.live = [[it for it in server_set.members_of(slot.servers) if it.availability.is_live] for slot in slots]
         self._homes = [server_set.get(slot.home) for slot in slots]
-        self._rack_max = rack_limit(server_set.rack_sizes, code.parity_count, len(slots))
+        self._domain_max = domain_limit(server_set.domain_sizes, code.parity_count, len(slots))
         self._places = self._find_places()
-        self._promise = promised_losses(0, code.parity_count, len(server_set.rack_sizes))
+        self._promise = promised_losses(0, code.parity_count, len(server_set.domain_sizes))
         self.losses = self._measure()
         needed = len(slots) - code.parity_count
         self.registered_losses = max(UNREADABLE, sum([bool(slot.servers) for slot in slots]) - needed)
@@ -60,7 +60,7 @@ class GroupHealth:
                 self._check_home(member)
             for member in range(len(slots)):
                 self._check_replicas(member)
-            self._check_racks()
+            self._check_domains()
 
     def _find_places(self) -> list[ServerSnapshot]:
         """Return one live server for each member that has any."""
@@ -101,7 +101,7 @@ class GroupHealth:
         home = self._homes[member]
         availability = Availability.LOST if home is None else home.availability
         if home is not None and availability is Availability.PRESENT:
-            if not self._fits_rack(member, home):
+            if not self._fits_domain(member, home):
                 self._find_home(member, Work.SPREAD)
         elif availability is Availability.EXCUSED or (
             availability is Availability.AWAITED and (self.live[member] or self.data_losses().servers != 0)
@@ -112,7 +112,7 @@ class GroupHealth:
             self._find_home(member, Work.COPY)
 
     def _find_home(self, member: int, work: Work) -> None:
-        """Prefer a server that has a replica. A member whose home is lost takes a crowded rack if it must."""
+        """Prefer a server that has a replica. A member whose home is lost takes a crowded domain if it must."""
         self.is_placed = False
         home = self._homes[member]
         for is_strict in (True,) if home is not None and home.availability is not Availability.LOST else (True, False):
@@ -143,21 +143,23 @@ class GroupHealth:
         if replicas.missing_count:
             self._want(member, Work.COPY, [it for it in eligible if it.server_id not in slot.servers], is_home=False)
         elif replicas.is_crowded:
-            self._want(member, Work.SPREAD, [it for it in eligible if it.rack != replicas.kept[0].rack], is_home=False)
+            self._want(
+                member, Work.SPREAD, [it for it in eligible if it.domain != replicas.kept[0].domain], is_home=False
+            )
 
-    def _check_racks(self) -> None:
-        """If a rack has the only replicas of too many members, and none can move, replicate some in another rack."""
-        if not self._promise.racks or self.new_homes or any(copy.targets for copy in self.copies):
+    def _check_domains(self) -> None:
+        """If a domain has the only replicas of too many members, and none can move, replicate some in another."""
+        if not self._promise.domains or self.new_homes or any(copy.targets for copy in self.copies):
             return
         confined = defaultdict[str, list[int]](list)
         for member in self._files_first():
             staying = (it for it in self._server_set.members_of(self.slots[member].servers) if it.is_staying)
-            if len(racks := {it.rack for it in staying if it.availability is not Availability.LOST}) == 1:
-                confined[racks.pop()].append(member)
-        for rack, members in confined.items():
+            if len(domains := {it.domain for it in staying if it.availability is not Availability.LOST}) == 1:
+                confined[domains.pop()].append(member)
+        for domain, members in confined.items():
             for member in members[: -self.code.parity_count]:
                 targets = [
-                    it for it in self._spare() if it.rack != rack and it.server_id not in self.slots[member].servers
+                    it for it in self._spare() if it.domain != domain and it.server_id not in self.slots[member].servers
                 ]
                 self._want(member, Work.SPREAD, targets, is_home=False)
 
@@ -190,10 +192,10 @@ class GroupHealth:
     def possible_homes(
         self, member: int, servers: Iterable[ServerSnapshot], *, is_strict: bool = True
     ) -> list[ServerSnapshot]:
-        """Return those of `servers` that could become a member's home, with `is_strict` without crowding a rack."""
+        """Return those of `servers` that could become a member's home, with `is_strict` without crowding a domain."""
         taken = {home.server_id for home in self._homes if home is not None}
         free = [it for it in servers if it.availability is Availability.PRESENT and it.server_id not in taken]
-        return [it for it in free if not is_strict or self._fits_rack(member, it)]
+        return [it for it in free if not is_strict or self._fits_domain(member, it)]
 
     def move_targets(self, member: int, *, is_strict: bool = True) -> list[ServerSnapshot]:
         """Return the servers to which a member could be copied in order to move its home."""
@@ -203,11 +205,11 @@ class GroupHealth:
 
     def balance_targets(self, member: int) -> list[ServerSnapshot]:
         """Return the `move_targets` that need no extra replica afterwards."""
-        rack, others = self.live[member][0].rack, self.other_racks(member)
+        domain, others = self.live[member][0].domain, self.others(member)
         targets = self.move_targets(member)
-        if not self._promise.racks:
+        if not self._promise.domains:
             return targets
-        return [it for it in targets if it.rack == rack or others[it.rack] < self.code.parity_count]
+        return [it for it in targets if it.domain == domain or others.beside(it)[0] < self.code.parity_count]
 
     def preferred_homes(
         self, member: int, targets: Sequence[ServerSnapshot], avoided: Collection[ServerId]
@@ -215,24 +217,25 @@ class GroupHealth:
         """In a large cluster, return only a few of `targets`, so that repair does not multiply the sets of servers."""
         if not is_restricted(self._server_set.staying_count, len(self.slots)):
             return targets
-        racks = self.other_racks(member)
+        others = self.others(member)
 
-        def rank(server: ServerSnapshot) -> tuple[bool, bool, bool, int, bytes]:
+        def rank(server: ServerSnapshot) -> tuple[bool, bool, bool, tuple[int, ...], bytes]:
             is_full = server.above_watermark().room < self._length
-            return server.server_id in avoided, not server.is_responsive, is_full, racks[server.rack], self.rank(server)
+            is_avoided = server.server_id in avoided
+            return is_avoided, not server.is_responsive, is_full, others.beside(server), self.rank(server)
 
         return sorted(targets, key=rank)[:HOMES_PREFERRED]
 
     def rank(self, server: ServerSnapshot) -> bytes:
         return replacement_rank([slot.home for slot in self.slots], server.server_id)
 
-    def _fits_rack(self, member: int, server: ServerSnapshot) -> bool:
-        return self._rack_max == len(self.slots) or self.other_racks(member)[server.rack] < self._rack_max
+    def _fits_domain(self, member: int, server: ServerSnapshot) -> bool:
+        return self._domain_max == len(self.slots) or self.others(member).beside(server)[0] < self._domain_max
 
-    def other_racks(self, member: int) -> Counter[str]:
-        """Count the other members in each rack, unless they are about to move."""
+    def others(self, member: int) -> Occupancy:
+        """Count the other members by their homes, unless they are about to move."""
         others = (home for index, home in enumerate(self._homes) if home is not None and index != member)
-        return Counter([it.rack for it in others if it.availability in (Availability.PRESENT, *_MAY_RETURN)])
+        return Occupancy([it for it in others if it.availability in (Availability.PRESENT, *_MAY_RETURN)])
 
     def movable_from(self, server_id: ServerId) -> int | None:
         """Return the member whose only replica is on this server, if the group is well enough to move it."""
@@ -243,21 +246,21 @@ class GroupHealth:
         """Return the replicas to trim. There are none until every home is responsive and has confirmed its member."""
         if not (self.is_used and self.is_placed and all(it.is_confirmed and it.is_reachable for it in self._places)):
             return []
-        found, needed = [], self._needed_for_racks()
+        found, needed = [], self._needed_for_domains()
         for member, slot in enumerate(self.slots):
             others = [it for it in self.live[member] if it.server_id != slot.home and it.is_confirmed]
-            others.sort(key=lambda it: (not it.is_staying, it.rack == self._server_set[slot.home].rack))
+            others.sort(key=lambda it: (not it.is_staying, it.domain == self._server_set[slot.home].domain))
             if sum([it.is_staying for it in others]) >= slot.goal - 1:
                 found += [(member, it.server_id) for it in others[slot.goal - 1 :]]
         return [it for it in found if it not in needed]
 
-    def _needed_for_racks(self) -> set[tuple[int, ServerId]]:
-        """Return the replicas in other racks that make up for the homes which a rack has too many of."""
+    def _needed_for_domains(self) -> set[tuple[int, ServerId]]:
+        """Return the replicas in other domains that make up for the homes which a domain has too many of."""
         assert self.is_placed, "each member needs a place"
-        needed, racks = set[tuple[int, ServerId]](), [it.rack for it in self._places]
-        for rack, count in Counter(racks).items() if self._promise.racks else ():
-            members = [it for it in self._files_first() if racks[it] == rack]
-            extras = [(member, it) for member in members for it in self.live[member] if it.rack != rack]
+        needed, domains = set[tuple[int, ServerId]](), [it.domain for it in self._places]
+        for domain, count in Counter(domains).items() if self._promise.domains else ():
+            members = [it for it in self._files_first() if domains[it] == domain]
+            extras = [(member, it) for member in members for it in self.live[member] if it.domain != domain]
             extras.sort(key=lambda it: not (it[1].is_staying and it[1].is_confirmed))
             best: dict[int, ServerId] = {}
             for member, server in extras:
@@ -269,7 +272,7 @@ class GroupHealth:
 def can_leave(servers: Sequence[ServerId], needed: int, server_set: ServerSet) -> bool:
     """Whether a member can do without its group: its confirmed replicas keep the promise of `needed` replicas."""
     confirmed = [it for it in assess(servers, needed, server_set).kept if it.is_confirmed]
-    return not needed or replica_losses(confirmed).covers(promised_losses(needed, 0, len(server_set.rack_sizes)))
+    return not needed or replica_losses(confirmed).covers(promised_losses(needed, 0, len(server_set.domain_sizes)))
 
 
 def undecodable(code: Code, slots: Sequence[Slot], usable: set[ServerId]) -> int:
@@ -288,10 +291,12 @@ def dependents(code: Code, slots: Sequence[Slot], server_id: ServerId, usable: C
 def why_indispensable(server_id: ServerId, widths: Iterable[tuple[Code, int]], server_set: ServerSet) -> str:
     """Return why groups of these codes and widths cannot do without a server, or "" if they can."""
     others = [it for it in server_set if it.availability is Availability.PRESENT and it.server_id != server_id]
-    sizes = Counter([it.rack for it in others]).values()
+    sizes = Counter([it.domain for it in others]).values()
     for code, width in sorted(widths, key=lambda it: -it[1]):
         if len(others) < width:
             return f"the erasure code {code} needs {width} servers, but only {len(others)} others are running"
-        if rack_limit(sizes, code.parity_count, width) > rack_limit(server_set.rack_sizes, code.parity_count, width):
-            return f"data with the erasure code {code} would no longer survive the loss of a rack"
+        if domain_limit(sizes, code.parity_count, width) > domain_limit(
+            server_set.domain_sizes, code.parity_count, width
+        ):
+            return f"data with the erasure code {code} would no longer survive the loss of a failure domain"
     return ""

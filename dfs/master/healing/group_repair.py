@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
@@ -30,6 +30,7 @@ from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.content.groups import Shape
 from dfs.master.state.queries.groups import is_backed_up
 from dfs.master.state.views import Group
+from dfs.protection import Occupancy
 
 ASSESSED_PER_SLICE = 25  # shapes or groups between two yields to the event loop: about 3 ms
 GROUPS_PER_BUCKET = 250  # groups examined per run and priority
@@ -193,9 +194,9 @@ class GroupRepairTask:
             return False
         avoided = (copies.failure_history(handle) or FailureHistory()).targets
         candidate = CopyCandidate(handle, chunk, copy.work, avoid_targets=avoided)
-        racks = health.other_racks(copy.member) if copy.is_home else Counter([it.rack for it in live])
+        taken = health.others(copy.member) if copy.is_home else Occupancy(live)
         targets = health.preferred_homes(copy.member, copy.targets, avoided) if copy.is_home else copy.targets
-        target = choose_target(candidate, targets, racks, load, self._rng.random, is_urgent=health.is_urgent)
+        target = choose_target(candidate, targets, taken, load, self._rng.random, is_urgent=health.is_urgent)
         if target is None:
             return False
         sources = tuple([it.server_id for it in sorted(live, key=lambda it: not it.is_responsive) or [target]])

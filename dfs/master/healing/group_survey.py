@@ -26,7 +26,9 @@ class GroupSurvey:
         self.parity_size = 0  # a shape does not tell parity from unused members, so the caller sets this
         self._counts: dict[tuple[int, int, str], list[int]] = defaultdict(lambda: [0, 0])
         self._tallies: dict[tuple[int, int, int], list[int]] = defaultdict(lambda: [0, 0])
-        self._present_racks = {it.server_id: it.rack for it in server_set if it.availability is Availability.PRESENT}
+        self._present_domains = {
+            it.server_id: it.domain for it in server_set if it.availability is Availability.PRESENT
+        }
         self._settled: dict[object, GroupHealth] = {}
         self._sizes: Counter[str] = Counter()
         self._degraded_count = self._misplaced_count = self._homeless_count = 0
@@ -53,10 +55,10 @@ class GroupSurvey:
 
     def _assess(self, shape: Shape) -> GroupHealth:
         """Shapes that need nothing and differ only in their servers share one result; a large cluster has many."""
-        key, slots, racks = None, shape.slots, self._present_racks
-        if all(slot.servers == (slot.home,) and slot.goal == 1 and slot.home in racks for slot in slots):
-            rack_counts = tuple(sorted(Counter([racks[slot.home] for slot in slots]).values()))
-            key = shape.code, rack_counts, tuple([slot.replication for slot in slots])
+        key, slots, domains = None, shape.slots, self._present_domains
+        if all(slot.servers == (slot.home,) and slot.goal == 1 and slot.home in domains for slot in slots):
+            domain_counts = tuple(sorted(Counter([domains[slot.home] for slot in slots]).values()))
+            key = shape.code, domain_counts, tuple([slot.replication for slot in slots])
         health = self._settled.get(key) or GroupHealth(
             shape.code, slots, self.server_set, max(shape.sizes) // len(shape.ids)
         )
@@ -71,13 +73,13 @@ class GroupSurvey:
 
     def _count_health(self, shape: Shape, health: GroupHealth) -> None:
         losses, count = health.data_losses(), len(shape.ids)
-        counted = self._counts[losses.servers, losses.racks, str(shape.code)]
+        counted = self._counts[losses.servers, losses.domains, str(shape.code)]
         counted[0] += count
-        promise = promised_losses(0, shape.code.parity_count, len(self.server_set.rack_sizes))
+        promise = promised_losses(0, shape.code.parity_count, len(self.server_set.domain_sizes))
         self._homeless_count += count * bool(health.homeless)
         if health.is_degraded:
             self._degraded_count += count
-        elif losses.racks < promise.racks:
+        elif losses.domains < promise.domains:
             self._misplaced_count += count
         for member, (slot, size) in enumerate(zip(shape.slots, shape.sizes, strict=True)):
             if slot.replication:
@@ -108,7 +110,7 @@ class GroupSurvey:
 
     def status(self) -> ErasureStatus:
         counts = sorted(self._counts.items())
-        groups = tuple([GroupCount(code, servers, racks, *totals) for (servers, racks, code), totals in counts])
+        groups = tuple([GroupCount(code, servers, domains, *totals) for (servers, domains, code), totals in counts])
         stored = self._sizes["used"] + self._sizes["unused"]
         return ErasureStatus(
             groups=groups,

@@ -69,9 +69,7 @@ class ReplicationMonitor:
         now_s, wall_ms = self.clock.monotonic(), self._state.parts.clock_at(self.clock.wall_ms())
         reports, repair_after_s = self._reports, self.config.repair_after_s
         report_state = reports.confirmed(), reports.unverified(), self.config.chunk_size
-        return make_server_set(
-            self._state.parts.servers.all(), self._view, now_s, wall_ms, repair_after_s, *report_state
-        )
+        return make_server_set(self._state.parts.servers, self._view, now_s, wall_ms, repair_after_s, *report_state)
 
     @property
     def are_groups_assessed(self) -> bool:

@@ -1,18 +1,19 @@
 """Choose the chunk servers for a new chunk or an additional replica. Pure: randomness is an argument.
 
 As in GFS (SOSP 2003, section 4.2), placement prefers servers with free space, limits bursts of creations on one server,
-and spreads replicas across racks. Unlike GFS, it uses a continuous weight instead of a threshold, so that a new, empty
-server is not flooded. In a large cluster, each chunk chooses among a random sample of the servers (`RackIndex`), so
-that the cost of placement does not grow with their number.
+and spreads replicas across failure domains (dfs.protection). Unlike GFS, it uses a continuous weight instead of a
+threshold, so that a new, empty server is not flooded. In a large cluster, each chunk chooses among a random sample of
+the servers (`DomainIndex`), so that the cost of placement does not grow with their number.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
 from dfs.ids import ServerId
+from dfs.protection import Occupancy
 
 REPLICAS_MIN_AUTOMATIC = 2
 SCAN_MAX = 32  # up to this many eligible servers, all of them are candidates for every chunk
@@ -26,33 +27,40 @@ class Candidate:
     """A server that may receive chunks.
 
     `room` is its free bytes above the reserve as of the last heartbeat. `load` counts chunks being written to it or
-    allocated to writers, and `promised` is the size of those that `room` does not reflect yet.
+    allocated to writers, and `promised` is the size of those that `room` does not reflect yet. If `room` is only that
+    of one disk, `other_free` is the free space of the others.
     """
 
     server_id: ServerId
-    rack: str
+    domain: str
     room: int
     promised: int = 0
     load: int = 0
+    machine: str = ""
+    disk: str = ""
+    other_free: int = 0
+    disk_count: int = 1
 
     def weight(self, size: int) -> float:
-        return max(self.room, size) / (1 + self.load)
+        """Return the server's share of the chunks: all its free space, reduced by the load on each disk."""
+        return max(self.room + self.other_free, size) / (1 + self.load / self.disk_count)
 
     def without_promised(self) -> Candidate:
         """Return a copy whose free space (`room`) excludes the bytes of chunks allocated but not yet written."""
-        return Candidate(self.server_id, self.rack, self.room - self.promised, 0, self.load)
+        rest = self.load, self.machine, self.disk, self.other_free, self.disk_count
+        return Candidate(self.server_id, self.domain, self.room - self.promised, 0, *rest)
 
 
-class RackIndex:
-    """The servers that may receive chunks, grouped by rack, for sampling in constant time."""
+class DomainIndex:
+    """The servers that may receive chunks, grouped by domain, for sampling in constant time."""
 
     def __init__(self, servers: Iterable[tuple[ServerId, str]]) -> None:
-        """`servers` yields (server, rack)."""
+        """`servers` yields (server, domain)."""
         self._servers = list(servers)
-        racks: dict[str, list[ServerId]] = {}
-        for server_id, rack in self._servers:
-            racks.setdefault(rack, []).append(server_id)
-        self._racks = list(racks.values())
+        domains: dict[str, list[ServerId]] = {}
+        for server_id, domain in self._servers:
+            domains.setdefault(domain, []).append(server_id)
+        self._domains = list(domains.values())
 
     @property
     def is_large(self) -> bool:
@@ -62,16 +70,16 @@ class RackIndex:
         return len(self._servers)
 
     @property
-    def rack_count(self) -> int:
-        return len(self._racks)
+    def domain_count(self) -> int:
+        return len(self._domains)
 
     def sample(self, replication: int, rand: Callable[[], float]) -> list[ServerId]:
-        """Return random servers among which `replication` replicas can be spread over as many racks as among all."""
+        """Return random servers among which `replication` replicas can be spread over as many domains as among all."""
         drawn = dict(_draw(self._servers, SAMPLE_SIZE + replication, rand))
         found = list(drawn)
-        if len(set(drawn.values())) < replication:  # few racks, or a few of them hold most servers
-            for rack in _draw(self._racks, replication, rand):
-                found += _draw(rack, -(-replication // len(self._racks)) + 1, rand)
+        if len(set(drawn.values())) < replication:  # few domains, or a few of them hold most servers
+            for domain in _draw(self._domains, replication, rand):
+                found += _draw(domain, -(-replication // len(self._domains)) + 1, rand)
         return list(dict.fromkeys(found))
 
 
@@ -114,30 +122,33 @@ def plan_chains(
 
 
 def choose_server(
-    candidates: Sequence[Candidate], rack_use: Mapping[str, int], size: int, rand: Callable[[], float]
+    candidates: Sequence[Candidate], taken: Occupancy, size: int, rand: Callable[[], float]
 ) -> ServerId | None:
     """Return the server for one more replica of a chunk of `size` bytes, or None if no server has room.
 
-    `rack_use` counts the chunk's replicas per rack. Racks with the fewest are preferred.
+    `taken` counts the chunk's other replicas.
     """
     slots = [slot for candidate in candidates if (slot := candidate.without_promised()).room >= size]
-    if not slots:
-        return None
-    least = min(rack_use.get(slot.rack, 0) for slot in slots)
-    return _weighted([slot for slot in slots if rack_use.get(slot.rack, 0) == least], size, rand).server_id
+    return _weighted(_furthest(slots, taken), size, rand).server_id if slots else None
+
+
+def _furthest(slots: Sequence[Candidate], taken: Occupancy) -> list[Candidate]:
+    """Return the servers that fail together with the fewest replicas."""
+    counts = list(map(taken.beside, slots))
+    least = min(counts)
+    return [slot for slot, count in zip(slots, counts, strict=True) if count == least]
 
 
 def _choose(slots: Sequence[Candidate], replication: int, size: int, rand: Callable[[], float]) -> list[Candidate]:
     pool = list(slots)
     chosen: list[Candidate] = []
-    rack_use: dict[str, int] = {}
+    taken = Occupancy()
     while pool and len(chosen) < replication:
         with_room = [slot for slot in pool if slot.room >= size] or pool
-        least = min(rack_use.get(slot.rack, 0) for slot in with_room)
-        slot = _weighted([slot for slot in with_room if rack_use.get(slot.rack, 0) == least], size, rand)
+        slot = _weighted(_furthest(with_room, taken), size, rand)
         chosen.append(slot)
         pool.remove(slot)
-        rack_use[slot.rack] = least + 1
+        taken.add(slot)
     return chosen
 
 
@@ -151,7 +162,7 @@ def _weighted(slots: Sequence[Candidate], size: int, rand: Callable[[], float]) 
 
 
 def _in_chain_order(chosen: Sequence[Candidate], rand: Callable[[], float]) -> list[Candidate]:
-    """Order a write pipeline: a random server first, and each rack's servers adjacent, so data enters a rack once."""
-    rack_rank = {rack: rand() for rack in dict.fromkeys(slot.rack for slot in chosen)}
-    ranked = sorted((rack_rank[slot.rack], rand(), index) for index, slot in enumerate(chosen))
+    """Order a write pipeline: a random server first, and each domain's servers adjacent, so data enters it once."""
+    domain_rank = {domain: rand() for domain in dict.fromkeys(slot.domain for slot in chosen)}
+    ranked = sorted((domain_rank[slot.domain], rand(), index) for index, slot in enumerate(chosen))
     return [chosen[index] for _, _, index in ranked]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
 from functools import reduce
 from typing import Final
 
@@ -11,12 +13,11 @@ from dfs.ids import ChunkHandle, ServerId, allocated_ms
 from dfs.master.healing.group_survey import GroupSurvey
 from dfs.master.healing.server_set import ServerSet
 from dfs.master.servers.view import ClusterView, why_ineligible
-from dfs.master.state.cluster.topology import rack_sizes
 from dfs.master.state.content.chunkmap import Tally
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import File
 from dfs.net.parts import ProtectionStatus
-from dfs.protection import Losses, promised_losses, replica_losses
+from dfs.protection import Location, Losses, disk_losses, promised_losses, replica_losses
 
 WEAK_TAIL_MS: Final = 20_000  # the age at which a weak tail is sealed; its successor may get the same chain
 
@@ -25,17 +26,17 @@ def protection_status(
     parts: StateParts, server_set: ServerSet, replicated: list[Tally], groups: GroupSurvey | None, replication: int
 ) -> ProtectionStatus:
     """Compare all data with its promise. `replication` is the cluster's default."""
-    racks = {it.server_id: it.rack for it in server_set if it.availability.is_live}
-    rack_count, found = len(server_set.rack_sizes), list[Losses]()
+    domains = {it.server_id: it.domain for it in server_set if it.availability.is_live}
+    domain_count, found = len(server_set.domain_sizes), list[Losses]()
     for _, live_count, goal, _, _ in replicated:
         if goal > 1:
-            found.append(promised_losses(goal, 0, rack_count).at_most(Losses(live_count - 1, live_count - 1)))
-    confined = list(parts.chunks.single_rack_sets(racks)) if rack_count > 1 else []
+            found.append(promised_losses(goal, 0, domain_count).at_most(Losses(live_count - 1, live_count - 1)))
+    confined = list(parts.chunks.single_domain_sets(domains)) if domain_count > 1 else []
     found += [Losses(confined[0].goal - 1, 0)] if confined else []
     weak_tail_count = 0
     for (chain, factor), tails in _by_chain(parts).items():
-        promise = promised_losses(factor, 0, rack_count)
-        survived = replica_losses([server_set[it] for it in chain if it in racks])
+        promise = promised_losses(factor, 0, domain_count)
+        survived = replica_losses([server_set[it] for it in chain if it in domains])
         weak_tail_count += 0 if survived.covers(promise) else len(tails)
         found += [survived.at_most(promise)] if promise.servers else []
     found += [Losses(it.server_losses, it.rack_losses) for it in groups.status().groups] if groups else []
@@ -45,13 +46,34 @@ def protection_status(
     return ProtectionStatus(
         server_losses=fewest[0],
         rack_losses=fewest[1],
-        single_rack_count=sum([it.count for it in confined if sum(map(racks.__contains__, it.servers)) >= it.goal]),
+        single_rack_count=sum([it.count for it in confined if sum(map(domains.__contains__, it.servers)) >= it.goal]),
         weak_tail_count=weak_tail_count,
         single_copy_count=sum([count for count, _ in singles]),
         single_copy_size=sum([size for _, size in singles]),
         is_current=not parts.chunks.groups or _is_current(parts, server_set, groups),
         unchecked_servers=tuple(sorted(it.name for it in unverified if parts.chunks.has_replica_on(it.server_id))),
+        domain_kind=parts.servers.layout.topology.domain_kind,
+        is_one_machine=parts.servers.layout.topology.is_one_machine,
+        disk_losses=None if fewest[0] is None else min([fewest[0], *_disk_losses(parts, domains)]),
     )
+
+
+def _disk_losses(parts: StateParts, live: Collection[ServerId]) -> Iterator[int]:
+    """Yield the disk losses that the data with redundancy survives; nothing if no servers share a disk."""
+    layout = parts.servers.layout
+    if len({it.disk for it in layout.of(live)}) == len(live):
+        return
+
+    def places(servers: Iterable[ServerId]) -> list[Location]:
+        return layout.of(it for it in servers if it in live)
+
+    for row in itertools.chain.from_iterable(parts.chunks.sets_to_heal()):
+        if row.goal > 1:
+            yield disk_losses([places(row.servers)], 0)
+    for shape in parts.chunks.groups.shapes():
+        if shape.ids and any(slot.replication for slot in shape.slots):
+            yield disk_losses([places(slot.servers) for slot in shape.slots], shape.code.parity_count)
+    yield from (disk_losses([places(chain)], 0) for chain, factor in _by_chain(parts) if factor > 1)
 
 
 def _is_current(parts: StateParts, server_set: ServerSet, groups: GroupSurvey | None) -> bool:
@@ -73,10 +95,10 @@ def improvable_tails(parts: StateParts, view: ClusterView, clock: Clock, size: i
     """Return the tails that lack their promised protection, and would have more on the servers that can take `size`."""
     now_s, now_ms, servers = clock.monotonic(), parts.clock_at(clock.wall_ms()), parts.servers.all()
     able = (it for it in servers if not why_ineligible(it, view, now_s, now_ms, size))
-    possible = replica_losses([it for it in able if not view.is_unreachable(it.server_id)])
-    rack_count, found = len(rack_sizes(servers)), set[ChunkHandle]()
+    layout, found = parts.servers.layout, set[ChunkHandle]()
+    possible = replica_losses(layout.of(it.server_id for it in able if not view.is_unreachable(it.server_id)))
     for (chain, factor), tails in _by_chain(parts).items():
-        survived = replica_losses(list(filter(None, map(parts.servers.get, chain))))
-        if not survived.covers(possible.at_most(promised_losses(factor, 0, rack_count))):
+        survived = replica_losses(layout.of(chain))
+        if not survived.covers(possible.at_most(promised_losses(factor, 0, layout.domain_count))):
             found.update(it for it in tails if now_ms - allocated_ms(it) >= WEAK_TAIL_MS)
     return found

@@ -1,4 +1,4 @@
-"""Choose the source and target of each copy for re-replication, rack spreading and balancing.
+"""Choose the source and target of each copy for re-replication, spreading over failure domains, and balancing.
 
 This follows GFS (SOSP 2003, section 4.3), with two differences. Only one copy per chunk is scheduled at a time, because
 the chunk is less urgent once that copy finishes. The target enforces its own rate limit. The module is pure; randomness
@@ -8,15 +8,16 @@ is an argument.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from dfs.ids import ChunkHandle, ServerId
-from dfs.master.healing.placement import Candidate, choose_server
+from dfs.master.healing.placement import choose_server
 from dfs.master.healing.server_set import ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Assessment, Work, assess, may_move
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import COPIES_WAITING_MAX
+from dfs.protection import Occupancy
 
 SOURCE_COPIES_MAX = 2 * COPIES_WAITING_MAX  # outstanding copies per source server
 CLUSTER_COPIES_MAX = 4096  # outstanding copies in the cluster; bounds the leader's memory use
@@ -144,50 +145,44 @@ def _sources(live: Iterable[ServerSnapshot], candidate: CopyCandidate, load: Cop
 def _target(
     candidate: CopyCandidate, assessment: Assessment, server_set: ServerSet, load: CopyLoad, rand: Callable[[], float]
 ) -> ServerSnapshot | None:
-    """Choose a target server that lacks the chunk, preferably in a rack that lacks it too."""
-    chunk = candidate.chunk
-    racks = Counter(member.rack for member in assessment.kept)
+    """Choose a target server that lacks the chunk, preferably in a domain that lacks it too."""
+    chunk, taken = candidate.chunk, Occupancy(assessment.kept)
+    domains = taken.domains
     servers = [
         server
-        for server in _considered(candidate, len(racks) + 1, server_set, rand)
-        if server.server_id not in chunk.servers and not (candidate.work is Work.SPREAD and server.rack in racks)
+        for server in _considered(candidate, len(domains) + 1, server_set, rand)
+        if server.server_id not in chunk.servers and not (candidate.work is Work.SPREAD and server.domain in domains)
     ]
-    return choose_target(candidate, servers, racks, load, rand, is_urgent=assessment.is_urgent)
+    return choose_target(candidate, servers, taken, load, rand, is_urgent=assessment.is_urgent)
 
 
 def choose_target(
     candidate: CopyCandidate,
     servers: Iterable[ServerSnapshot],
-    racks: Mapping[str, int],
+    taken: Occupancy,
     load: CopyLoad,
     rand: Callable[[], float],
     *,
     is_urgent: bool,
 ) -> ServerSnapshot | None:
-    """Choose one of `servers` that has capacity for a copy, preferably in the rack with the lowest count."""
+    """Choose one of `servers` that has capacity for a copy, as far as possible from the replicas in `taken`."""
     able = [server for server in servers if _has_capacity(server, candidate, load, is_urgent=is_urgent)]
     fresh = [server for server in able if server.server_id not in candidate.avoid_targets] or able
     responsive = [server for server in fresh if server.is_responsive] or fresh
-    chosen = choose_server([_candidate(server, load) for server in responsive], racks, candidate.chunk.length, rand)
+    slots = [it.candidate(load.incoming_size[it.server_id], load.incoming[it.server_id]) for it in responsive]
+    chosen = choose_server(slots, taken, candidate.chunk.length, rand)
     return next((server for server in responsive if server.server_id == chosen), None)
 
 
 def _considered(
-    candidate: CopyCandidate, rack_count: int, server_set: ServerSet, rand: Callable[[], float]
+    candidate: CopyCandidate, domain_count: int, server_set: ServerSet, rand: Callable[[], float]
 ) -> Sequence[ServerSnapshot]:
-    """Return the servers to choose a target from. In a large cluster this is a sample that spans `rack_count` racks."""
+    """Return the servers to choose a target from. In a large cluster this is a sample that spans `domain_count`."""
     if candidate.target is not None:
         return server_set.members_of((candidate.target,))
     if server_set.eligible_index.is_large:
-        return server_set.members_of(server_set.eligible_index.sample(rack_count, rand))
+        return server_set.members_of(server_set.eligible_index.sample(domain_count, rand))
     return server_set.eligible_servers
-
-
-def _candidate(server: ServerSnapshot, load: CopyLoad) -> Candidate:
-    server_id = server.server_id
-    return Candidate(
-        server_id, server.rack, server.room, load.incoming_size[server_id], server.load + load.incoming[server_id]
-    )
 
 
 def _has_capacity(server: ServerSnapshot, candidate: CopyCandidate, load: CopyLoad, *, is_urgent: bool) -> bool:

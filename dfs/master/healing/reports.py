@@ -10,13 +10,15 @@ All state here is soft and lasts for one leadership term: a new leader asks ever
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from dfs.clock import Deadline
 from dfs.config import DATA_DIRS_MAX, split_address
-from dfs.errors import ConfigError, InvalidArgument
+from dfs.errors import ConfigError, DfsError, InvalidArgument
+from dfs.feature_level import LEVEL_MACHINES
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
 from dfs.master.component import Component
@@ -38,7 +40,7 @@ from dfs.master.servers.chunk_report import (
 from dfs.master.servers.delete_queue import ORDERS_WAITING_MAX, DeleteOrders
 from dfs.master.servers.sessions import ServerSession, Sessions
 from dfs.master.servers.view import ClusterView
-from dfs.master.state.commands import ChangeReplicas, CommitTail, ForgetGarbage, PutServer, ReplicaChange
+from dfs.master.state.commands import ChangeReplicas, CommitTail, ForgetGarbage, PutHardware, PutServer, ReplicaChange
 from dfs.master.state.operations.declarations import new_chunks_of, request
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.queries.groups import is_backed_up
@@ -86,6 +88,7 @@ class Reports:
         return Component(
             handlers={
                 m.RegisterServer: lambda message, context: self.register(message, context.deadline),
+                m.ReportStart: lambda message, _context: self.report_start(message),
                 m.Heartbeat: lambda message, _context: self.heartbeat(message),
                 m.ChunkReport: lambda message, context: self.report(message, context.deadline),
             },
@@ -182,7 +185,13 @@ class Reports:
                 raise
         now_s = self._clock.monotonic()
         self._view.register(
-            message.server_id, message.incarnation, message.address, message.capacity, now_s, message.level
+            message.server_id,
+            message.incarnation,
+            message.address,
+            message.capacity,
+            now_s,
+            message.level,
+            message.boot_id,
         )
         if message.server_id in self.sessions:  # a scan, which a new leader need not repeat for every server
             self.unclaimed.drop_server(message.server_id)
@@ -192,6 +201,24 @@ class Reports:
         self._healing.forget_server(message.server_id)
         log.info("server_registered", server=message.name, address=message.address, id=message.server_id)
         return m.RegisterServerReply(self._config.name)
+
+    @request(m.ReportStart, paths={}, rights=NODE_ONLY, is_audited=False, is_counted=False)
+    async def report_start(self, message: m.ReportStart) -> m.Done:
+        """Record the progress of a known server that is loading its disks."""
+        self._leadership.require()
+        if any(server.address == message.address for server in self._state.parts.servers.values()):
+            self._view.starts.record(message.address, message.progress, self._clock.monotonic())
+        return m.Done()
+
+    async def _record_hardware(self, message: m.Heartbeat) -> None:
+        """Tell the state which kernel and disks a server has now. The next heartbeat repeats a failed attempt."""
+        server, seen = self._state.parts.servers.get(message.server_id), self._view.get(message.server_id)
+        if server is None or seen is None or not seen.boot_id or self._state.level < LEVEL_MACHINES:
+            return
+        devices = tuple(sorted({disk.device for disk in message.disks if disk.device and disk.state != "failed"}))
+        if (server.boot_id, server.devices) != (seen.boot_id, devices):
+            with contextlib.suppress(DfsError):
+                await self._leadership.propose_or_raise(PutHardware(server.server_id, seen.boot_id, devices))
 
     def _reject_duplicate_id(self, message: m.RegisterServer) -> None:
         duplicate = self._view.duplicate_of(
@@ -240,6 +267,7 @@ class Reports:
             session.check_expected()
             session.recent.forget_before(now_s - CHANGE_MEMORY_S)
         await self._apply_changes(message, session)
+        await self._record_hardware(message)
         has_ended = self._end_copies(message)
         if message.evicting:
             self._healing.evicting[server_id] = message.evicting[: m.EVICTING_MAX]
@@ -582,6 +610,8 @@ def _check_registration(message: m.RegisterServer) -> None:
             raise InvalidArgument(
                 f"chunk server {what} must be 1 to {NAME_SIZE_MAX} printable characters, got {text[:NAME_SIZE_MAX]!r}"
             )
+    if len(message.boot_id) > NAME_SIZE_MAX or not message.boot_id.isprintable():
+        raise InvalidArgument(f"chunk server {message.name} sent an invalid boot ID")
     if message.capacity <= 0:
         raise InvalidArgument(
             f"chunk server {message.name} has no working data directory (capacity 0); check its data_dirs and its log"

@@ -9,8 +9,9 @@ from dataclasses import dataclass, replace
 
 from dfs.ids import ServerId
 from dfs.master.deletion.garbage import headroom
-from dfs.master.healing.placement import RackIndex
+from dfs.master.healing.placement import Candidate, DomainIndex
 from dfs.master.servers.view import ClusterView, Liveness, ServerView, room_of, why_ineligible
+from dfs.master.state.cluster.server_registry import ServerRegistry
 from dfs.master.state.views import RegisteredServer
 
 
@@ -19,7 +20,7 @@ class Availability(enum.Enum):
 
     PRESENT = "present"  # readable, and counts toward the goal
     LEAVING = "leaving"  # readable, but does not count because the server is draining
-    AWAITED = "awaited"  # dead for no longer than `repair_after`; may still return
+    AWAITED = "awaited"  # dead, or stalled in its start, for no longer than `repair_after`; may still return
     EXCUSED = "excused"  # dead during maintenance; counts until the maintenance ends
     LOST = "lost"  # not expected to return
 
@@ -34,7 +35,7 @@ class ServerSnapshot:
 
     server_id: ServerId
     name: str
-    rack: str
+    domain: str
     availability: Availability
     room: int = 0
     free: int = 0
@@ -47,10 +48,19 @@ class ServerSnapshot:
     is_reachable: bool = True  # see `ClusterView.is_unreachable`
     kept_free: int = 0  # the part of `room` below the low watermark, which is left to users and to repair
     has_codec: bool = True  # it can encode and decode erasure groups
+    machine: str = ""  # with `domain` and `disk`, see dfs.protection
+    disk: str = ""
+    disk_count: int = 1  # of those that accept replicas
+
+    def candidate(self, promised: int, load: int) -> Candidate:
+        """Return this server as the target of a copy, with the bytes and the number of those that it already has."""
+        place = self.server_id, self.domain, self.room, promised, self.load + load, self.machine, self.disk
+        return Candidate(*place, other_free=max(0, self.free - self.room - self.kept_free), disk_count=self.disk_count)
 
     def above_watermark(self) -> ServerSnapshot:
         """Return this server with only the room that optional copies may use."""
-        return replace(self, room=max(0, self.room - self.kept_free), kept_free=0)
+        room = max(0, self.room - self.kept_free)
+        return replace(self, room=room, free=self.free - (self.room - room), kept_free=0)
 
 
 class ServerSet:
@@ -59,10 +69,10 @@ class ServerSet:
     def __init__(self, members: Iterable[ServerSnapshot]) -> None:
         self._members = {member.server_id: member for member in members}
         self.eligible_servers = tuple(member for member in self._members.values() if member.room > 0)
-        self.eligible_index = RackIndex((member.server_id, member.rack) for member in self.eligible_servers)
+        self.eligible_index = DomainIndex((member.server_id, member.domain) for member in self.eligible_servers)
         self.staying_count = sum(member.is_staying for member in self._members.values())
-        self.rack_sizes = list(Counter(it.rack for it in self._members.values() if it.is_staying).values())
-        self.racks_with_room = frozenset(member.rack for member in self.eligible_servers)
+        self.domain_sizes = list(Counter(it.domain for it in self._members.values() if it.is_staying).values())
+        self.domains_with_room = frozenset(member.domain for member in self.eligible_servers)
         self.unknown = tuple(member for member in self._members.values() if not member.is_known)
 
     @property
@@ -83,7 +93,7 @@ class ServerSet:
 
     def topology(self) -> object:
         """Return a value that changes whenever the protection of unchanged chunks may."""
-        return [(it.server_id, it.rack, it.availability.is_live, it.is_staying) for it in self]
+        return [(it.server_id, it.domain, it.availability.is_live, it.is_staying) for it in self]
 
     def get(self, server_id: ServerId) -> ServerSnapshot | None:
         return self._members.get(server_id)
@@ -100,7 +110,7 @@ class ServerSet:
 
 
 def make_server_set(
-    servers: Collection[RegisteredServer],
+    servers: ServerRegistry,
     view: ClusterView,
     now_s: float,
     wall_ms: int,
@@ -114,22 +124,21 @@ def make_server_set(
     `confirmed` are the servers whose full chunk report this leader has processed. `unverified` are those whose replicas
     may differ from the chunk map.
     """
-    members = []
-    for server in servers:
-        seen = view.get(server.server_id)
+    members, layout = [], servers.layout
+    for server in servers.values():
+        seen, location = view.get(server.server_id), layout[server.server_id]
         liveness = view.replica_liveness(server, now_s)
         is_replaced, is_reachable = view.is_replaced(server), not view.is_unreachable(server.server_id)
         if is_replaced:  # a different server ID runs at its address, so its data is gone
             availability = Availability.LOST
         else:
-            availability = _availability(
-                server, liveness, view.idle_s(server.server_id, now_s), wall_ms, repair_after_s
-            )
+            idle_s = min(view.idle_s(server.server_id, now_s), view.starts.stalled_s(server.address, now_s))
+            availability = _availability(server, liveness, idle_s, wall_ms, repair_after_s)
         members.append(
             ServerSnapshot(
                 server.server_id,
                 server.name,
-                server.rack,
+                location.domain,
                 availability,
                 room=room_of(seen) if seen is not None and not why_ineligible(server, view, now_s, wall_ms) else 0,
                 free=seen.free if seen is not None else 0,
@@ -142,6 +151,9 @@ def make_server_set(
                 is_reachable=is_reachable,
                 kept_free=0 if seen is None else _kept_free(seen, chunk_size),
                 has_codec=not view.codec_error(server.server_id),
+                machine=location.machine,
+                disk=location.disk,
+                disk_count=1 if seen is None else seen.usable_disk_count,
             )
         )
     return ServerSet(members)

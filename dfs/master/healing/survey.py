@@ -1,4 +1,4 @@
-"""Decide what chunks need: another replica, one replica fewer, a second rack, a balancing move, or nothing.
+"""Decide what chunks need: another replica, one replica fewer, a second failure domain, a balancing move, or nothing.
 
 The chunk map counts chunks per replica set (same servers, same replication factor), so assessing the cluster takes one
 step per set, whether it has one chunk or a million. Individual chunks are looked up afterwards, and only if any need
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from dfs.ids import ServerId
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.state.content.chunkmap import ReplicaSet
-from dfs.protection import promised_losses, replica_losses
+from dfs.protection import Occupancy, promised_losses, replica_losses
 
 MANY = 2  # chunks with at least this many live replicas share the last slot of `Survey.waiting`
 
@@ -26,7 +26,7 @@ class Work(enum.IntEnum):
 
     COPY = 0
     TRIM = 1
-    SPREAD = 2  # all replicas are in one rack, although another rack has room
+    SPREAD = 2  # all replicas are in one domain, although another domain has room
     MOVE = 3  # balancing moves a replica from a full server to an emptier one
 
 
@@ -56,8 +56,8 @@ class Assessment:
     surplus: int = 0  # kept and confirmed replicas above the goal
     is_deferred: bool = False  # repair is postponed because an AWAITED or EXCUSED server may return
     is_urgent: bool = False  # one more failure would lose the chunk
-    is_at_risk: bool = False  # the live replicas are all in one rack, or one is on a slow or late server
-    is_crowded: bool = False  # all in one rack, although another rack has room
+    is_at_risk: bool = False  # the live replicas are all in one domain, or one is on a slow or late server
+    is_crowded: bool = False  # all in one domain, although another domain has room
 
 
 def assess(servers: Sequence[ServerId], goal: int, server_set: ServerSet) -> Assessment:
@@ -74,7 +74,7 @@ def assess(servers: Sequence[ServerId], goal: int, server_set: ServerSet) -> Ass
         gone = max(0, short - excused - awaited)
         return Assessment(live, kept, missing_count=gone, is_deferred=not gone)
     confirmed = sum(member.is_confirmed for member in kept)
-    racks = {member.rack for member in kept}
+    domains = {member.domain for member in kept}
     is_whole = short <= 0
     return Assessment(
         live,
@@ -83,8 +83,8 @@ def assess(servers: Sequence[ServerId], goal: int, server_set: ServerSet) -> Ass
         surplus=max(0, confirmed - goal),
         is_deferred=short > 0 and missing_count == 0,
         is_urgent=missing_count > 0 and is_alone,
-        is_at_risk=len({member.rack for member in live}) == 1 or not all(member.is_responsive for member in live),
-        is_crowded=is_whole and goal > 1 and len(racks) == 1 and not server_set.racks_with_room <= racks,
+        is_at_risk=len({member.domain for member in live}) == 1 or not all(member.is_responsive for member in live),
+        is_crowded=is_whole and goal > 1 and len(domains) == 1 and not server_set.domains_with_room <= domains,
     )
 
 
@@ -92,7 +92,7 @@ def removable_replicas(assessment: Assessment) -> list[ServerSnapshot]:
     """Return the replicas of which any one can be removed without costing the chunk its promised protection."""
     confirmed = [member for member in assessment.kept if member.is_confirmed]
     left = len(confirmed) - assessment.surplus
-    needed = promised_losses(left, 0, len({it.rack for it in confirmed}))
+    needed = promised_losses(left, 0, len({it.domain for it in confirmed}))
     others = ([it for it in confirmed if it is not member] for member in confirmed)
     return [member for member, rest in zip(confirmed, others, strict=True) if replica_losses(rest).covers(needed)]
 
@@ -102,26 +102,29 @@ def choose_surplus_replica(
 ) -> ServerSnapshot | None:
     """Choose the replica to remove from an over-replicated chunk, or None if the chunk has no surplus.
 
-    Prefer an unreachable server, then a rack that has several replicas, then the server `wanted`, then the fullest.
+    Prefer an unreachable server, then a domain that has several replicas, then the server `wanted`, then a machine
+    or disk that has several, then the fullest.
     """
     if not assessment.surplus:
         return None
-    racks = Counter(member.rack for member in assessment.kept if member.is_confirmed)
+    taken = Occupancy(member for member in assessment.kept if member.is_confirmed)
     spare = removable_replicas(assessment)
     unreachable = [member for member in spare if not member.is_reachable]
-    crowded = unreachable or [member for member in spare if racks[member.rack] > 1] or spare
-    return max(crowded, key=lambda member: (member.server_id == wanted, fills.get(member.server_id, 0.0), member.name))
+    crowded = unreachable or [member for member in spare if taken.domains[member.domain] > 1] or spare
+    return max(
+        crowded, key=lambda it: (it.server_id == wanted, taken.beside(it)[1:], fills.get(it.server_id, 0.0), it.name)
+    )
 
 
 def may_move(
     servers: Sequence[ServerId], source: ServerSnapshot, target: ServerSnapshot, server_set: ServerSet
 ) -> bool:
-    """Return whether a replica can move from `source` to `target` without reducing the number of racks."""
+    """Return whether a replica can move from `source` to `target` without reducing the number of domains."""
     if target.server_id in servers:
         return False
     others = [member for member in server_set.members_of(servers) if member.server_id != source.server_id]
-    kept = {member.rack for member in others if member.availability is Availability.PRESENT}  # as the trim counts them
-    return source.rack in (target.rack, *kept) or all(member.rack != target.rack for member in others)
+    kept = {it.domain for it in others if it.availability is Availability.PRESENT}  # as the trim counts them
+    return source.domain in (target.domain, *kept) or all(member.domain != target.domain for member in others)
 
 
 @dataclass(slots=True)
@@ -146,11 +149,11 @@ class Survey:
     left: dict[ServerId, list[int]] = field(default_factory=dict)  # leaving server -> [chunks, bytes] that need it
     counts: Counter[Bucket] = field(default_factory=Counter)  # number of chunks per bucket
     wanted: dict[tuple[tuple[ServerId, ...], int], Bucket] = field(default_factory=dict)
-    _quiet_racks: dict[ServerId, str] = field(init=False)  # of the present servers that balancing takes nothing from
+    _quiet_domains: dict[ServerId, str] = field(init=False)  # of the present servers that balancing takes nothing from
 
     def __post_init__(self) -> None:
         present = (server for server in self.server_set if server.availability is Availability.PRESENT)
-        self._quiet_racks = {it.server_id: it.rack for it in present if it.server_id not in self.flows}
+        self._quiet_domains = {it.server_id: it.domain for it in present if it.server_id not in self.flows}
 
     @property
     def is_repairing(self) -> bool:
@@ -183,8 +186,10 @@ class Survey:
         for server_id in row.servers:
             self.stored[server_id] += row.size
         if len(row.servers) == row.goal:  # fast path: in a large cluster, nearly every chunk is a set of its own
-            racks = set(map(self._quiet_racks.get, row.servers))
-            if None not in racks and (len(racks) > 1 or row.goal == 1 or self.server_set.racks_with_room <= racks):
+            domains = set(map(self._quiet_domains.get, row.servers))
+            if None not in domains and (
+                len(domains) > 1 or row.goal == 1 or self.server_set.domains_with_room <= domains
+            ):
                 return
         assessment = assess(row.servers, row.goal, self.server_set)
         if len(assessment.kept) < min(row.goal, self.server_set.staying_count):
@@ -209,8 +214,8 @@ class Survey:
             return None
         if assessment.is_crowded:
             self.misplaced_count += row.count
-            racks = {member.rack for member in assessment.kept}
-            if any(server.rack not in racks for server in self.server_set.eligible_servers):
+            domains = {member.domain for member in assessment.kept}
+            if any(server.domain not in domains for server in self.server_set.eligible_servers):
                 return Bucket(Work.SPREAD)
         return self._move(row, assessment) if self.flows and not assessment.is_deferred else None
 

@@ -18,6 +18,7 @@ from statistics import median
 from dfs.feature_level import LEVEL_FIRST
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.servers.damage import DamagedReplicas
+from dfs.master.servers.starts import Starts
 from dfs.master.servers.unclaimed import Unclaimed
 from dfs.master.state.views import RegisteredServer
 from dfs.net.messages import Heartbeat
@@ -142,6 +143,12 @@ class ServerView:
     traffic: ClientTraffic | None = None  # what the totals already include; None until the first heartbeat sets it
     level: int = LEVEL_FIRST  # the newest feature level that the server supports
     probes: ProbeHistory = field(default_factory=ProbeHistory)
+    boot_id: str = ""
+
+    @property
+    def usable_disk_count(self) -> int:
+        """The number of disks that accept new replicas, but at least 1."""
+        return max(1, sum([disk.state == "ok" for disk in self.disks]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +172,7 @@ class ClusterView:
         self.client_read_size = self.client_written_size = 0  # totals of the heartbeats and of inline chunks
         self.unclaimed = Unclaimed()
         self.damaged = DamagedReplicas()
+        self.starts = Starts()
         self._servers: dict[ServerId, ServerView] = {}
         self._by_address: dict[str, ServerId] = {}  # the server that registered last at each address
         self._last_liveness: dict[ServerId, Liveness] = {}
@@ -175,6 +183,7 @@ class ClusterView:
         self.began_s = now_s
         self.unclaimed.clear()
         self.damaged.clear()
+        self.starts.clear()
         self._servers.clear()
         self._by_address.clear()
         self._last_liveness.clear()
@@ -214,18 +223,21 @@ class ClusterView:
         capacity: int,
         now_s: float,
         level: int = LEVEL_FIRST,
+        boot_id: str = "",
     ) -> None:
         """Register a server or a new incarnation of it, and mark any other server at its address as replaced."""
         other = self._servers.get(self._by_address.get(address, server_id))
         if other is not None and other.address == address and other.server_id != server_id:
             other.is_replaced = True
         self._by_address[address] = server_id
+        self.starts.end(address)
         old = self._servers.get(server_id)
         if old is not None and old.incarnation == incarnation and old.address == address:
             old.last_seen_s = now_s
             old.is_replaced = False
         else:
-            new = self._servers[server_id] = ServerView(server_id, incarnation, address, now_s, capacity, level=level)
+            new = ServerView(server_id, incarnation, address, now_s, capacity, level=level, boot_id=boot_id)
+            self._servers[server_id] = new
             if old is not None and old.incarnation != incarnation:  # restarted in this term, so all its traffic is new
                 new.traffic = ClientTraffic()
 

@@ -50,6 +50,15 @@ class PutServer(m.Message, frozen=True, array_like=True):
     rack: str
 
 
+@m.message(0x08F8)
+class PutHardware(m.Message, frozen=True, array_like=True):
+    """Record the kernel and the file systems that a registered chunk server runs on."""
+
+    server_id: ServerId
+    boot_id: str
+    devices: tuple[int, ...]
+
+
 @m.message(0x0801)
 class ChangeReplicas(m.Message, frozen=True, array_like=True):
     """Update the chunk map from one server's report. Unknown handles and unknown servers are ignored."""

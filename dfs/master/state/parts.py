@@ -39,7 +39,7 @@ from dfs.master.state.cluster.erasure_policies import ERASURE_POLICIES, PolicyTa
 from dfs.master.state.cluster.history import HISTORY, History
 from dfs.master.state.cluster.lineage import LINEAGE, Lineage
 from dfs.master.state.cluster.schedules import SCHEDULES, ScheduleTable
-from dfs.master.state.cluster.server_registry import SERVER_MODES, SERVERS, ServerRegistry
+from dfs.master.state.cluster.server_registry import SERVER_HARDWARE, SERVER_MODES, SERVERS, ServerRegistry
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
 from dfs.master.state.content.chunkmap import CHUNKS, FREE_STEP_MAX, GARBAGE, INLINE_CHUNKS, PAGES, ChunkMap
 from dfs.master.state.content.edits import DROPPED_EDITS, EDIT_BOUNDS, EDITS, Edits
@@ -131,6 +131,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("edits", EDIT_BOUNDS),
     owned_by("edits", EDITS),
     owned_by("edits", DROPPED_EDITS),
+    owned_by("servers", SERVER_HARDWARE),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint

@@ -24,6 +24,8 @@ class RegisteredServer:
     rack: str
     is_leaving: bool = False  # being drained: its replicas do not count towards replication goals
     maintenance_until_ms: int = 0  # until this time, its replicas are not considered lost if it is unresponsive
+    boot_id: str = ""  # of its machine's kernel; "" if unknown
+    devices: tuple[int, ...] = ()  # the device numbers of its data directories under that kernel
 
 
 class Extent(NamedTuple):

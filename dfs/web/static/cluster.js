@@ -29,10 +29,9 @@ const unknown = (title) => card(title, "", empty("Unknown until the masters have
 
 function health({ status, findings }) {
   const headline = { healthy: "Healthy", degraded: "Degraded", unreachable: "Unreachable" }[status.health];
-  const { server_losses: servers, rack_losses: racks, single_copy_count: singles } = status.protection ?? {};
-  const survives = `${singles ? "Data with redundancy" : "All data"} survives the loss of ${count(servers ?? 0, "server")}${racks > 0 ? ` or ${count(racks, "rack")}` : ""}.`;
+  const survives = status.protection?.summary;
   const fine = status.chunk_servers?.length === 1 ? "All nodes are up. With one chunk server, only one copy of the data is kept."
-    : servers > 0 ? `All nodes are up. ${survives}` : "All nodes are up.";
+    : survives ? `All nodes are up. ${survives[0].toUpperCase()}${survives.slice(1)}.` : "All nodes are up.";
   const problems = status.problems.slice(0, OVERVIEW_ROWS_MAX).join("; ");
   const more = status.problems.length - OVERVIEW_ROWS_MAX;
   const advice = findings.slice(0, OVERVIEW_ROWS_MAX).map((finding) =>
@@ -78,11 +77,12 @@ function matrix({ status, durability }) {
     status.space.inline_count > 0 && h("p.note", `The masters store ${count(status.space.inline_count, "more small chunk")} inline.`));
 }
 
-function erasureCoding({ status: { erasure } }) {
+function erasureCoding({ status: { erasure, protection } }) {
   if (!erasure.policy_count && !erasure.stored_size) return null;
   const row = (group) => {
     const kind = group.server_losses >= Number(group.code.split("+")[1]) ? "good" : group.server_losses > 0 ? "warn" : "bad";
-    const racks = group.rack_losses > 0 ? ` or ${count(group.rack_losses, "rack")}` : ", no rack";
+    const racks = protection.is_one_machine ? ", not their machine"
+      : group.rack_losses > 0 ? ` or ${count(group.rack_losses, protection.domain_kind)}` : `, no ${protection.domain_kind}`;
     const losses = group.server_losses < 0 ? "unreadable" : group.server_losses ? count(group.server_losses, "server") + racks : "nothing more";
     return [h("strong", group.code), badge(losses, kind), number(group.count), size(group.size)];
   };
@@ -102,7 +102,8 @@ function erasureCoding({ status: { erasure } }) {
 function serverState(server) {
   const mode = server.mode === "draining" ? `draining, ${number(server.left_count)} left` : server.mode;
   const network = server.probe_failure && (server.probe_failure === "large_packets" ? "drops large packets" : "unreachable");
-  return [badge(server.state), network && [" ", badge(network, "bad")], mode && [" ", badge(mode, "warn")]];
+  const state = server.start ? badge(`starting, ${Math.round(100 * server.start.fraction)}%`, "warn") : badge(server.state);
+  return [state, network && [" ", badge(network, "bad")], mode && [" ", badge(mode, "warn")]];
 }
 
 const usage = (part) => h("div.usage", fill(part.capacity - part.free, part.capacity), h("span", percent(part.capacity - part.free, part.capacity)));

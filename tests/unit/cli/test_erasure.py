@@ -16,6 +16,7 @@ from dfs.health.fsck import classify_chunk
 from dfs.local.health import pending_healing
 from dfs.net import messages as m
 from dfs.net import parts as p
+from dfs.protection import Layout, Topology
 
 MIB = 1 << 20
 SERVERS = [p.ServerInfo(bytes([n]) * 16, f"c{n}", f"h:{n}", f"r{n // 2}", is_alive=True) for n in range(7)]
@@ -30,7 +31,7 @@ def verdict_of(losses=(2, 1), dead=(), corrupt=(), absent=(), goal=1, members=ME
     servers = [replace(server, is_alive=n not in dead) for n, server in enumerate(SERVERS)]
     found = dict.fromkeys(corrupt, Finding.CORRUPT) | dict.fromkeys(absent, Finding.ABSENT)
     findings = {(MEMBERS[n].handle, SERVERS[n].server_id): finding for n, finding in found.items()}
-    return classify_chunk(chunk, servers, findings, frozenset({"r0", "r1", "r2"}))
+    return classify_chunk(chunk, servers, findings, Layout({}, (2, 2, 2), Topology()))
 
 
 def status_of(client, count=6, dead=()):

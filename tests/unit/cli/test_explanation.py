@@ -61,8 +61,7 @@ def facts(*changed: ServerStatus, healing: HealingStatus | None = None) -> Facts
 def verdict(known: Facts, *numbers: int, goal: int = 3) -> ChunkVerdict:
     infos = [known.servers[ServerId(bytes([number]) * 16)].info for number in numbers]
     chunk = SurveyedChunk(ChunkHandle(bytes(16)), 64 * MIB, 7, goal, tuple(range(len(infos))))
-    racks = frozenset(status.info.rack for status in known.servers.values() if status.state != "dead")
-    return classify_chunk(chunk, infos, {}, racks)
+    return classify_chunk(chunk, infos, {}, known.layout)
 
 
 def explain_text(known: Facts, *verdicts: ChunkVerdict, replication: int = 3) -> str:
@@ -168,7 +167,7 @@ def test_misplaced_replicas_are_reported_and_moved_last() -> None:
     text = explain_text(known, verdict(known, 1, 2, goal=2), replication=2)
     assert "(set for this file)" in text
     assert text.endswith(
-        "Next: all replicas are in rack r1; one replica moves to another rack once urgent repairs"
+        "Next: all replicas are in one rack; one replica moves to another once urgent repairs"
         " are done and a server there has space."
     )
 

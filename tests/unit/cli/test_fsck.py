@@ -17,6 +17,7 @@ from dfs.errors import NoQuorum
 from dfs.health.fsck import Problem, Totals, classify_chunk
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.parts import ServerInfo, SpaceStatus, SurveyedChunk
+from dfs.protection import Layout, Topology
 from dfs.testing.memory_client import MemoryClient, healthy_status
 from dfs.testing.memory_inspection import handle_of
 
@@ -85,15 +86,15 @@ def test_verdict_on_a_chunk(replicas: str, words: str) -> None:
         if mark in kinds:
             findings[HANDLE, info.server_id] = kinds[mark]
     chunk = SurveyedChunk(HANDLE, 10, 7, 3, tuple(range(len(servers))))
-    verdict = classify_chunk(chunk, servers, findings, frozenset({"r1", "r2"}))
+    verdict = classify_chunk(chunk, servers, findings, Layout({}, (1, 1), Topology()))
     assert verdict.words() == words
 
 
 def test_single_rack_cluster_has_no_misplaced_chunks() -> None:
     servers = [server(1, "r1"), server(2, "r1")]
     chunk = SurveyedChunk(HANDLE, 10, 7, 2, (0, 1))
-    assert classify_chunk(chunk, servers, {}, frozenset({"r1"})).problems == ()
-    assert classify_chunk(chunk, servers, {}, frozenset({"r1", "r2"})).problems == (Problem.MISPLACED,)
+    assert classify_chunk(chunk, servers, {}, Layout({}, (3,), Topology())).problems == ()
+    assert classify_chunk(chunk, servers, {}, Layout({}, (3, 1), Topology())).problems == (Problem.MISPLACED,)
 
 
 def test_every_problem_makes_a_tree_unhealthy() -> None:

@@ -24,6 +24,7 @@ from dfs.mirror.site import Site
 from dfs.mirror.verification import Verification
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
+from dfs.protection import UNKNOWN_LAYOUT
 from tests.support.in_process.mirror import Killed, picture, refused_files
 
 pytestmark = pytest.mark.guarantee("One bad entry stops nothing else")
@@ -188,7 +189,7 @@ def test_verification_replaces_every_file_in_a_damaged_chunk(sites):
     assert sites.checked(sites.pull(verify=True)).differences == ("a", "b")
     (page,) = target.inspection.survey(root, with_tokens=True)
     findings = target.inspection.verify(root, page)
-    assert all(classify_chunk(chunk, page.servers, findings, frozenset()).is_healthy for chunk in page.chunks)
+    assert all(classify_chunk(chunk, page.servers, findings, UNKNOWN_LAYOUT).is_healthy for chunk in page.chunks)
 
 
 def test_verification_goes_on_after_a_file_that_the_source_has_lost(sites):

@@ -254,14 +254,17 @@ class ChunkMap:
             for (count, live_count), (chunk_count, size) in totals.items():
                 yield count, live_count, goal, chunk_count, size
 
-    def single_rack_sets(self, racks: Mapping[ServerId, str]) -> Iterator[ReplicaSet]:
-        """Yield the sets that should have several replicas, and have some, but in only one rack of these servers."""
+    def single_domain_sets(self, domains: Mapping[ServerId, str]) -> Iterator[ReplicaSet]:
+        """Yield the sets that should have several replicas, and have some, but in only one domain of these servers."""
         for goal, sets in self._sets.items():
             for servers, replicas in sets.items() if goal > 1 else ():
-                first, last = racks.get(servers[0]) if servers else None, racks.get(servers[-1]) if servers else None
+                first, last = (
+                    domains.get(servers[0]) if servers else None,
+                    domains.get(servers[-1]) if servers else None,
+                )
                 if first and last and first != last:  # the fast path for nearly all of them
                     continue
-                if not is_inline(servers) and len({racks[it] for it in servers if it in racks}) == 1:
+                if not is_inline(servers) and len({domains[it] for it in servers if it in domains}) == 1:
                     yield replicas
 
     def replication_min(self, handle: ChunkHandle) -> int:

@@ -14,7 +14,6 @@ from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory, 
 from dfs.feature_level import LEVEL_CODED_COPIES, LEVEL_ERASURE
 from dfs.ids import ChunkHandle, id_text
 from dfs.master.state.cluster.erasure_policies import POLICIES_MAX, Policy
-from dfs.master.state.cluster.topology import why_unplaceable
 from dfs.master.state.commands import ExpandMembers, FormGroups, MoveHomes, NewGroup
 from dfs.master.state.handlers.history_commands import count_change
 from dfs.master.state.handlers.new_content import add_unreferenced, check_content
@@ -22,7 +21,7 @@ from dfs.master.state.operations.declarations import leader_command, mutation
 from dfs.master.state.operations.lookups import LITERAL, follow
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.parts import StateParts
-from dfs.master.state.queries.groups import are_homes_safe, replicas_to_leave
+from dfs.master.state.queries.groups import are_homes_safe, replicas_to_leave, why_code_is_refused
 from dfs.master.state.tree.nodes import File
 from dfs.master.state.views import Group
 from dfs.net import messages as m
@@ -53,7 +52,7 @@ def set_erasure(parts: StateParts, command: m.SetErasure) -> m.Done:
         raise NotADirectory(f"{shown(command.path)} is a file; erasure policies are for directories")
     if command.path not in policies and len(policies) >= POLICIES_MAX:
         raise LimitExceeded(f"a cluster has at most {POLICIES_MAX} erasure policies; set one on a parent directory")
-    if reason := why_unplaceable(code, parts.servers.all()):
+    if reason := why_code_is_refused(parts, code):
         raise Conflict(reason)
     policies[command.path] = Policy(code, command.after_ms)
     return m.Done()

@@ -13,6 +13,7 @@ from dfs.feature_level import (
     LEVEL_DISKS,
     LEVEL_FIRST,
     LEVEL_INLINE,
+    LEVEL_MACHINES,
     LEVEL_MIRRORS,
     LEVEL_PULL_NOTES,
     LEVEL_WRITERS,
@@ -93,6 +94,14 @@ def _known(parts: StateParts, server_id: ServerId) -> RegisteredServer:
 @leader_command(commands.PutServer, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
 def put_server(parts: StateParts, command: commands.PutServer) -> Done:
     parts.servers.put(RegisteredServer(command.server_id, command.name, command.address, command.rack))
+    return Done()
+
+
+@leader_command(
+    commands.PutHardware, since=LEVEL_MACHINES, changes={}, shares=(), new_chunks=None, is_user_change=False
+)
+def put_hardware(parts: StateParts, command: commands.PutHardware) -> Done:
+    parts.servers.put_hardware(_known(parts, command.server_id), command.boot_id, command.devices)
     return Done()
 
 

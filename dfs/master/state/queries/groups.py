@@ -6,21 +6,31 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from dfs.erasure import Code
+from dfs.feature_level import LEVEL_MACHINES
 from dfs.ids import ChunkHandle, ServerId
-from dfs.master.state.cluster.topology import rack_limit, rack_sizes, staying_servers
+from dfs.master.state.cluster.topology import domain_limit, why_unplaceable
+from dfs.master.state.legacy.racks import layout_by_labels, why_labels_are_unsafe
 from dfs.master.state.parts import StateParts
 from dfs.master.state.views import ChunkView, Group
+from dfs.protection import staying_servers
+
+
+def why_code_is_refused(parts: StateParts, code: Code) -> str:
+    """Return why the registered servers cannot hold a full group safely, or "" if they can."""
+    if parts.level >= LEVEL_MACHINES:
+        return why_unplaceable(code, parts.servers.layout)
+    servers = parts.servers.all()
+    return why_unplaceable(code, layout_by_labels(servers)) or why_labels_are_unsafe(servers)
 
 
 def are_homes_safe(parts: StateParts, code: Code, homes: Sequence[ServerId]) -> bool:
-    """Whether each member has a staying server of its own, and no rack has too many."""
+    """Whether each member has a staying server of its own, and no failure domain has too many."""
     servers = [server for server in map(parts.servers.get, set(homes)) if server and not server.is_leaving]
     if len(servers) < len(homes):
         return False
-    most = max(Counter(server.rack for server in servers).values())
-    return most <= code.parity_count or most <= rack_limit(
-        rack_sizes(parts.servers.all()), code.parity_count, len(homes)
-    )
+    layout = parts.servers.layout if parts.level >= LEVEL_MACHINES else layout_by_labels(parts.servers.all())
+    most = max(Counter(it.domain for it in layout.of(homes)).values())
+    return most <= code.parity_count or most <= domain_limit(layout.domain_sizes, code.parity_count, len(homes))
 
 
 def is_backed_up(parts: StateParts, changed_ms: int) -> bool:

@@ -9,6 +9,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextvars import Context
+from itertools import cycle, zip_longest
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -16,7 +17,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from dfs.config import ClusterConfig, MasterConfig
+from dfs.config import ClusterConfig, MasterConfig, host_of
 from dfs.errors import DfsError, NoQuorum, Overloaded
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, new_session_id
@@ -38,7 +39,7 @@ from tests.support.sim.cluster.metadata import Image
 from tests.support.sim.cluster.network import Node, call
 from tests.support.sim.cluster.oracle import Oracle
 from tests.support.sim.cluster.recovery import Recovery
-from tests.support.sim.cluster.servers import RESERVE, SimServer
+from tests.support.sim.cluster.servers import RESERVE, SimServer, host_of_machine
 
 SETTINGS = {  # a history of two minutes passes each of these periods several times
     "chunk_size": MIB,
@@ -80,9 +81,14 @@ class VirtualClock:
 
 
 class SimCluster:
-    """`racks` has one letter for each server. Keywords override the configuration."""
+    """`racks` has one letter for each server, or "-" if its label is missing. Keywords override the configuration.
 
-    def __init__(self, racks: str, seed: int = 0, *, level: int = LEVEL, **settings: Any) -> None:
+    `machines` has one letter for each server too, and the masters then run on the first machines. Without it, each
+    node has its own.
+    """
+
+    def __init__(self, racks: str, seed: int = 0, *, machines: str = "", level: int = LEVEL, **settings: Any) -> None:
+        self.machines, self.boot_count = machines, 0
         self.rng, self.level, self._racks, self._settings = Random(seed), level, racks, {**SETTINGS, **settings}
         self.loop = VirtualLoop()
         self.clock, self.key = VirtualClock(self.loop), ClusterKey.from_secret(b"0" * 64, "test")
@@ -111,8 +117,8 @@ class SimCluster:
             self.masters = [SimMaster(self, it, self.replication) for it in self.config.masters]
             for node in self.masters:
                 node.start()
-            for rack in self._racks:
-                self.add_server(rack)
+            for rack, place in zip_longest(self._racks, self.machines, fillvalue=""):
+                self.add_server(rack, place=place)
             await self.step(5)
             await scenario(self)
             self.check()
@@ -126,14 +132,15 @@ class SimCluster:
                 self.loop.close()
 
     def _configuration(self) -> ClusterConfig:
+        hosts = [*dict.fromkeys(map(host_of_machine, self.machines.lower()))] or [f"10.0.0.{n}" for n in (1, 2, 3)]
         masters = tuple(
             MasterConfig(
                 name=f"m{n}",
-                address=f"10.0.0.{n}:7400",
-                raft_address=f"10.0.0.{n}:7410",
+                address=f"{host}:{7400 + n * bool(self.machines)}",
+                raft_address=f"{host}:{7410 + n * bool(self.machines)}",
                 data_dir=self.directory / f"m{n}",
             )
-            for n in (1, 2, 3)
+            for n, host in zip((1, 2, 3), cycle(hosts))
         )
         places = {"source": Path("cluster.ini"), "secret_file": self.directory / "secret", "run_dir": self.directory}
         return ClusterConfig(name="test", masters=masters, chunk_servers=(), **places, **self._settings)
@@ -200,9 +207,27 @@ class SimCluster:
 
     # --- the chunk servers
 
-    def add_server(self, rack: str, number: int = 0) -> SimServer:
-        self.servers.append(SimServer(self, number or len(self.servers) + 1, rack))
+    def add_server(self, rack: str, number: int = 0, place: str = "") -> SimServer:
+        self.servers.append(SimServer(self, number or len(self.servers) + 1, rack, place))
         return self.servers[-1]
+
+    def nodes_on(self, computer: str) -> list[Node]:
+        """Return the masters and chunk servers of a machine."""
+        host = host_of_machine(computer) if len(computer) == 1 else ""
+        masters = [it for it in self.masters if host_of(it.address) == host]
+        return [*masters, *(it for it in self.servers if it.computer == computer)]
+
+    async def cut_power(self, lost: str) -> list[Node]:
+        """Stop all nodes, and start them again except on the machine `lost`. Return the nodes that stay down."""
+        nodes, down = [it for it in (*self.masters, *self.servers) if it.is_up], self.nodes_on(lost)
+        for node in nodes:
+            node.stop()
+        self.boot_count += 1
+        await asyncio.sleep(1)
+        for node in nodes:
+            if not (node in down or node.is_up or getattr(node, "is_destroyed", False)):
+                node.start()
+        return [it for it in nodes if it in down]
 
     def server_of(self, server_id: ServerId) -> SimServer:
         return self.servers[server_id[0] - 1]

@@ -28,7 +28,7 @@ async def converge(cluster: SimCluster, events: list[asyncio.Task[None]]) -> Non
     await cluster.settle(lambda: _start_all(cluster) or [it for it in events if not it.done()] or not cluster.leader)
     for server in list(cluster.servers):
         if not server.is_destroyed and _is_leaving(cluster, server):
-            cluster.add_server(server.home_rack)  # a later setrep may need as many servers as before
+            cluster.add_server(server.home_rack, place=server.place)  # a later setrep may need as many as before
     write_counts = []
     for _ in range(3):  # a late server may reveal a rollback or a newer copy
         await cluster.step(2)

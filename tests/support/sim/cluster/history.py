@@ -24,6 +24,15 @@ TOPOLOGIES = (  # the rack of each server, and the codes
     ("aabbccd", ("4+2", "3+1")),
     ("aaabbbccc", ("4+2", "2+2", "5+3")),
 )
+SHARED_MACHINES = (  # the same, and the machine of each server
+    ("------", ("4+2", "2+1"), "xxyyzz"),
+    ("a-b-cc", ("4+2", "3+2"), "xXyyzZ"),
+    ("ababab", ("4+2", "2+2"), "xxyyzz"),
+    ("aaaaa", ("2+2",), "xxXyy"),
+    ("aaaabb", ("2+2",), "xxyYzz"),
+    ("aabb", ("2+2",), "xxxx"),
+)
+LAYOUTS = (*((*it, "") for it in TOPOLOGIES), *SHARED_MACHINES)
 EVENTS = Events(clients.EVENTS | administration.EVENTS | server_faults.EVENTS | master_faults.EVENTS)
 CHECK_EVERY_S = 20  # between two checks of the invariants of the state
 
@@ -32,8 +41,9 @@ class History:
     """The history of one seed. Events overlap, and faults end by themselves."""
 
     def __init__(self, seed: int) -> None:
-        racks, codes = TOPOLOGIES[seed % len(TOPOLOGIES)]
-        self.cluster = SimCluster(racks, seed, level=LEVEL_FIRST if seed % 20 == 19 else LEVEL, balance=bool(seed % 2))
+        racks, codes, machines = LAYOUTS[seed % len(LAYOUTS)]
+        level = LEVEL_FIRST if seed % 20 == 19 else LEVEL
+        self.cluster = SimCluster(racks, seed, machines=machines, level=level, balance=bool(seed % 2))
         self._seed, self._run = seed, Run(self.cluster, racks, codes, EVENTS)
 
     def run(self) -> SimCluster:

@@ -8,20 +8,25 @@ dead, and a lost replica until the leader has been told. A replica stops countin
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import combinations
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
+from msgspec.structs import replace
+
 from dfs.health.codes import Effect
 from dfs.health.diagnosis import diagnose
 from dfs.health.observation import Observation
-from dfs.ids import ChunkHandle
+from dfs.health.survival import survival
+from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.commands import FormGroups
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.handlers.relocation import RelocateExtents
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
+from tests.support.sim.cluster.domains import expected_domains
 from tests.support.sim.cluster.servers import SimServer
 
 if TYPE_CHECKING:
@@ -100,14 +105,15 @@ class Protection:
 
         return Tolerance(losses(lambda it: it.server_id), losses(self.rack_of))
 
-    def rack_of(self, server: SimServer) -> str:
-        return getattr(self._cluster.parts.servers.get(server.server_id), "rack", server.rack)
+    def rack_of(self, server: SimServer) -> object:
+        """Return a server's failure domain, as far as the masters can know it."""
+        return self._domains()[0].get(server.server_id, server.label)
 
     def has_racks(self) -> bool:
-        return (
-            len(set({it.address: it.rack for it in self._cluster.parts.servers.all() if not it.is_leaving}.values()))
-            > 1
-        )
+        return self._domains()[1]
+
+    def _domains(self) -> tuple[dict[ServerId, object], bool]:
+        return expected_domains(self._cluster.parts.servers.all())
 
     def weakest(self) -> int:
         """Return the server losses that all chunks of files survive, counting the disks of stopped servers too."""
@@ -170,7 +176,7 @@ class Protection:
     # --- the verdict
 
     def check_verdict(self) -> None:
-        """If the leader's status is healthy, remove every promised combination of servers and racks."""
+        """If the leader's status is healthy, remove every promised combination of servers, racks and machines."""
         cluster, parts = self._cluster, self._cluster.parts
         if cluster.leader is None:
             return
@@ -178,23 +184,58 @@ class Protection:
         if any(it.effect is Effect.DEGRADED and it.topic != "quorum" for it in diagnose(seen).findings):
             return
         cluster.count("healthy verdict checked")
+        machines = self._promised_machines(seen)
         for handle in used_chunks(parts.chunks):
             if not parts.chunks.view(handle).is_inline:
                 members = {it: set(self.presumed_holders(it)) for it in members_of(parts.chunks, handle)}
-                self._remove_all(
-                    handle, members, factor_of(parts.chunks, handle), parity_count_of(parts.chunks, handle)
-                )
+                factor, parity_count = factor_of(parts.chunks, handle), parity_count_of(parts.chunks, handle)
+                self._remove_all(handle, members, factor, parity_count, machines)
         for tail in parts.tails.all():
             chain = {it for it in map(cluster.server_of, tail.servers) if not self.is_known_dead(it)}
-            self._remove_all(tail.handle, {tail.handle: chain}, stat_path(parts, tail.path).replication, 0)
+            self._remove_all(tail.handle, {tail.handle: chain}, stat_path(parts, tail.path).replication, 0, machines)
+
+    def _promised_machines(self, seen: Observation) -> list[str]:
+        """Return the real machines if the status promises one. Without any of them, the masters must have a quorum."""
+        cluster = self._cluster
+        masters = [it for it in cluster.masters if it.is_up and it.replication is cluster.replication]
+        own = [replace(it.master.master_status.current(), boot_id="") for it in masters]
+        seen = dataclasses.replace(seen, masters=own, members=cluster.master.leadership.member_list())
+        if not survival(seen).machine_losses:
+            return []
+        cluster.count("promise of a machine checked")
+        machines = sorted({it.computer for it in cluster.servers})
+        for machine in machines:
+            if 2 * len(set(masters).difference(cluster.nodes_on(machine))) <= len(cluster.masters):
+                self._oracle.report(f"the status promises a machine, but the masters need {machine}")
+        return machines
+
+    def check_start_without(self, machine: str) -> None:
+        """After a power cut, a leader that has heard all servers of the other machines must not wait for this one."""
+        cluster = self._cluster
+        elected_s, history = cluster.replication.elected_s, cluster.parts.history
+        others = [it for it in cluster.servers if it.server_id in cluster.parts.servers and it.computer != machine]
+        absent = [it for it in cluster.servers if it.server_id in cluster.parts.servers and it.computer == machine]
+        if cluster.leader is None or cluster.now - elected_s <= cluster.config.dead_after_s or history.last is None:
+            return
+        are_witnesses = all(it.heard_s > elected_s and it.disk.mark and it.disk.mark in history for it in others)
+        if are_witnesses and len(set(map(self.rack_of, others))) > 1 >= len(set(map(self.rack_of, absent))):
+            cluster.count("start without a machine checked")
+            if cluster.master.cluster_status.current().is_unconfirmed:
+                self._oracle.report(f"the masters wait for machine {machine}")
 
     def _remove_all(
-        self, handle: ChunkHandle, members: Mapping[ChunkHandle, set[SimServer]], factor: int, parity_count: int
+        self,
+        handle: ChunkHandle,
+        members: Mapping[ChunkHandle, set[SimServer]],
+        factor: int,
+        parity_count: int,
+        machines: Sequence[str],
     ) -> None:
         servers, count = sorted(set().union(*members.values()), key=str), max(factor - 1, parity_count)
         failures = list(map(set, combinations(servers, min(count, len(servers)))))
-        for rack in sorted(set(map(self.rack_of, servers))) if count and self.has_racks() else ():
+        for rack in dict.fromkeys(map(self.rack_of, servers)) if count and self.has_racks() else ():
             failures.append({it for it in servers if self.rack_of(it) == rack})
+        failures += [{it for it in servers if it.computer == machine} for machine in machines if count]
         for failed in failures:
             if members[handle] <= failed and sum(it <= failed for it in members.values()) > parity_count:
                 self._oracle.report(f"the status is healthy, but {handle[:4].hex()} needs {sorted(map(str, failed))}")

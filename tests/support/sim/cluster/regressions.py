@@ -58,10 +58,12 @@ REGRESSIONS = {
     ),
     "a pin omits its newest chunk": Mutation(Pin.covers, "<= self.allocated_max_ms", "< self.allocated_max_ms"),
     "the status ignores the racks of tails": Mutation(
-        protection_status, "promised_losses(factor, 0, rack_count)", "promised_losses(factor, 0, 1)"
+        protection_status, "promised_losses(factor, 0, domain_count)", "promised_losses(factor, 0, 1)"
     ),
     "a new leader does not wait for every mark": Mutation(
         RollbackGuard.run_once, "not self._view.offered(unchecked, now_s)", "True"
     ),
+    "a shared kernel is ignored": Mutation(Reports._record_hardware, "not seen.boot_id", "True"),
+    "a start waits for most servers": Mutation(RollbackGuard._has_enough_witnesses, " or is_enough", " and is_enough"),
     "a draining server counts as reliable": Mutation(FactFinder._is_reliable, " or server.is_leaving", ""),
 }

@@ -7,10 +7,12 @@ import contextlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
+from dfs.config import RACK_UNSET
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFull, NoQuorum, StaleReplica
+from dfs.feature_level import LEVEL_MACHINES
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.net import messages as m
-from dfs.net.parts import CopyFailure, CopyReplica, DiskReport, GroupMember, HeldTail, ReplicaReport
+from dfs.net.parts import CopyFailure, CopyReplica, DiskReport, GroupMember, HeldTail, ReplicaReport, StartProgress
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.deletions import SimDeletions
 from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy, Disk, Tail, report_of
@@ -26,11 +28,19 @@ TAIL_REPORT_S = 3.0
 STEPS_MAX = 8  # exchanges with the leader per heartbeat interval
 
 
+def host_of_machine(letter: str) -> str:
+    return f"10.0.2.{ord(letter)}"
+
+
 class SimServer(Node):
     """One server ID with its disk. A server that gets new disks is replaced by another object at the same address."""
 
-    def __init__(self, cluster: SimCluster, number: int, rack: str) -> None:
-        super().__init__(cluster, f"c{number}", f"10.0.1.{number}:7500")
+    def __init__(self, cluster: SimCluster, number: int, rack: str, place: str) -> None:
+        """`place` is the letter of its machine, or "" for one of its own. A capital letter gives it another address."""
+        is_at_host = place.islower() or (place and cluster.level < LEVEL_MACHINES)
+        address = f"{host_of_machine(place.lower())}:{7500 + number}" if is_at_host else f"10.0.1.{number}:7500"
+        super().__init__(cluster, f"c{number}", address)
+        self.place, self.computer = place, place.lower() or self.name
         self.number, self.rack, self.server_id = number, rack, ServerId(bytes([len(cluster.servers) + 1]) * 16)
         self.disk, self.capacity, self.home_rack = Disk(), CAPACITY, rack
         self.is_destroyed = False
@@ -59,6 +69,22 @@ class SimServer(Node):
             tail.is_fresh = tail.is_open = False
         self.spawn(self._send_heartbeats())
         self.spawn(self._send_tail_reports())
+
+    async def start_slowly(self, seconds: int, *, advances: bool = True) -> None:
+        """Load the disk for this long before starting, and report the progress."""
+        for second in range(seconds):
+            if self.is_up or self.is_destroyed:
+                return
+            progress = StartProgress(second * advances, second * advances / seconds)
+            with contextlib.suppress(DfsError):
+                await self._ask_leader(m.ReportStart(self.name, self.address, progress))
+            await asyncio.sleep(1)
+        if not (self.is_up or self.is_destroyed):
+            self.start()
+
+    @property
+    def label(self) -> str:
+        return RACK_UNSET if self.rack == "-" else self.rack
 
     @property
     def replicas(self) -> dict[ChunkHandle, Copy]:
@@ -168,7 +194,7 @@ class SimServer(Node):
 
     async def _heartbeat(self) -> m.HeartbeatReply:
         free, count, sent_s = max(0, self.capacity - self.used), len(self.replicas), self.cluster.now
-        disks = [DiskReport("/data", self.capacity, free, count, "ok" if free else "full")]
+        disks = [DiskReport("/data", self.capacity, free, count, "ok" if free else "full", device=self.number)]
         disks += [DiskReport("/old", 0, 0, 0, "draining")] if self.evicting else []
         changed, damage, failures = dict(self._changed), dict(self._damage), tuple(self._failures)
         heartbeat = m.Heartbeat(
@@ -196,9 +222,9 @@ class SimServer(Node):
         self._deletions.clear()
         self.doomed.clear()
         self._damage = dict.fromkeys(self.disk.damaged, True)
-        place = self.name, self.address, self.rack
+        place, boot_id = (self.name, self.address, self.label), f"{self.computer}/{self.cluster.boot_count}"
         await self._ask_leader(
-            m.RegisterServer(self.server_id, *place, self.incarnation, self.capacity, self.cluster.level)
+            m.RegisterServer(self.server_id, *place, self.incarnation, self.capacity, self.cluster.level, boot_id)
         )
         self.cluster.oracle.record_registration(self)
 

@@ -35,7 +35,7 @@ def gather(state: State, index: int, copy: Copy, *, has_consent: bool) -> Facts:
         reliable_count=len(reliable_servers(state, index)) if is_used else 0,
         goal=state.effective_goal if is_used else 0,
         membership=_membership(state),
-        adds_rack=False,  # the model has no racks
+        adds_domain=False,  # the model has no domains
         has_consent=has_consent,
         may_hold_records=form is Form.TAIL and (state.has_records or not has_consent),
     )

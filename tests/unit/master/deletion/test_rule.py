@@ -20,7 +20,7 @@ SURPLUS = Facts(
     reliable_count=2,
     goal=2,
     membership=Membership.NONE,
-    adds_rack=False,
+    adds_domain=False,
     has_consent=False,
     may_hold_records=False,
 )
@@ -40,7 +40,7 @@ CASES = {
     "surplus that is listed again": (SURPLUS._replace(verdict=Verdict.KEEP), Decision.IN_USE),
     "surplus below the goal": (SURPLUS._replace(reliable_count=1), Decision.TOO_FEW),
     "member": (MEMBER, Decision.VERIFY_OTHER),
-    "only replica in another rack": (SURPLUS._replace(adds_rack=True), Decision.TOO_FEW),
+    "only replica in another domain": (SURPLUS._replace(adds_domain=True), Decision.TOO_FEW),
     "member of an unprotected group": (MEMBER._replace(membership=Membership.UNPROTECTED), Decision.TOO_FEW),
     "member beside a newer copy": (MEMBER._replace(trust=NEWER_COPY), Decision.TOO_FEW),
     "mismatched": (MISMATCHED, Decision.VERIFY_OTHER),

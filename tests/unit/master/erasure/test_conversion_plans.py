@@ -17,8 +17,9 @@ from dfs.master.erasure.placement import Placement
 from dfs.master.erasure.plan import Options, make_plan
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.state import commands as c
-from dfs.master.state.cluster.topology import why_unplaceable
 from dfs.master.state.handlers.relocation import RelocateExtents
+from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.groups import why_code_is_refused
 from dfs.master.state.views import ChunkView, RegisteredServer
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
@@ -29,15 +30,15 @@ DAY_MS = 86_400_000
 CODE = Code(4, 2)
 
 
-def snapshots(racks="aabbcc", room=1 << 40):
+def snapshots(domains="aabbcc", room=1 << 40):
     return [
-        ServerSnapshot(ServerId(bytes([n]) * 16), f"c{n}", rack, Availability.PRESENT, room, room, is_confirmed=True)
-        for n, rack in enumerate(racks, 1)
+        ServerSnapshot(ServerId(bytes([n]) * 16), f"c{n}", domain, Availability.PRESENT, room, room, is_confirmed=True)
+        for n, domain in enumerate(domains, 1)
     ]
 
 
 class World(Master):
-    """Six servers in three racks. Jobs, copies and trims succeed at once."""
+    """Six servers in three domains. Jobs, copies and trims succeed at once."""
 
     def __init__(self, after_ms=0, *, reloads=False):
         super().__init__(reloads=reloads)
@@ -46,7 +47,7 @@ class World(Master):
         self.ids, self.chunks = [it.server_id for it in self.servers], self.state.parts.chunks
         self.apply(c.ForgetServer(SERVERS[0]))
         for it in self.servers:
-            self.apply(c.PutServer(it.server_id, it.name, f"{it.name}:1", it.rack))
+            self.apply(c.PutServer(it.server_id, it.name, f"{it.name}:1", it.domain))
         self.do(m.MakeDirectory, "/cold")
         self.do(m.SetErasure, "/cold", "4+2", after_ms)
 
@@ -130,23 +131,26 @@ def test_losses_are_counted_in_failure_domains(domains, needed, losses):
 
 
 @pytest.mark.parametrize(
-    ("code", "racks", "hosts", "reason"),
+    ("code", "racks", "hosts", "reason", "reason_at_level_5"),
     [
-        ("4+2", "aabbcc", "xxyyzz", ""),
-        ("4+2", "aaaaaa", "uvwxyz", ""),
-        ("4+2", "aaaaaa", "xxxxxx", ""),
-        ("2+1", "abc", "xyz", ""),
-        ("4+2", "aabbc", "xxyyz", "needs 6 chunk servers, but the cluster has 5"),
-        ("4+2", "aaabbb", "xxxyyy", "the racks have 3, 3 servers"),
-        ("4+2", "abcdef", "xxyyzz", "share the host x but not a rack"),
-        ("4+2", "aaaaaa", "xxyyzz", "all hosts are in one rack"),
+        ("4+2", "aabbcc", "xxyyzz", "", ""),
+        ("4+2", "aaaaaa", "uvwxyz", "", ""),
+        ("4+2", "aaaaaa", "xxxxxx", "", ""),
+        ("2+1", "abc", "xyz", "", ""),
+        ("4+2", "aabbc", "xxyyz", "needs 6 chunk servers, but the cluster has 5", "but the cluster has 5"),
+        ("4+2", "aaabbb", "uvwxyz", "the racks have 3, 3 servers", "the racks have 3, 3 servers"),
+        ("4+2", "abcdef", "xxxyyz", "the machines have 3, 2, 1 servers", "share the host x but not a rack"),
+        ("4+2", "abcdef", "xxyyzz", "", "share the host x but not a rack"),
+        ("4+2", "aaaaaa", "xxyyzz", "", "all hosts are in one rack"),
     ],
 )
-def test_a_code_is_placeable_only_if_it_survives_the_loss_of_a_machine(code, racks, hosts, reason):
-    pairs = enumerate(zip(snapshots(racks), hosts, strict=True), 1)
-    servers = [RegisteredServer(it.server_id, it.name, f"{host}:{port}", it.rack) for port, (it, host) in pairs]
-    found = why_unplaceable(Code.parse(code), servers)
-    assert reason in found if reason else not found
+def test_a_code_is_placeable_only_if_it_survives_the_loss_of_a_machine(code, racks, hosts, reason, reason_at_level_5):
+    parts = StateParts(0, 3)
+    for port, (it, host) in enumerate(zip(snapshots(racks), hosts, strict=True), 1):
+        parts.servers.put(RegisteredServer(it.server_id, it.name, f"{host}:{port}", it.domain))
+    for parts.level, expected in (6, reason), (5, reason_at_level_5):
+        found = why_code_is_refused(parts, Code.parse(code))
+        assert expected in found if expected else not found
 
 
 def test_invalid_policies_are_refused():
@@ -308,7 +312,7 @@ def test_old_small_files_are_packed_and_coded_without_another_delay():
 
 def placed(servers, holders):
     data = [ChunkView(MIB, 7, 3, tuple(servers[n].server_id for n in found), 1) for found in holders]
-    sizes = list(Counter(it.rack for it in servers).values())
+    sizes = list(Counter(it.domain for it in servers).values())
     homes = Placement(servers, sizes, data, Random(1).random).homes(CODE, data, [()] * len(data))
     return homes and [home[0] - 1 for home in homes]
 

@@ -17,7 +17,7 @@ SERVERS = [
     ServerSnapshot(ServerId(Random(n).randbytes(16)), f"c{n}", f"r{n % 10}", Availability.PRESENT, ROOM, ROOM)
     for n in range(30)
 ]
-RACKS = {it.server_id: it.rack for it in SERVERS}
+RACKS = {it.server_id: it.domain for it in SERVERS}
 
 
 def place(rng, usable=SERVERS):

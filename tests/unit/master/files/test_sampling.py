@@ -11,7 +11,7 @@ import pytest
 from dfs.errors import NotEnoughServers
 from dfs.ids import ServerId
 from dfs.master.files import sampling
-from dfs.master.healing.placement import RackIndex
+from dfs.master.healing.placement import DomainIndex
 from dfs.net import messages as m
 from tests.support.in_process.healing import Scene, run
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
@@ -87,7 +87,7 @@ def test_repair_finds_the_only_other_racks() -> None:
 
 
 def test_samples_are_uniform() -> None:
-    index = RackIndex((ServerId(bytes([n])), str(n)) for n in range(50))
+    index = DomainIndex((ServerId(bytes([n])), str(n)) for n in range(50))
     rand = random.Random(1).random
     counts = Counter(server for _ in range(1000) for server in index.sample(3, rand))
     assert len(counts) == 50

@@ -14,11 +14,11 @@ LOST = {"availability": Availability.LOST, "room": 0}
 AWAITED = {"availability": Availability.AWAITED, "room": 0}
 
 
-def targets(racks, **changes):
+def targets(domains, **changes):
     """Return the targets of each member that can be copied. The homes are c0 to c5; keywords change a server."""
     servers = [
-        ServerSnapshot(bytes([n]), f"c{n}", rack, Availability.PRESENT, 1 << 40, is_confirmed=True)
-        for n, rack in enumerate(racks)
+        ServerSnapshot(bytes([n]), f"c{n}", domain, Availability.PRESENT, 1 << 40, is_confirmed=True)
+        for n, domain in enumerate(domains)
     ]
     slots = [Slot(bytes([n]), (bytes([n]),), 3 if n < 4 else 0, 1) for n in range(6)]
     health = GroupHealth(
@@ -32,7 +32,7 @@ def test_a_server_without_room_for_the_member_is_no_target():
     assert targets("aabbccab", c0=LOST, c6={"room": LENGTH - 1}) == {0: ["c7"]}
 
 
-def test_a_rack_that_may_return_is_not_rebuilt_into_crowded_racks():
+def test_a_domain_that_may_return_is_not_rebuilt_into_crowded_domains():
     assert not targets("aabbccbc", c0=AWAITED, c1=AWAITED)
     assert targets("aabbccbd", c0=AWAITED, c1=AWAITED)[0] == ["c7"]
     assert targets("aabbccbc", c0=LOST, c1=LOST)[0] == ["c6", "c7"]

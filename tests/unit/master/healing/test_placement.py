@@ -1,9 +1,10 @@
-"""Placement of new chunks: eligibility, racks, weights and chain order, with seeded randomness."""
+"""Placement of new chunks: eligibility, domains, weights and chain order, with seeded randomness."""
 
 from __future__ import annotations
 
 import random
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -15,8 +16,8 @@ from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
 SIZE = 64
 
 
-def candidate(number: int, rack: str = "r1", room: int = 6400, promised: int = 0, load: int = 0) -> Candidate:
-    return Candidate(ServerId(bytes([number]) * 16), rack, room, promised, load)
+def candidate(number: int, domain: str = "r1", room: int = 6400, promised: int = 0, load: int = 0) -> Candidate:
+    return Candidate(ServerId(bytes([number]) * 16), domain, room, promised, load)
 
 
 def plan(candidates: list[Candidate], count: int = 1, replication: int = 3, seed: int = 1) -> list[tuple[int, ...]]:
@@ -35,7 +36,7 @@ def plan(candidates: list[Candidate], count: int = 1, replication: int = 3, seed
 def test_chains_are_as_long_as_possible_and_never_name_a_server_twice(
     rows: list[tuple[int, int, int, str]], count: int, replication: int, seed: int
 ) -> None:
-    candidates = [candidate(n, rack, room, promised, load) for n, (room, promised, load, rack) in enumerate(rows)]
+    candidates = [candidate(n, domain, room, promised, load) for n, (room, promised, load, domain) in enumerate(rows)]
     roomy = {n for n, (room, _, _, _) in enumerate(rows) if room >= SIZE}
     chains = plan(candidates, count, replication, seed)
     assert len(chains) == count
@@ -45,19 +46,19 @@ def test_chains_are_as_long_as_possible_and_never_name_a_server_twice(
 
 
 @given(st.lists(st.sampled_from("abcd"), min_size=3, max_size=12), st.integers(0, 1000))
-def test_a_chain_uses_as_many_racks_as_it_can(racks: list[str], seed: int) -> None:
-    candidates = [candidate(number, rack) for number, rack in enumerate(racks)]
+def test_a_chain_uses_as_many_domains_as_it_can(domains: list[str], seed: int) -> None:
+    candidates = [candidate(number, domain) for number, domain in enumerate(domains)]
     (chain,) = plan(candidates, seed=seed)
-    used = Counter(racks[number] for number in chain)
-    assert len(used) == min(3, len(set(racks)))
+    used = Counter(domains[number] for number in chain)
+    assert len(used) == min(3, len(set(domains)))
 
 
-def test_servers_of_one_rack_are_adjacent_in_the_chain() -> None:
+def test_servers_of_one_domain_are_adjacent_in_the_chain() -> None:
     candidates = [candidate(1, "a"), candidate(2, "b"), candidate(3, "a"), candidate(4, "b")]
     for seed in range(50):
         (chain,) = plan(candidates, replication=4, seed=seed)
-        racks = ["ab"[number % 2 == 0] for number in chain]
-        assert racks in (list("aabb"), list("bbaa")), chain
+        domains = ["ab"[number % 2 == 0] for number in chain]
+        assert domains in (list("aabb"), list("bbaa")), chain
 
 
 def test_heads_of_chains_are_spread() -> None:
@@ -114,3 +115,16 @@ def test_two_replicas_are_required_by_default_with_two_or_more_servers(
     configured: int, replication: int, servers: int, needed: int
 ) -> None:
     assert replicas_needed(configured, replication, servers) == needed
+
+
+def test_replicas_in_one_domain_prefer_other_machines_and_then_other_disks() -> None:
+    places = [("x", "x1"), ("x", "x1"), ("x", "x2"), ("y", "y1")]
+    candidates = [replace(candidate(n), machine=machine, disk=disk) for n, (machine, disk) in enumerate(places)]
+    assert all(3 in chain for chain in plan(candidates, 20, replication=2))
+    assert all({2, 3} <= set(chain) for chain in plan(candidates, 20, replication=3))
+
+
+def test_a_batch_of_chunks_is_shared_by_the_number_of_disks() -> None:
+    candidates = [replace(candidate(n, room=n * 10**9), disk_count=n) for n in (2, 12)]
+    shares = Counter(plan(candidates, 1400, replication=1))
+    assert 5 < shares[12,] / shares[2,] < 7

@@ -1,8 +1,8 @@
-"""Repeated planning heals any cluster: every chunk reaches its goal across racks and is never trimmed below it."""
+"""Repeated planning heals any cluster: every chunk reaches its goal across domains and is never trimmed below it."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 import pytest
@@ -36,13 +36,13 @@ def server_id(number: int) -> ServerId:
 
 
 def member(
-    number: int, availability: Availability = Availability.PRESENT, *, rack: str = "", room: int = GIB
+    number: int, availability: Availability = Availability.PRESENT, *, domain: str = "", room: int = GIB
 ) -> ServerSnapshot:
     takes = availability is Availability.PRESENT
     return ServerSnapshot(
         server_id(number),
         f"c{number}",
-        rack or f"r{number}",
+        domain or f"r{number}",
         availability,
         room=room if takes else 0,
         free=room,
@@ -97,8 +97,8 @@ def test_surplus_counts_confirmed_replicas_only() -> None:
     assert assess(servers, 3, ServerSet([*members[:3], unsure])).surplus == 0
 
 
-def test_trim_prefers_a_rack_with_two_replicas_then_the_fullest_server() -> None:
-    server_set = ServerSet([member(1), member(2, rack="x"), member(3, rack="x"), member(4)])
+def test_trim_prefers_a_domain_with_two_replicas_then_the_fullest_server() -> None:
+    server_set = ServerSet([member(1), member(2, domain="x"), member(3, domain="x"), member(4)])
     fills = {server_id(1): 0.9, server_id(2): 0.2, server_id(3): 0.3, server_id(4): 0.1}
     assessment = assess([server_id(number) for number in (1, 2, 3, 4)], 3, server_set)
     victim = choose_surplus_replica(assessment, fills, None)
@@ -117,8 +117,8 @@ def test_trim_prefers_a_rack_with_two_replicas_then_the_fullest_server() -> None
 # --- planning -------------------------------------------------------------------------------------
 
 
-def test_a_copy_goes_to_another_rack_and_comes_from_the_least_busy_server() -> None:
-    server_set = ServerSet([member(1, rack="a"), member(2, rack="b"), member(3, rack="a"), member(4, rack="c")])
+def test_a_copy_goes_to_another_domain_and_comes_from_the_least_busy_server() -> None:
+    server_set = ServerSet([member(1, domain="a"), member(2, domain="b"), member(3, domain="a"), member(4, domain="c")])
     load = CopyLoad()
     load.add(server_id(3), server_id(1), 5)
     (found,) = plan([candidate(1, view(1, 2))], server_set, load)
@@ -135,7 +135,7 @@ def test_target_source_and_low_priority_limits_hold() -> None:
     assert len(plan(large, trio)) == 3, "no more bytes than the limit wait for one server"
     urgent = [candidate(number, view(1, goal=3, length=TARGET_SIZE_MAX // 4 + 1)) for number in range(20)]
     assert len(plan(urgent, ServerSet([member(1), member(2, room=100 * GIB)]))) == 20, "urgent ones have no such limit"
-    rack = ServerSet([member(1, rack="a"), member(2, rack="a"), member(3, rack="b", room=100 * GIB)])
+    domain = ServerSet([member(1, domain="a"), member(2, domain="a"), member(3, domain="b", room=100 * GIB)])
     for length, count in (
         (10, LOW_PRIORITY_COPIES_MAX),
         (LOW_PRIORITY_SIZE_MAX // 20, 20),
@@ -145,7 +145,7 @@ def test_target_source_and_low_priority_limits_hold() -> None:
             candidate(number, view(1, 2, goal=2, length=length), Work.SPREAD)
             for number in range(2 * LOW_PRIORITY_COPIES_MAX)
         ]
-        assert len(plan(low_priority, rack)) == count, f"of chunks with {length} bytes"
+        assert len(plan(low_priority, domain)) == count, f"of chunks with {length} bytes"
     wide = ServerSet([member(number) for number in range(1, 8)])
     assert (
         len(plan([candidate(number, view(1, goal=2)) for number in range(2 * SOURCE_COPIES_MAX)], wide))
@@ -241,13 +241,13 @@ class ModelCluster:
         for number in numbers:
             servers, goal = self.chunks[number]
             assessment = assess(self.view(number).servers, goal, self.server_set())
-            racks = {m.rack for m in assessment.kept}
+            domains = {m.domain for m in assessment.kept}
             victim = choose_surplus_replica(assessment, {}, None)
             assert victim is not None
             servers.remove(victim.server_id[0])
             kept = assess(self.view(number).servers, goal, self.server_set()).kept
             assert len(kept) >= goal, "trimmed below its goal"
-            assert len({m.rack for m in kept}) >= min(len(racks), goal), "trimming reduced the number of racks"
+            assert len({m.domain for m in kept}) >= min(len(domains), goal), "trimming reduced the number of domains"
         return bool(numbers)
 
 
@@ -271,7 +271,7 @@ def test_planning_until_nothing_is_left_heals_any_cluster(
 ) -> None:
     servers, chunks, seed = drawn
     members = {
-        number: member(number, availability, rack=rack) for number, (availability, rack) in enumerate(servers, 1)
+        number: member(number, availability, domain=domain) for number, (availability, domain) in enumerate(servers, 1)
     }
     placed = {
         number: ({server for server in where if server in members} or {1}, goal)
@@ -283,7 +283,7 @@ def test_planning_until_nothing_is_left_heals_any_cluster(
         ticks += 1
         assert ticks < 50, "planning does not terminate"
     present = sum(m.availability is Availability.PRESENT for m in members.values())
-    racks = {m.rack for m in members.values() if m.availability is Availability.PRESENT}
+    domains = {m.domain for m in members.values() if m.availability is Availability.PRESENT}
     for number, (where, goal) in cluster.chunks.items():
         assessment = assess(cluster.view(number).servers, goal, cluster.server_set())
         if not assessment.live:
@@ -295,8 +295,8 @@ def test_planning_until_nothing_is_left_heals_any_cluster(
         ]
         assert len(counted) >= min(goal, present), f"chunk {number} on {where} is below its goal of {goal}"
         assert not assessment.surplus
-        if len(assessment.kept) >= goal > 1 and len(racks) > 1:
-            assert len({m.rack for m in assessment.kept}) > 1, f"chunk {number} is in one rack"
+        if len(assessment.kept) >= goal > 1 and len(domains) > 1:
+            assert len({m.domain for m in assessment.kept}) > 1, f"chunk {number} is in one domain"
 
 
 @pytest.mark.guarantee("Lost replicas are re-created")
@@ -337,7 +337,7 @@ def test_chunks_without_a_possible_target_are_blocked_and_not_scanned_for() -> N
 @pytest.mark.guarantee("Decommissioning is safe")
 @pytest.mark.parametrize("goal", [1, 2, 3])
 def test_draining_leaves_nothing_that_depends_on_the_server(goal: int) -> None:
-    members = {number: member(number, rack=f"r{number % 2}") for number in range(1, 5)}
+    members = {number: member(number, domain=f"r{number % 2}") for number in range(1, 5)}
     members[1] = member(1, Availability.LEAVING)
     chunks = {number: (set(Random(number).sample(range(1, 5), goal)), goal) for number in range(40)}
     cluster = ModelCluster(members, chunks, Random(1))
@@ -355,13 +355,20 @@ def test_draining_leaves_nothing_that_depends_on_the_server(goal: int) -> None:
 )
 @example([("a", Availability.LEAVING)], "aa")
 @example([("a", Availability.LEAVING), ("b", Availability.PRESENT)], "ab")
-def test_a_move_does_not_count_on_the_rack_of_a_draining_server(others, racks):
-    source, target = member(8, rack=racks[0]), member(9, rack=racks[1])
-    holders = [source, *(member(number, state, rack=rack) for number, (rack, state) in enumerate(others))]
+def test_a_move_does_not_count_on_the_domain_of_a_draining_server(others, domains):
+    source, target = member(8, domain=domains[0]), member(9, domain=domains[1])
+    holders = [source, *(member(number, state, domain=domain) for number, (domain, state) in enumerate(others))]
     server_set, servers = ServerSet([*holders, target]), [it.server_id for it in holders]
     if may_move(servers, source, target, server_set):
         before = assess(servers, 1, server_set).kept
         after = assess([*servers[1:], target.server_id], 1, server_set).kept
-        assert len({it.rack for it in after}) >= len({it.rack for it in before})
+        assert len({it.domain for it in after}) >= len({it.domain for it in before})
     else:
-        assert source.rack != target.rack
+        assert source.domain != target.domain
+
+
+def test_repair_weighs_a_server_by_the_free_space_of_all_its_disks() -> None:
+    targets = [replace(member(n), free=n * GIB, disk_count=n) for n in (2, 12)]
+    server_set, rand = ServerSet([member(1), *targets]), Random(1).random
+    plans = [plan_repairs([candidate(n, view(1, goal=2))], server_set, CopyLoad(), rand)[0][0] for n in range(700)]
+    assert 80 < sum(it.target == server_id(2) for it in plans) < 120

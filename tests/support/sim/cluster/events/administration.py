@@ -86,8 +86,11 @@ async def give_up_servers(run: Run) -> None:
 
 @event(1)
 async def add(run: Run) -> None:
-    if len(run.cluster.servers) < SERVERS_MAX:
-        run.cluster.add_server(run.rng.choice(run.racks))
+    """Add a machine, or where machines are shared, a server whose label was forgotten."""
+    cluster = run.cluster
+    if len(cluster.servers) < SERVERS_MAX:
+        rack, place = ("-", run.rng.choice(cluster.machines)) if cluster.machines else (run.rng.choice(run.racks), "")
+        cluster.add_server(rack, place=place)
 
 
 @event(4)

@@ -55,6 +55,21 @@ async def restart_masters(run: Run) -> None:
             await run.cluster.recovery.restart_masters()
 
 
+@event(1)
+async def power_cut(run: Run) -> None:
+    """Cut the power of all machines. One stays down for a while, and the others must do without it."""
+    cluster, lost = run.cluster, run.server().computer
+    if run.is_recovering:
+        return
+    with run.recovering():
+        down = await cluster.cut_power(lost)
+        await run.wait(8, 20)
+        cluster.oracle.protection.check_start_without(lost)
+        for node in down:
+            if not (node.is_up or getattr(node, "is_destroyed", False)):
+                node.start()
+
+
 async def recover(run: Run) -> None:
     """Take copies of the metadata, later return to one, and continue with the usual next steps."""
     cluster, rng = run.cluster, run.rng

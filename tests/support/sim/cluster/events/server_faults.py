@@ -27,11 +27,18 @@ event = EVENTS.event
 
 @event(4)
 async def stop(run: Run) -> None:
-    server, is_rack = run.server(), run.rng.random() < 0.2
-    servers = [it for it in run.cluster.servers if it is server or (is_rack and it.rack == server.rack)]
+    server, shared = run.server(), run.rng.choices(("server_id", "computer", "rack"), (6, 2, 2))[0]
+    servers = [it for it in run.cluster.servers if getattr(it, shared) == getattr(server, shared)]
     for server in servers:
         server.stop()
     await run.start_later(servers, 1, 3, 8, 20)
+
+
+@event(1)
+async def slow_start(run: Run) -> None:
+    server = run.server()
+    server.stop()
+    await server.start_slowly(run.rng.choice((5, 15, 25)), advances=run.rng.random() < 0.8)
 
 
 @event(2)
@@ -103,7 +110,7 @@ def _may_lose(run: Run, losses: dict[SimServer, list[ChunkHandle]], *, keeps_tai
 
 def _replace_disk(run: Run, server: SimServer) -> None:
     server.destroy()
-    run.cluster.add_server(server.home_rack, server.number)
+    run.cluster.add_server(server.home_rack, server.number, server.place)
 
 
 @event(1)
@@ -211,8 +218,8 @@ async def break_group(run: Run) -> None:
 
 @event(1)
 async def change_rack(run: Run) -> None:
-    """Move a server to another rack for a while, so that the racks may not be able to hold a group."""
-    server, rack = run.server(), run.rng.choice(run.racks)
+    """Give a server another rack label, or none, for a while, so that the racks may not be able to hold a group."""
+    server, rack = run.server(), run.rng.choice(run.racks + "-")
     if server.rack == server.home_rack:
         for new_rack, wait_s in ((rack, 25), (server.home_rack, 0)):
             server.rack = new_rack

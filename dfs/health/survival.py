@@ -1,0 +1,118 @@
+"""The losses that the chunks and the metadata survive together, as `dfs status` and the dashboard state them. Pure.
+
+dfs.protection measures them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from dfs.config import host_of
+from dfs.formatting import count_text
+from dfs.health.observation import Observation
+from dfs.net.messages import GetClusterStatusReply
+from dfs.net.parts import ProtectionStatus
+from dfs.protection import DOMAINS_PROMISED, Layout, Location, machines_of, quorum_losses
+
+
+class MetadataLosses(NamedTuple):
+    """How many masters, machines or racks may fail before the quorum is lost."""
+
+    masters: int
+    machines: int
+    racks: int  # 0 if the rack of a master is unknown, because its machine has no chunk server
+
+
+class Survival(NamedTuple):
+    """`machine_losses` covers the chunks and the metadata. It and `master_losses` are None if they are unknown."""
+
+    text: str = ""  # "" if some data is unreadable
+    master_losses: int | None = None
+    machine_losses: int | None = None
+
+
+def reported_layout(status: GetClusterStatusReply) -> Layout:
+    """Return the failure domains as the leader sees them. Servers count even if they are down."""
+    found = {
+        it.info.server_id: Location(it.info.server_id, it.domain or it.info.rack, it.machine) for it in status.servers
+    }
+    staying = [found[it.info.server_id].domain for it in status.servers if it.mode not in ("draining", "drained")]
+    return Layout(found, [staying.count(domain) for domain in set(staying)], status.protection.topology)
+
+
+def metadata_losses(seen: Observation) -> MetadataLosses | None:
+    """Return the further losses that the masters survive, or None if they are not known to have a quorum."""
+    voters = {} if seen.members is None else {it.name: it.address for it in seen.members.members if it.is_voter}
+    working = [it for it in seen.masters if it.name in voters and it.is_voting]
+    if 2 * len(working) <= len(voters):
+        return None
+    machines = machines_of({voters[it.name]: it.boot_id for it in working})
+    domains = {host_of(it.info.address): it.domain for it in seen.servers}
+    racks = [domains.get(host_of(address)) for address in machines]
+    counts = (quorum_losses(it, len(voters)) for it in (machines.keys(), machines.values(), racks))
+    losses = MetadataLosses(*counts)
+    return losses if all(racks) else losses._replace(racks=0)
+
+
+def survival(seen: Observation) -> Survival:
+    """Describe the further losses that the cluster survives, and the single ones that it does not."""
+    if (cluster := seen.cluster) is None or seen.uses_key:
+        return Survival()
+    chunks, metadata = cluster.protection, metadata_losses(seen)
+    if cluster.space.missing or (chunks.server_losses or 0) < 0:
+        return Survival("", metadata and metadata.masters)
+    machines = None
+    if metadata is not None:
+        held = (
+            DOMAINS_PROMISED * (not chunks.is_one_machine) if chunks.machine_losses is None else chunks.machine_losses
+        )
+        machines = min(metadata.machines, held)
+    subject = "data with redundancy" if chunks.single_copy_count or cluster.replication == 1 else "all data"
+    if chunks.server_losses == 0:
+        text = f"{subject} survives no further loss"
+    elif chunks.server_losses is not None:
+        text = _sentence(subject, *_losses(chunks, metadata))
+    elif metadata is None:
+        text = ""
+    else:
+        single = "each chunk has one copy; " if cluster.replication == 1 else ""
+        text = single + _sentence("the metadata", *_losses(chunks, metadata))
+    return Survival(text, metadata and metadata.masters, machines)
+
+
+def _losses(chunks: ProtectionStatus, metadata: MetadataLosses | None) -> tuple[list[str], list[str]]:
+    """Return the losses that are survived, and those that are not."""
+    survived, fatal = list[str](), list[str]()
+    if chunks.server_losses is not None:
+        survived.append(count_text(chunks.server_losses, "server"))
+        if chunks.disk_losses == 0:
+            fatal.append("a disk")
+        elif chunks.disk_losses is not None and chunks.disk_losses < chunks.server_losses:
+            survived.append(count_text(chunks.disk_losses, "disk"))
+    if metadata is not None:
+        if metadata.masters:
+            survived.append(count_text(metadata.masters, "master"))
+        else:
+            fatal.append("a master")
+    if chunks.is_one_machine and (chunks.server_losses is not None or not (metadata and metadata.machines)):
+        fatal.append("the one machine that has all copies")
+    elif chunks.rack_losses == 0:
+        fatal.append(f"a {chunks.domain_kind}")
+    elif metadata is not None and not metadata.machines:
+        fatal.append("the machine with most masters" if metadata.masters else "its machine")
+    elif chunks.server_losses is None or chunks.domain_kind == "machine":
+        survived.append("1 machine")
+    else:
+        survived += ["1 rack"] if metadata is None or metadata.racks else ["1 machine", "1 rack without masters"]
+    return survived, fatal
+
+
+def _sentence(subject: str, survived: Sequence[str], fatal: Sequence[str]) -> str:
+    if not survived:
+        return f"{subject} does not survive the loss of {_either(fatal)}"
+    return f"{subject} survives the loss of {_either(survived)}" + (f", but not of {_either(fatal)}" if fatal else "")
+
+
+def _either(items: Sequence[str]) -> str:
+    return " or ".join(filter(None, (", ".join(items[:-1]), items[-1])))
