@@ -20,6 +20,7 @@ from dfs.cli.operands import REMOTE, expand
 from dfs.cli.output import count_text
 from dfs.errors import InvalidArgument
 from dfs.formatting import NAMES_MAX
+from dfs.health.checks.chunks import single_copy_remedy
 from dfs.health.fsck import (
     ChunkVerdict,
     GroupVerdict,
@@ -30,7 +31,7 @@ from dfs.health.fsck import (
     classify_chunk,
 )
 from dfs.health.survival import reported_layout
-from dfs.net.messages import SurveyFilesReply
+from dfs.net.messages import GetClusterStatusReply, SurveyFilesReply
 from dfs.net.parts import SurveyedFile
 
 _LABEL_WIDTH: Final = 28
@@ -77,7 +78,8 @@ def fsck_command(
 
     Exit codes: 0 healthy, 1 NOT healthy but all data is readable, 7 NOT healthy and some chunk is missing or
     damaged. Misplaced chunks alone are reported as NOT healthy, but with exit code 0. Files whose replication factor
-    is 1 are named on stderr, and count as healthy.
+    is 1 are named on stderr, and count as healthy. A healthy check of / also says on stderr if snapshots or deleted
+    files that it has not checked lack replicas.
     """
     found = expand(cli, cli.root if path is None else path)
     if len(found) > 1:
@@ -112,8 +114,27 @@ def fsck_command(
     if singles.count and status.replication > 1 and not as_json:
         sys.stdout.flush()
         output.notice(f"dfs: fsck: {singles.text(status.replication)}")
+    if root == paths.ROOT and totals.is_healthy and not (as_json or cli.client.access.uses_key):
+        _report_unlisted(cli.client.cluster_status(), has_singles=bool(singles.count), with_snapshots=with_snapshots)
     if any(count for problem, count in totals.problems.items() if problem is not Problem.MISPLACED):
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED if totals.is_readable else exit_codes.EXIT_DATA_MISSING)
+
+
+def _report_unlisted(status: GetClusterStatusReply, *, has_singles: bool, with_snapshots: bool) -> None:
+    """Say where the problems are that `dfs status` reports although all checked files are healthy."""
+    space, found = status.space, []
+    if space.snapshot_count and not with_snapshots:
+        where, todo = "snapshots or deleted files", "`dfs fsck --snapshots` checks the snapshots"
+    else:
+        where, todo = "deleted files", "`dfs trash ls` lists the trash, and `dfs expunge` empties it"
+    if count := space.under_replicated_live:
+        found.append(f"{count_text(count, 'chunk')} of {where} {'lacks' if count == 1 else 'lack'} replicas; {todo}")
+    if (count := status.protection.single_copy_count) and not has_singles:
+        what = f"{count_text(count, 'chunk')} of {where} {'has' if count == 1 else 'have'} only one copy"
+        found.append(f"{what}; {single_copy_remedy(status)}")
+    sys.stdout.flush()
+    for text in found:
+        output.notice(f"dfs: fsck: {text}")
 
 
 class _SingleCopies:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -15,7 +18,8 @@ from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, operands
 from dfs.errors import DfsError, NotFound
 from dfs.net.messages import REPLICATION_MAX
-from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN
+from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN, Kind
+from dfs.paths import ROOT, split_snapshot
 
 _EPOCH: Final = re.compile(r"@(-?\d{1,11})(?:\.(\d{1,3}))?")
 WAIT_PAUSE_S: Final = 1.0  # polling interval of `setrep --wait`
@@ -78,6 +82,10 @@ def setrep_command(
 
     Small files that were uploaded together share chunks, as do copies. A shared chunk uses the highest replication
     factor of its files. A file with the erasure code K+M stays coded up to a replication factor of M+1.
+
+    With the cluster secret, -R also raises lower factors in the snapshots of the directories under PATHS, and in files
+    that were deleted there. PATHS may be in a snapshot. These factors are never lowered. --wait includes the snapshots,
+    and for / also the deleted files.
     """
     failures = cli.failures()
     changed: list[dict[str, Any]] = []
@@ -90,11 +98,32 @@ def setrep_command(
                 output.message(f"{operand.shown}: {output.count_text(count, 'file')} set to replication {replication}")
     for one in changed if waits else ():
         with failures.catch():
-            while not _has_replicas(cli, str(one["path"])):
-                time.sleep(WAIT_PAUSE_S)
+            _wait_for_replicas(cli, str(one["path"]), recursive=recursive)
     if as_json:
         output.print_json(changed)
     failures.finish()
+
+
+def _wait_for_replicas(cli: Cli, path: str, *, recursive: bool) -> None:
+    def wait_until(is_done: Callable[[], bool]) -> None:
+        while not is_done():
+            time.sleep(WAIT_PAUSE_S)
+
+    wait_until(partial(_has_replicas, cli, path))
+    if not recursive or cli.client.access.uses_key or split_snapshot(path) is not None:
+        return
+    if path == ROOT:
+        wait_until(partial(_is_all_replicated, cli))
+    elif cli.client.stat(path).kind is Kind.DIRECTORY:
+        for snapshot in cli.client.snapshots.list(path):
+            with suppress(NotFound):  # a schedule has removed it
+                wait_until(partial(_has_replicas, cli, cli.client.snapshots.path(snapshot.directory, snapshot.name)))
+
+
+def _is_all_replicated(cli: Cli) -> bool:
+    """Whether no chunk of the cluster lacks a replica, except those that have none to copy."""
+    status = cli.client.cluster_status()
+    return status.protection.is_current and status.space.under_replicated_live <= status.space.missing
 
 
 def _has_replicas(cli: Cli, path: str) -> bool:

@@ -12,8 +12,8 @@ from typing import Final
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller
-from dfs.errors import DfsError, LimitExceeded, NotFound
-from dfs.feature_level import LEVEL_TREE_STEPS
+from dfs.errors import DfsError, IsADirectory, LimitExceeded, NotFound, Unsupported
+from dfs.feature_level import LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind
 
@@ -47,7 +47,23 @@ class TreeCalls(Caller):
         except NotFound:  # the client has the cluster secret
             return False
 
-    def _set_replication(self, path: str, replication: int, *, recursive: bool) -> int:
+    def _set_replication(self, path: str, replication: int, *, recursive: bool, is_node: bool) -> int:
+        """With the cluster secret (`is_node`), also raise the factor of snapshots and deleted files."""
+        is_in_snapshot = paths.split_snapshot(path) is not None
+        if not (is_node and (recursive or is_in_snapshot) and self._has_feature_level(LEVEL_RETAINED_REPLICAS)):
+            return self._set_live_replication(path, replication, recursive=recursive)
+        if is_in_snapshot:
+            status = self._ask(m.Stat(path), m.StatReply).status
+            if status.kind is Kind.DIRECTORY and not recursive:
+                raise IsADirectory(f"{paths.shown(path)} is a directory; setrep -R changes all files below it")
+            file_count = status.file_count if status.kind is Kind.DIRECTORY else 1
+        else:  # first, so that a file that is deleted or snapshotted meanwhile is not missed
+            file_count = self._set_live_replication(path, replication, recursive=True)
+        with contextlib.suppress(Unsupported):  # a cluster without any file reports the level that it is about to have
+            self._in_steps(lambda call, after: m.RaiseRetainedStep(call, path, replication, after))
+        return file_count
+
+    def _set_live_replication(self, path: str, replication: int, *, recursive: bool) -> int:
         try:
             reply = self._change(
                 lambda call: m.SetReplication(call, path, replication, recursive), m.SetReplicationReply

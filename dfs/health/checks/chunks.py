@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dfs.config import ClusterConfig
+from dfs.feature_level import LEVEL_RETAINED_REPLICAS
 from dfs.formatting import count_text, names_text, size_text
 from dfs.health.checks.state import time_text
 from dfs.health.codes import Code
@@ -82,7 +83,7 @@ def _check_replicas(status: GetClusterStatusReply) -> Iterator[Finding]:
 
     if count := lost_count(status):
         what, why = f"{share(count)} no live replica", "the affected files cannot be read"
-        todo = "`dfs fsck` lists the affected files; `dfs explain FILE` shows which servers to restart"
+        todo = f"{_fsck(status)} lists the affected files; `dfs explain FILE` shows which servers to restart"
         summary = f"{count_text(count, 'chunk')} without any live replica"
         yield problem(Code.CHUNKS_MISSING, "cluster", what, why, todo, summary=summary)
     if count := status.healing.salvage_count:
@@ -94,13 +95,13 @@ def _check_replicas(status: GetClusterStatusReply) -> Iterator[Finding]:
         yield problem(Code.CHUNKS_DAMAGED, "cluster", what, why, todo, summary=summary)
     if count := status.space.under_replicated_live:
         what, why = f"{share(count, 'is', 'are')} under-replicated", "further failures may make these chunks unreadable"
-        todo = "`dfs fsck` lists the affected files; `dfs explain FILE` shows the pending repair"
+        todo = f"{_fsck(status)} lists the affected files; `dfs explain FILE` shows the pending repair"
         summary = f"{count_text(count, 'chunk')} under-replicated"
         yield problem(Code.CHUNKS_UNDER_REPLICATED, "cluster", what, why, todo, summary=summary)
     if count := status.space.single:
         left = "no redundancy left" if status.erasure.groups else "only one replica"  # a healthy member has one too
         what, why = f"{share(count)} {left}", "a single machine failure can make these chunks unreadable"
-        todo = "restart or add chunk servers; `dfs status` shows repair progress, `dfs fsck` lists the affected files"
+        todo = f"restart or add chunk servers; `dfs status` shows repair progress, {_fsck(status)} lists the files"
         summary = f"{count_text(count, 'chunk has', 'chunks have')} {left}"
         yield problem(Code.CHUNKS_SINGLE_REPLICA, "cluster", what, why, todo, summary=summary)
 
@@ -130,6 +131,20 @@ def _check_single_copies(status: GetClusterStatusReply) -> Iterator[Finding]:
     if count := status.protection.single_copy_count:
         amount = f"{size_text(status.protection.single_copy_size)} in {count_text(count, 'chunk')}"
         what = f"{amount} {'has' if count == 1 else 'have'} only one copy, although replication is {status.replication}"
-        why = "their files, or snapshots of them, have a replication factor of 1, so one failed disk destroys them"
-        todo = f"`dfs fsck` names the files; unless that is intended, run `dfs setrep -R {status.replication} PATH`"
+        why = (
+            "their files, which may be in snapshots or the trash, have a factor of 1, so one failed disk destroys them"
+        )
+        todo = f"{_fsck(status)} names the files; {single_copy_remedy(status)}"
         yield problem(Code.CHUNKS_WITHOUT_REDUNDANCY, "cluster", what, why, todo, summary=f"{what}: {todo}")
+
+
+def single_copy_remedy(status: GetClusterStatusReply) -> str:
+    """Return how to add replicas to all data whose replication factor is 1."""
+    is_kept = status.space.snapshot_count or status.space.trash_count
+    first = "`dfs admin finish-upgrade`, then " if is_kept and status.level < LEVEL_RETAINED_REPLICAS else ""
+    command = f"`dfs setrep -R {status.replication} /`"
+    return f"unless that is intended, run {first}{command}, which also covers snapshots and the trash"
+
+
+def _fsck(status: GetClusterStatusReply) -> str:
+    return "`dfs fsck --snapshots`" if status.space.snapshot_count else "`dfs fsck`"

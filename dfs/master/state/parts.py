@@ -250,6 +250,16 @@ class StateParts:
         return self.balance_mode, self.balance_threshold_ppm
 
     @property
+    def staying_server_count(self) -> int:
+        """The servers that are not being drained. A server with new disks is briefly registered twice."""
+        return len({server.address for server in self.servers.values() if not server.is_leaving})
+
+    @property
+    def replication_max(self) -> int:
+        """The highest replication factor that the cluster can hold, or is configured for."""
+        return max(self.replication, self.staying_server_count)
+
+    @property
     def uses_erasure(self) -> bool:
         return bool(self.erasure_policies or self.chunks.groups)
 

@@ -37,3 +37,17 @@ class TreeStepReply(Message, frozen=True, array_like=True):
     file_count: int  # of this step
     after: str
     has_more: bool
+
+
+@message(0x075B)
+class RaiseRetainedStep(Mutation, frozen=True, array_like=True):
+    """Raise the replication goal of the next files in snapshots, in the trash or unlinked. Reply: TreeStepReply.
+
+    For a live `path`, these are the snapshots of the directories at and below it, and what was deleted there. A path in
+    a snapshot stands for itself. No goal is lowered, or raised above what the cluster can hold. `after` is opaque.
+    Requires feature level 6.
+    """
+
+    path: str
+    replication: int
+    after: str = ""

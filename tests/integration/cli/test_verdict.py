@@ -1,13 +1,16 @@
 """`status`, `df`, `fsck` and `doctor` name what is unprotected, and show no figure that they do not have."""
 
 import json
+import re
+from unittest.mock import Mock
 
 import pytest
 
 from dfs.client import ClusterAccess, DfsClient
+from dfs.errors import NoQuorum, ReadOnly
 from dfs.master.files.schedules import Failure
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.commands import Dfs
+from tests.support.in_process.commands import Dfs, cluster_at_level
 
 
 @pytest.fixture
@@ -21,6 +24,10 @@ def admin(cluster):
     with cluster.client() as made:
         made.put(bytes(100_000), "/data/f", parents=True)
         yield made
+
+
+def unwrapped(text):
+    return " ".join(text.split())
 
 
 def test_a_failing_schedule_is_degraded(cluster, admin):
@@ -41,6 +48,57 @@ def test_one_copy_is_named_with_its_remedy_and_changes_no_exit_code(admin):
     assert (verdict, "only one copy" in note, "dfs setrep -R 3" in note) == ("healthy", True, True)
     result = dfs._run(("fsck", "/"))
     assert (result.exit_code, "1 file has only one copy: /data/single" in result.stderr) == (0, True)
+
+
+def keep_single_copies(admin):
+    """Leave data with one copy in a snapshot and in the trash, but in no live file."""
+    admin.put(bytes(100_000), "/data/old", replication=1)
+    admin.snapshots.create("/data", "s")
+    admin.put(bytes(100_000), "/data/old", overwrite=True)
+    admin.put(bytes(100_000), "/data/deleted", replication=1)
+    admin.delete("/data/deleted")
+
+
+def test_printed_remedy_covers_snapshots_and_the_trash(admin):
+    dfs = Dfs(admin)
+    keep_single_copies(admin)
+    assert "2 chunks of snapshots or deleted files have only one copy" in unwrapped(dfs._run(("fsck", "/")).stderr)
+    (remedy,) = re.findall("`dfs (setrep.*?)`", unwrapped(dfs("status").decode()))
+    dfs(*remedy.split())
+    status = admin.cluster_status()
+    assert (status.protection.single_copy_count, status.space.under_replicated) == (0, 2)
+    result = dfs._run(("fsck", "/"))
+    assert (result.exit_code, "`dfs fsck --snapshots` checks" in unwrapped(result.stderr)) == (0, True)
+    assert "/data/.snapshot/s/old" in dfs._run(("fsck", "--snapshots", "/")).stdout
+    assert "only be raised" in unwrapped(dfs.error("setrep", "1", "/data/.snapshot/s/old"))
+    assert admin.set_replication("/data/.snapshot/s", 3, recursive=True) == 2
+
+
+@pytest.mark.parametrize("path", ["/", "/data"])
+def test_setrep_waits_for_the_replicas_of_snapshots(admin, monkeypatch, path):
+    keep_single_copies(admin)
+    sleep = Mock(side_effect=NoQuorum("waiting"))  # the servers of this cluster carry out no repairs
+    monkeypatch.setattr("dfs.cli.files.attributes.time", Mock(sleep=sleep))
+    assert "waiting" in Dfs(admin).error("setrep", "-R", "--wait", "3", path)
+
+
+def test_remedy_begins_with_the_upgrade_below_level_6(tmp_path):
+    with cluster_at_level(tmp_path, 5) as cluster, cluster.client() as admin:
+        admin.make_directory("/data")
+        keep_single_copies(admin)
+        admin.set_replication("/", 3, recursive=True)
+        assert "`dfs admin finish-upgrade`, then `dfs setrep -R 3 /`" in unwrapped(Dfs(admin)("status").decode())
+        with pytest.raises(ReadOnly):
+            admin.set_replication("/data/.snapshot/s/old", 3)
+
+
+def test_a_key_changes_the_factor_of_live_files_only(admin):
+    keep_single_copies(admin)
+    with admin.as_key(admin.keys.create("alice", "/data", "read,list,write,append")) as client:
+        client.set_replication("/data", 3, recursive=True)
+        with pytest.raises(ReadOnly):
+            client.set_replication("/data/.snapshot/s/old", 3)
+    assert admin.cluster_status().protection.single_copy_count == 2
 
 
 @pytest.mark.parametrize("rights", ["read,list", "append"])

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dfs.feature_level import LEVEL_ENABLED_KEYS
+from dfs.feature_level import LEVEL_ENABLED_KEYS, LEVEL_RETAINED_REPLICAS
 from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content.extents import HOLE
@@ -30,7 +30,7 @@ class FeatureChooser:
 
     def __init__(self, base: Chooser, state: MasterState) -> None:
         self.base, self.rng, self.state = base, base.rng, state
-        self._next_step: m.CopyStep | m.SetReplicationStep | None = None
+        self._next_step: m.CopyStep | m.SetReplicationStep | m.RaiseRetainedStep | None = None
         self._planned: RelocateExtents | None = None  # proposed later, so that it races with other commands
 
     def command(self) -> Make:
@@ -39,7 +39,7 @@ class FeatureChooser:
 
     def observe(self, command: m.Message, reply: m.Message) -> None:
         if isinstance(reply, m.TreeStepReply):
-            assert isinstance(command, m.CopyStep | m.SetReplicationStep)
+            assert isinstance(command, m.CopyStep | m.SetReplicationStep | m.RaiseRetainedStep)
             self._next_step = replace(command, after=reply.after) if reply.has_more else None
         elif isinstance(reply, RelocatedExtents) and len(command.holders) > 1 and self.rng.random() < 0.5:
             self._planned = replace(command, is_new=command.is_new and not reply.changed, holders=self._holders())
@@ -137,6 +137,9 @@ class FeatureChooser:
         if snapshots and rng.random() < 0.3:
             source = rng.choice(snapshots)
         inode, after = rng.choice(self.base.expected), rng.choice(NAMES) if rng.random() < 0.15 else ""
+        if self.state.level >= LEVEL_RETAINED_REPLICAS and rng.random() < 0.4:
+            path = rng.choice(["/", "/", source, rng.choice(list(self._files()) or ["/"])])
+            return lambda call: m.RaiseRetainedStep(call, path, rng.choice([goal, 3]))
         if self.base.flag():
             return lambda call: m.CopyStep(call, source, target, inode, after)
         return lambda call: m.SetReplicationStep(call, source, goal, inode, after)

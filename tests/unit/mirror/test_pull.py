@@ -19,7 +19,8 @@ from dfs.mirror.history import DAY_MS, HOUR_MS, History
 from dfs.mirror.reader import SourceReader
 from dfs.net import messages as m
 from dfs.net.parts import SnapshotStatus
-from tests.support.in_process.mirror import Killed, picture
+from tests.support.in_process.cluster import MemoryCluster
+from tests.support.in_process.mirror import Killed, Sites, picture
 
 EXACT = pytest.mark.guarantee("A pulled snapshot equals its original")
 SAVES = pytest.mark.guarantee("A pull loses no local change")
@@ -67,6 +68,18 @@ def test_a_pull_resumes_after_each_step(mirrored):
             mirrored.pull()
         assert name not in mirrored.names()
         assert mirrored.checked(mirrored.pull()).saved == ()
+
+
+def test_a_higher_factor_of_a_mirror_and_its_snapshots_is_no_local_change(clusters, tmp_path):
+    cluster = MemoryCluster(tmp_path, chunk_servers=2, replication=1, chunk_size=128 * 1024)
+    with cluster, clusters[0].client() as source, cluster.client() as target:
+        sites = Sites(source, target, "/raised", (clusters[0], cluster))
+        source.put_many({f"/raised/{name}/f": name.encode() for name in "ab"}, parents=True)
+        sites.mirror()
+        target.set_replication("/", 2, recursive=True)
+        assert {it.replication for _, it in target.walk("/raised/.snapshot")} == {0, 2}
+        change(sites)
+        assert sites.checked(sites.pull()).saved == ()
 
 
 @SAVES

@@ -31,13 +31,13 @@ def limit_replication(parts: StateParts, key: m.KeyRecord, command: Any) -> Any:
         return command
     if not parts.replication < command.replication <= m.REPLICATION_MAX:
         return command  # the handler refuses an invalid factor
-    if command.replication <= (limit := _limit(parts)):
+    if command.replication <= (limit := parts.replication_max):
         return command
     declared = COMMANDS[type(command)]
     if not declared.makes(Change.CONTENT):
         raise InvalidArgument(
             f"access key {key.name!r} can set a replication of at most {limit}, because the cluster has "
-            f"{count_text(_server_count(parts), 'chunk server')}"
+            f"{count_text(parts.staying_server_count, 'chunk server')}"
         )
     existing = min((_replication_at(parts, path) for path in declared.changed(command, Change.CONTENT)), default=0)
     return replace(command, replication=min(command.replication, max(limit, existing)))
@@ -47,9 +47,9 @@ def limit_copies(parts: StateParts, command: m.Message) -> None:
     """Lower the factor of the files that a key's successful command has copied to what the cluster can hold."""
     namespace, declared = parts.namespace, COMMANDS[type(command)]
     for target in declared.changed(command, Change.COPY):
-        _lower(parts, namespace.force(target), _limit(parts))
+        _lower(parts, namespace.force(target), parts.replication_max)
     if declared.makes(Change.COPY_STEP):
-        limit = _limit(parts)
+        limit = parts.replication_max
         for path in [namespace.path_of(inode) for directory, _, inode in namespace.changes if directory]:
             assert path is not None, "a new entry is not indexed"
             if isinstance(node := namespace.node_at(path), File) and node.replication > limit:
@@ -70,15 +70,6 @@ def _lower(parts: StateParts, copy: ResolvedPath, limit: int) -> None:
             node.attributes = with_replication(node.attributes, limit)
     for directory in copy.chain:
         directory.stored_size += stored_size_of(copy.node) - before
-
-
-def _limit(parts: StateParts) -> int:
-    return max(parts.replication, _server_count(parts))
-
-
-def _server_count(parts: StateParts) -> int:
-    """Count the servers that are not being drained. A server with new disks is briefly registered twice."""
-    return len({server.address for server in parts.servers.values() if not server.is_leaving})
 
 
 def _replication_at(parts: StateParts, path: str) -> int:

@@ -22,6 +22,7 @@ from dfs.master.state.handlers import (  # noqa: F401
     mirror_commands,
     object_commands,
     relocation,
+    retained_replication,
     schedule_commands,
     server_commands,
     snapshot_commands,

@@ -95,6 +95,39 @@ class EntryTable(Generic[NodeT]):
             self._nodes[block] = (*nodes[:index], node, *nodes[index + 1 :])
         return node
 
+    @staticmethod
+    def replace_in(
+        tables: Iterable[EntryTable[NodeT]], name: str, make: Callable[[NodeT], NodeT], shares: ShareCounts
+    ) -> list[tuple[NodeT, bool]]:
+        """Replace the entry `name` of distinct tables with `make(node)`. They share what they have shared before.
+
+        Return each old node, and whether it has lost its last holder.
+        """
+        key = name.encode("utf-8", "surrogatepass")
+        holders: dict[int, list[tuple[EntryTable[NodeT], int]]] = {}  # by id() of a block
+        for table in tables:
+            block = table._block(key)
+            holders.setdefault(id(table._nodes[block]), []).append((table, block))
+        made: dict[int, NodeT] = {}  # by id() of an old node
+        replaced: dict[int, tuple[NodeT, bool]] = {}
+        for group in holders.values():
+            table, block = group[0]
+            names, nodes = table._names[block], table._nodes[block]
+            index = names.count(_NUL, 0, names.index(_NUL + key + _NUL))
+            old = nodes[index]
+            if id(old) in made:
+                shares.add((made[id(old)],))
+            else:
+                made[id(old)] = make(old)
+            new = (*nodes[:index], made[id(old)], *nodes[index + 1 :])
+            shares.add([new] * (len(group) - 1))
+            for table, block in group:
+                table._nodes[block], is_kept = new, shares.drop(nodes)
+            if is_kept:
+                shares.add(nodes)
+            replaced[id(old)] = old, not shares.drop(old)
+        return list(replaced.values())
+
     def _leave_block(self, nodes: tuple[NodeT, ...]) -> None:
         """Prepare to replace a block with a copy. If another table keeps the block, its nodes gain a holder."""
         if self._shares is not None and self._shares.drop(nodes):

@@ -76,6 +76,10 @@ class SnapshotTable:
             raise NotFound(f"{shown(path)} has no snapshot {shown(name)}; see `dfs snapshot ls`")
         return root
 
+    def roots_of(self, path: str, name: str | None = None) -> list[Directory]:
+        """Return the roots of the snapshots of a directory that has some, or only that of the snapshot `name`."""
+        return [self.get(path, it) for it in (sorted(self._snapshot_dirs[path].created_ms) if name is None else [name])]
+
     def origins(self, path: str) -> Mapping[str, Origin]:
         """Return the origins of a directory's pulled snapshots, by name."""
         return self._snapshot_dirs[path].origins if path in self._snapshot_dirs else {}
@@ -129,6 +133,11 @@ class SnapshotTable:
         snapshot_dir.created_ms[name] = created_ms
         snapshot_dir.content.entries_changed(created_ms * 1000)
         self._count(root, 1)
+
+    def add_stored_size(self, path: str, size: int) -> None:
+        """Account for the replicas that the snapshots of a directory have gained."""
+        self._snapshot_dirs[path].content.stored_size += size
+        self.stored_size += size
 
     def set_origin(self, path: str, name: str, origin: Origin) -> None:
         self._snapshot_dirs[path].origins[name] = origin

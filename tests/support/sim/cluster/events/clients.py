@@ -73,6 +73,11 @@ async def setrep(run: Run) -> None:
     await run.cluster.change(m.SetReplication, run.rng.choice((*PATHS, *LOGS)), run.rng.choice((1, 2, 3, 4)))
 
 
+@event(1)
+async def raise_retained(run: Run) -> None:
+    await run.cluster.change(m.RaiseRetainedStep, "/", run.rng.choice((2, 3)))
+
+
 @event(2)
 async def snapshot(run: Run) -> None:
     kind = run.rng.choice((m.CreateSnapshot, m.CreateSnapshot, m.RestoreSnapshot, m.RemoveSnapshot))
