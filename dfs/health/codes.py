@@ -64,6 +64,7 @@ class Code(enum.Enum):
     CHECKSUMS_DISPUTED = "checksums_disputed", "state", _FAIL, _DEGRADED
     MASTER_ISOLATED = "master_isolated", "quorum", _FAIL, _DEGRADED
     MASTER_LAGGING = "master_lagging", "journal", _WARN, _NONE
+    MASTER_DISK_HANGING = "master_disk_hanging", "disk", _FAIL, _DEGRADED
     MASTER_DISK_FULL = "master_disk_full", "disk", _FAIL, _DEGRADED
     AUDIT_LOG_BLOCKED = "audit_log_blocked", "disk", _FAIL, _DEGRADED
     MASTER_DISK_LOW = "master_disk_low", "disk", _WARN, _NOTE

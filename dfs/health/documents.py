@@ -78,7 +78,7 @@ def findings_json(diagnosis: Diagnosis) -> list[Json]:
 def _master_json(master: MasterStatus) -> Json:
     is_measured = master.disk_capacity > 0
     return {
-        **fields(master, "name role term applied commit version level"),
+        **fields(master, "name role term applied commit version level disk_wait_ms"),
         "is_reachable": True,
         "leader": master.leader or None,
         "uptime_s": round(master.uptime_s, 3),

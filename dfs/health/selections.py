@@ -33,6 +33,7 @@ STATUS_EXPLAINS: Final = (
         Code.MASTERS_EMPTY,
         Code.MASTER_STATE_DIFFERS,
         Code.CHECKSUMS_DISPUTED,
+        Code.MASTER_DISK_HANGING,
         Code.MASTER_DISK_FULL,
         Code.SERVER_UNREACHABLE_FROM_CLIENT,
         Code.CLUSTER_TIME_AHEAD,
@@ -69,12 +70,13 @@ CHAOS_AWAITS: Final = (_LEADER | _MASTER | _HEARTBEAT | _NETWORK | _UNREADABLE) 
 }
 
 # `dfs chaos` also refuses to start with one of these.
-CHAOS_REFUSES: Final = _METADATA | {Code.CHECKSUMS_DISPUTED, Code.MASTER_DISK_FULL}
+CHAOS_REFUSES: Final = _METADATA | {Code.CHECKSUMS_DISPUTED, Code.MASTER_DISK_HANGING, Code.MASTER_DISK_FULL}
 
 # Every master exports these about itself.
 MASTER_EXPORTS: Final = frozenset(
     {
         Code.CHECKSUMS_DISPUTED,
+        Code.MASTER_DISK_HANGING,
         Code.MASTER_DISK_FULL,
         Code.MASTER_DISK_LOW,
         Code.MASTER_STATE_DIFFERS,

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from dfs.config import host_of
 from dfs.formatting import count_text
+from dfs.health.checks.masters import is_voting
 from dfs.health.observation import Observation
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import ProtectionStatus
@@ -44,7 +45,7 @@ def reported_layout(status: GetClusterStatusReply) -> Layout:
 def metadata_losses(seen: Observation) -> MetadataLosses | None:
     """Return the further losses that the masters survive, or None if they are not known to have a quorum."""
     voters = {} if seen.members is None else {it.name: it.address for it in seen.members.members if it.is_voter}
-    working = [it for it in seen.masters if it.name in voters and it.is_voting]
+    working = [it for it in seen.masters if it.name in voters and is_voting(seen, it) and not it.excluded]
     if 2 * len(working) <= len(voters):
         return None
     machines = machines_of({voters[it.name]: it.boot_id for it in working})

@@ -94,6 +94,8 @@ class MasterMetrics:
         if stale_s is not None:
             yield gauge("dfs_master_staleness_seconds", "Upper bound on the staleness of the local state.", stale_s)
         yield histogram("dfs_master_journal_sync_seconds", "Time to write and fsync the journal.", SYNCS.snapshot())
+        text = "Time for which the journal write in progress has been waiting for the disk."
+        yield gauge("dfs_master_disk_wait_seconds", text, status.disk_wait_s)
         yield histogram("dfs_master_checkpoint_seconds", "Time to write a checkpoint.", CHECKPOINTS.snapshot())
         if checkpoint is not None:
             yield gauge("dfs_master_checkpoint_age_seconds", "Age of the newest checkpoint.", checkpoint.age_s)

@@ -432,12 +432,8 @@ class MasterStatus(Part, frozen=True, array_like=True):
     checksum_pending: int = 0  # log index of the checksum that it is computing, 0 when there is none
     checksum_dispute: str = ""  # set if the masters' checksums differ and no quorum agrees
     is_checksum_unconfirmed: bool = False  # the state is a copy of a leader's, so `checksum` cannot outvote another
+    disk_wait_ms: int = 0  # for how long the journal write in progress has been waiting for the disk
     boot_id: str = ""  # of its machine's kernel; "" if unknown
-
-    @property
-    def is_voting(self) -> bool:
-        """Whether it counts towards the quorum."""
-        return self.role in ("leader", "follower") and not self.excluded
 
 
 class BalanceStatus(Part, frozen=True, array_like=True):

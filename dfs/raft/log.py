@@ -547,7 +547,8 @@ class RaftLog:
         elif excluded:
             role = "stopped"
         indexes = engine.commit_index, engine.applied_index
-        return LogStatus(role, self.node.journal.term, *indexes, leader, excluded, engine.connection_count)
+        journal = self.node.journal
+        return LogStatus(role, journal.term, *indexes, leader, excluded, engine.connection_count, journal.disk_wait_s)
 
     def _not_leader(self) -> DfsError:
         if self.node.failure is not None:

@@ -52,6 +52,7 @@ LEADER_INLINE_SYNC_S = (
     0.002  # below this average latency the leader fsyncs inline; its clients wait for the fsync anyway
 )
 FOLLOWER_INLINE_SYNC_S = 0.02  # the same limit for a follower, which has no clients to serve
+DISK_PROBE_S = 30.0  # interval between writes that show whether the disk of an idle master still responds
 CHECKPOINT_ENTRIES = 200_000  # log entries after which a checkpoint is written
 CHECKPOINT_SIZE = 64 * 1024 * 1024  # bytes of commands after which a checkpoint is written
 CHECKPOINT_RETRY_S = 30.0  # delay after a failed checkpoint
@@ -125,6 +126,7 @@ class RaftNode:
         self._lock = -1
         self._prevote_round = Round(len(peers) - 1)
         self._timers_run_at_s = self._full_turn_at_s = 0.0
+        self._probed_at_s = time.monotonic()
 
     # --- lifecycle ------------------------------------------------------------------------------------------
 
@@ -480,6 +482,10 @@ class RaftNode:
         due_s = min(self._user.timers_due(now), now + interval_s)
         self._schedule_timers(max(due_s - now, 0.0))
         self.transport.check_links()
+        # The hang of a single master's disk cannot hide a lost redundancy, so that disk may sleep.
+        if not self.is_solo and now - self._probed_at_s >= DISK_PROBE_S:
+            self._probed_at_s = now
+            self.journal.probe()
         self.filter.origins.log_exclusion(now)
         engine.resume_followers()  # also on a former leader: the library campaigns only while a peer is connected
         if engine.is_leader or now - self._full_turn_at_s >= FOLLOWER_TURN_S or engine.checkpoints.writer.is_writing:

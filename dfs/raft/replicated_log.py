@@ -109,6 +109,7 @@ class LogStatus:
     leader: str | None
     excluded: str = ""
     connection_count: int = 0  # grows whenever another master connects, as it does after a restart
+    disk_wait_s: float = 0.0  # for how long the write in progress has been waiting for the disk
 
 
 @dataclass(frozen=True, slots=True)

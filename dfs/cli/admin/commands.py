@@ -35,6 +35,7 @@ from dfs.clock import Deadline
 from dfs.config import MasterConfig
 from dfs.errors import DfsError, InvalidArgument, ProtocolError, Unsupported, VersionMismatch
 from dfs.feature_level import LEVEL_TLS
+from dfs.health.checks.masters import check_hanging_disk
 from dfs.net.messages import FinishUpgradeReply
 
 UPGRADE_WAIT_S: Final = 30.0  # default wait for every master to persist the new feature level
@@ -134,8 +135,9 @@ def admin_repack(cli: Cli, path: str, as_json: bool) -> None:
 def admin_masters(cli: Cli, as_ini: bool, is_verify: bool, as_json: bool) -> None:
     """Show each master's role, replication lag and last checkpoint.
 
-    Exits with 1 if a master is unreachable or has stopped serving, or if there is no leader. With --verify, exits with
-    1 unless all masters hold the same state; a master that differs from a quorum stops serving.
+    Exits with 1 if a master is unreachable, has stopped serving or has a disk that hangs, or if there is no leader.
+    With --verify, exits with 1 unless all masters hold the same state; a master that differs from a quorum stops
+    serving.
     """
     if as_ini and (as_json or is_verify):
         raise click.UsageError(f"specify --ini or {'--json' if as_json else '--verify'}, not both")
@@ -152,6 +154,7 @@ def admin_masters(cli: Cli, as_ini: bool, is_verify: bool, as_json: bool) -> Non
     lead = max((a.status.commit for a in answers if a.status is not None and a.status.role == "leader"), default=None)
     found = [_master_json(answer, nodes, lead) for answer in answers]
     errors = [answer.error for answer in answers if answer.error is not None]
+    hanging = [finding for it in answers if it.status is not None for finding in check_hanging_disk(it.status)]
     if as_json:
         output.print_json(found)
     else:
@@ -160,11 +163,13 @@ def admin_masters(cli: Cli, as_ini: bool, is_verify: bool, as_json: bool) -> Non
         output.lines(output.keyed_table(rows, right=(2, 3, 4, 5, 7, 8, 9, 10)))
         for error in errors:
             output.notice(f"dfs: admin masters: {output.escape_controls(error.message)}")
+        for finding in hanging:
+            output.notice(f"dfs: admin masters: {finding.where}: {finding.what}")
     if errors and len(errors) == len(answers):
         if hint := cli.system_cluster_hint():
             output.notice(f"dfs: admin masters: {hint}")
         raise click.exceptions.Exit(exit_code_of(errors[0]))
-    if lead is None or errors or any(it.status is not None and it.status.excluded for it in answers):
+    if lead is None or errors or hanging or any(it.status is not None and it.status.excluded for it in answers):
         raise click.exceptions.Exit(EXIT_FAILED)
 
 
@@ -192,7 +197,7 @@ def _master_json(answer: MasterAnswer, nodes: dict[str, MasterConfig], lead: int
     }
     return {
         **where,
-        **output.fields(status, "name role term commit applied version level"),
+        **output.fields(status, "name role term commit applied version level disk_wait_ms"),
         "lag": None if lead is None else max(0, lead - status.applied),
         "leader": status.leader or None,
         "stale_s": None if status.stale_s < 0 else round(status.stale_s, 3),

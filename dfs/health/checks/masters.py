@@ -17,6 +17,7 @@ from dfs.net.parts import MasterStatus
 
 LAG_MAX: Final = 10_000  # log entries by which a follower may lag
 JOURNAL_LONG: Final = 1_000_000  # entries since the last checkpoint; masters write a checkpoint every 200,000
+DISK_WAIT_HANGING_MS: Final = 20_000  # for one write with fsync; a saturated hard disk can take several seconds
 FREE_FULL: Final = 128 << 20  # bytes for the journal to grow; the next checkpoint must fit as well
 FREE_LOW: Final = 1 << 30  # bytes, in addition to the size of two checkpoints
 MASTER_DISK: Final = ": data_dir"  # follows a master's name in the location of a finding about its free space
@@ -31,6 +32,7 @@ def check_masters(seen: Observation) -> Iterator[Finding]:
     yield from _check_unresponsive(seen)
     for master in seen.masters:
         yield from _check_member(seen, master)
+        yield from check_hanging_disk(master)
     yield from _check_quorum(seen)
     for master in seen.masters:
         yield from _check_journal(master, 0 if seen.leader is None else seen.leader.commit)
@@ -104,10 +106,29 @@ def _check_member(seen: Observation, master: MasterStatus) -> Iterator[Finding]:
         yield problem(Code.MASTER_ISOLATED, name, what, why, ISOLATED_HINT, summary=summary, node=name)
 
 
+def _is_hanging(master: MasterStatus) -> bool:
+    return master.disk_wait_ms > DISK_WAIT_HANGING_MS
+
+
+def check_hanging_disk(master: MasterStatus) -> Iterator[Finding]:
+    """Such a master still answers and applies the log, so nothing else shows that it stores nothing."""
+    if _is_hanging(master):
+        name, what = master.name, f"its disk hangs: a journal write has taken {master.disk_wait_ms // 1000} s"
+        why = "this master does not count towards the quorum, so another failure may stop all writes"
+        todo = f"stop no other master; check the disk of {name} (dmesg, smartctl), and that no file system is frozen"
+        summary = f"the disk of master {name} hangs"
+        yield problem(Code.MASTER_DISK_HANGING, name, what, why, todo, summary=summary, node=name)
+
+
+def is_voting(seen: Observation, master: MasterStatus) -> bool:
+    """Whether a master counts towards the quorum."""
+    return not (master.role in ("joining", "learner", "stopped") or _is_isolated(seen, master) or _is_hanging(master))
+
+
 def _check_quorum(seen: Observation) -> Iterator[Finding]:
     count = len(seen.masters) + len(seen.unresponsive)
     needed = count // 2 + 1
-    voting = sum(it.role not in ("joining", "learner", "stopped") and not _is_isolated(seen, it) for it in seen.masters)
+    voting = sum(is_voting(seen, it) for it in seen.masters)
     wanted = count_text(needed, "is needed", "are needed")
     shown = f"{voting} of {count_text(count, 'master')} {'is' if voting == 1 else 'are'} voting, {wanted}"
     if not seen.masters and not _is_silent(seen):
@@ -158,7 +179,7 @@ def _check_journal(master: MasterStatus, commit: int) -> Iterator[Finding]:
         why = "checkpoints are failing: the journal grows without limit and the next start will be slow"
         todo = "search its log for checkpoint_failed; check free disk space and the memory needed to fork"
         yield problem(Code.CHECKPOINTS_FAILING, name, what, why, todo, node=name)
-    elif is_member and lag <= LAG_MAX:
+    elif is_member and lag <= LAG_MAX and not _is_hanging(master):
         size = f"{size_text(master.checkpoint_size)}, {count_text(unsaved, 'entry', 'entries')} behind"
         yield ok("journal", name, f"caught up; checkpoint: {size if master.checkpoint_index else 'none needed yet'}")
 

@@ -92,5 +92,6 @@ class MasterStatusReporter:
             checksum_pending=checksums.pending_index,
             checksum_dispute=checksums.dispute,
             is_checksum_unconfirmed=checksums.is_unconfirmed,
+            disk_wait_ms=round(status.disk_wait_s * 1000),
             boot_id=boot_id(),
         )

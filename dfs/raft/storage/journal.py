@@ -85,6 +85,11 @@ class _MarkDue:
     """
 
 
+@dataclass(frozen=True, slots=True)
+class _Probe:
+    """A request for the writer thread to append a MARK record now, only to see whether the disk responds."""
+
+
 def write_all(fd: int, data: bytes, offset: int) -> None:
     view = memoryview(data)
     while view:
@@ -130,10 +135,12 @@ class Journal:
         self._is_writing = False
         self._is_stopped = False
         self._failure: DfsError | None = None
-        self._queue: queue.SimpleQueue[_Batch | _Release | _MarkDue | None] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[_Batch | _Release | _MarkDue | _Probe | None] = queue.SimpleQueue()
         self._disk = threading.Lock()  # held by the writing thread; the event loop blocks on it only in `paused`
         self._is_disk_broken = False  # a write or fsync has failed; protected by the lock
         self._sync_latency_s = _INITIAL_LATENCY_S  # moving average of the fdatasync latency
+        self._is_working = False  # the writer thread is in a job
+        self._progress_s = 0.0  # when that job began, or when any thread last completed a part of a long one
         self._writer: threading.Thread | None = None
         self._preparer: threading.Thread | None = None
         self._closed_segments: list[tuple[int, int]] = []  # (segment number, last log index in it)
@@ -376,6 +383,16 @@ class Journal:
         return self._sync_latency_s < self.inline_sync_s
 
     @property
+    def disk_wait_s(self) -> float:
+        """For how long the writer thread has been waiting for the disk without any progress; 0 if it is idle."""
+        return max(0.0, time.monotonic() - self._progress_s) if self._is_working else 0.0
+
+    def probe(self) -> None:
+        """Write and fsync a record on the writer thread, so that `disk_wait_s` reveals a disk that hangs while idle."""
+        if not (self._is_working or self._is_writing or self._is_stopped):
+            self._queue.put(_Probe())
+
+    @property
     def has_waiting(self) -> bool:
         """Whether any buffered records await `flush`."""
         return bool(self._buffer)
@@ -468,8 +485,9 @@ class Journal:
         if isinstance(job, _MarkDue) and not is_mark_due:
             return True  # start the MARK timeout without taking the disk lock
         with self._disk:
+            self._progress_s, self._is_working = time.monotonic(), True
             try:
-                if is_mark_due and self._needs_mark:
+                if (is_mark_due and self._needs_mark) or (isinstance(job, _Probe) and not self._is_disk_broken):
                     self._write_mark()
                 elif isinstance(job, _Release):
                     self._delete_below(job.index)
@@ -478,6 +496,8 @@ class Journal:
             except BaseException:
                 self._is_disk_broken = True
                 raise
+            finally:
+                self._is_working = False
         if isinstance(job, _Batch):
             self._report(self._written, job)
         return job is not None
@@ -537,7 +557,9 @@ class Journal:
             write_all(fd, start, 0)
             if self._fsync:
                 os.fdatasync(fd)
+            self._progress_s = time.monotonic()
             self._save_segment_info(number, spare)
+            self._progress_s = time.monotonic()
             spare.rename(self._path(number))
             if self._fsync:
                 sync_directory(self.directory)
@@ -600,6 +622,7 @@ class Journal:
                     break
                 if self._fsync:
                     os.fdatasync(fd)
+                self._progress_s = time.monotonic()  # a new segment may be waiting for this one
             if may_be_short:
                 os.ftruncate(fd, max(0, os.fstat(fd).st_size - _FILL_SIZE))
             if self._fsync:
@@ -612,3 +635,4 @@ class Journal:
             self._path(self._closed_segments.pop(0)[0]).unlink()
             if self._fsync:
                 sync_directory(self.directory)  # after each unlink, so that a power loss leaves no gap in the numbers
+            self._progress_s = time.monotonic()

@@ -1,5 +1,6 @@
 """`status`, `df`, `fsck` and `doctor` name what is unprotected, and show no figure that they do not have."""
 
+import dataclasses
 import json
 import re
 from unittest.mock import Mock
@@ -8,7 +9,9 @@ import pytest
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.errors import NoQuorum, ReadOnly
+from dfs.health.observation import Observation
 from dfs.master.files.schedules import Failure
+from dfs.master.metrics import findings_family
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level
 
@@ -38,6 +41,21 @@ def test_a_failing_schedule_is_degraded(cluster, admin):
     result = dfs._run(("status",))
     assert result.exit_code == 1
     assert result.stdout.startswith("degraded: the hourly snapshot of '/data' cannot be taken: a path is too long")
+
+
+def test_all_commands_and_the_metrics_name_a_master_whose_disk_hangs(cluster, admin, monkeypatch):
+    master, dfs = cluster.masters[0], Dfs(admin)
+    status = master.log.status
+    monkeypatch.setattr(master.log, "status", lambda: dataclasses.replace(status(), disk_wait_s=30.0))
+    assert dfs._run(("status",)).stdout.startswith("degraded: the disk of master m1 hangs")
+    assert "m1: its disk hangs" in dfs.error("admin", "masters")
+    assert json.loads(dfs._run(("admin", "masters", "--json")).stdout)[0]["disk_wait_ms"] == 30_000
+    (hanging,) = (
+        it
+        for it in findings_family(Observation([master.master_status.current()])).samples
+        if it.labels["code"] == "master_disk_hanging"
+    )
+    assert hanging.value == 1
 
 
 def test_one_copy_is_named_with_its_remedy_and_changes_no_exit_code(admin):

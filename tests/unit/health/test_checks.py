@@ -397,6 +397,20 @@ def test_full_quorum_is_ok() -> None:
     assert findings[0].what == "3 of 3 masters are voting, 2 are needed; m1 is the leader"
 
 
+@pytest.mark.parametrize("name", ["m1", "m3"])
+def test_master_whose_disk_hangs_is_named_and_has_no_vote(name: str) -> None:
+    def masters(wait_ms: int) -> list[MasterStatus]:
+        three = master("m1", "leader"), master("m2"), master("m3")
+        return [msgspec.structs.replace(it, disk_wait_ms=wait_ms if it.name == name else 0) for it in three]
+
+    assert problems(diagnose_masters(masters(12_000), {}, {})) == [], "a saturated hard disk"
+    assert problems(diagnose_masters(masters(30_000), {}, {})) == [
+        "FAIL disk: its disk hangs: a journal write has taken 30 s",
+        "WARN quorum: 2 of 3 masters are voting, 2 are needed; m1 is the leader",
+    ]
+    assert diagnose(Observation(masters(30_000))).problems == [f"the disk of master {name} hangs"]
+
+
 def test_master_findings() -> None:
     down = ConnectionFailed("connection refused")
     two = [master("m1", "leader"), master("m2")]

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -152,3 +154,58 @@ def test_journal_directory_waits_for_preallocation(monkeypatch: pytest.MonkeyPat
         threading.Timer(0.1, goes_on.set).start()
     assert SPARE_THREAD in prepared
     assert not directory.exists()
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_disk_wait_grows_only_while_a_write_hangs(
+    journal: Journal, monkeypatch: pytest.MonkeyPatch, is_idle: bool
+) -> None:
+    loop, is_entered, is_released, clock = Loop(journal), threading.Event(), threading.Event(), Mock(wraps=time)
+    write = raft_journal.write_all
+
+    def hang(fd: int, data: bytes, offset: int) -> None:
+        if threading.current_thread().name != SPARE_THREAD:
+            is_entered.set()
+            assert is_released.wait(WAIT_S)
+        write(fd, data, offset)
+
+    journal._preparer.join()
+    clock.monotonic = lambda: 100.0
+    monkeypatch.setattr(raft_journal, "time", clock)
+    monkeypatch.setattr(raft_journal, "write_all", hang)
+    assert journal.disk_wait_s == 0
+    if is_idle:
+        journal.probe()
+    else:
+        journal.append(b"x", 1, 1)
+        journal.flush()
+    assert is_entered.wait(WAIT_S)
+    clock.monotonic = lambda: 130.0
+    wait_s = journal.disk_wait_s
+    is_released.set()
+    journal.close()
+    assert (wait_s, journal.disk_wait_s, loop.failures) == (30, 0, [])
+
+
+def test_new_segment_on_a_slow_disk_is_no_hang(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each sync takes 5 seconds, and one job of the writer thread needs many."""
+    waits_s, start = [], threading.Thread.start
+
+    def start_except_spare(thread: threading.Thread) -> None:
+        if thread.name == SPARE_THREAD:
+            raise RuntimeError("the writer thread preallocates the segment itself")
+        start(thread)
+
+    def sync(_fd: int) -> None:
+        waits_s.append(None)
+        waits_s[-1] = opened.disk_wait_s
+
+    monkeypatch.setattr(raft_journal, "_FILL_SIZE", 1024)
+    monkeypatch.setattr(threading.Thread, "start", start_except_spare)
+    opened = Journal(tmp_path / "log", name="m1", segment_size=SEGMENT)
+    monkeypatch.setattr(raft_journal, "time", Mock(wraps=time, monotonic=lambda: 5.0 * len(waits_s)))
+    monkeypatch.setattr(raft_journal.os, "fdatasync", sync)
+    fill_segment(opened, Loop(opened))
+    opened.close()
+    assert len(waits_s) > 16 + SEGMENT // 1024
+    assert max(waits_s) <= 10
