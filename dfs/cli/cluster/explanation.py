@@ -16,6 +16,7 @@ from dfs.cli.output import count_text, display, duration_text, size_text
 from dfs.cli.versions import list_command, snapshot_text
 from dfs.erasure import UNREADABLE
 from dfs.formatting import shell_quote
+from dfs.health.checks.chunks import deleted_data_advice, has_room
 from dfs.health.fsck import ChunkVerdict, GroupVerdict, Member, Problem, Totals, locations
 from dfs.health.observation import is_starting, start_text
 from dfs.health.survival import reported_layout
@@ -418,6 +419,8 @@ def _explain_blocked(short: int, dead: Sequence[ServerStatus], facts: Facts) -> 
     why = f"{count_text(up, 'server is', 'servers are')} alive, and each already has a replica or is out of space"
     back = f"Bring {_listed([server.info.name for server in dead], 'or')} back, or add" if dead else "Add"
     copies = count_text(short, "replica is", "replicas are")
+    if advice := deleted_data_advice(facts.status):
+        back = f"{advice}. Free space, or {back[0].lower()}{back[1:]}"
     yield f"Next: repair is blocked: {why}. {back} a chunk server; then {copies} created."
 
 
@@ -448,14 +451,9 @@ def _candidates(holders: Container[ServerId], facts: Facts) -> list[str]:
     return [
         server.info.name
         for server_id, server in facts.servers.items()
-        if server_id not in holders and server.state in UP and not server.mode and _has_room(server, facts)
+        if server_id not in holders and server.state in UP and not server.mode
+        if has_room(server, facts.status.chunk_size)
     ]
-
-
-def _has_room(server: ServerStatus, facts: Facts) -> bool:
-    if not server.disks:
-        return server.free >= facts.status.chunk_size
-    return any(disk.state == "ok" and disk.free >= facts.status.chunk_size for disk in server.disks)
 
 
 def explain_absent(path: str, earlier: Earlier, facts: Facts) -> list[str]:

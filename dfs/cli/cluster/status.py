@@ -16,7 +16,7 @@ from dfs.cli.mirror_table import mirror_table
 from dfs.cli.output import count_text, duration_text, keyed_table, size_text
 from dfs.formatting import shell_quote
 from dfs.health.checks.backups import backup_text
-from dfs.health.checks.chunks import lost_count
+from dfs.health.checks.chunks import deleted_data_advice, lost_count
 from dfs.health.codes import Code
 from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import Diagnosis, diagnose
@@ -74,6 +74,12 @@ def _lines(diagnosis: Diagnosis, root: str) -> Iterator[str]:
         yield f"`dfs fsck {shell_quote(root)}` checks the files of this key"
     singles = [finding.summary for finding in diagnosis.select({Code.CHUNKS_WITHOUT_REDUNDANCY})]
     yield from singles
+    if (
+        seen.cluster is not None
+        and seen.cluster.healing.blocked_count
+        and (advice := deleted_data_advice(seen.cluster))
+    ):
+        yield f"repair is blocked: {advice}"
     yield from group_by_message(diagnosis.reasons)
     yield from dict.fromkeys(finding.todo for finding in diagnosis.select(STATUS_EXPLAINS))
     yield ""

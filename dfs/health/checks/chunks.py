@@ -12,7 +12,7 @@ from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation, is_running
 from dfs.net.messages import GetClusterStatusReply
-from dfs.net.parts import ProtectionStatus
+from dfs.net.parts import ProtectionStatus, ServerStatus
 
 
 def check_chunks(seen: Observation) -> Iterator[Finding]:
@@ -22,6 +22,8 @@ def check_chunks(seen: Observation) -> Iterator[Finding]:
         what = f"{count_text(count, 'chunk')} cannot be re-replicated: {status.healing.blocked_reason}"
         why = "these chunks stay under-replicated, and another failure may make them unreadable"
         todo = "restart stopped chunk servers, or add a server or disk space"
+        if advice := deleted_data_advice(status):
+            todo = f"{advice}. Otherwise, {todo}"
         yield problem(Code.REPAIR_BLOCKED, "cluster", what, why, todo)
     if full := full_text(status, seen.config):
         why = "writes fail, unless the trash of their access key gives way; existing data is safe and readable"
@@ -43,6 +45,30 @@ def check_chunks(seen: Observation) -> Iterator[Finding]:
     if status.space.unclaimed_count:
         size = size_text(status.space.unclaimed_stored_size)
         yield ok("space", "cluster", f"{size} in unfinished uploads; interrupted uploads are removed within minutes")
+
+
+def has_room(server: ServerStatus, chunk_size: int) -> bool:
+    """Whether a server can store another chunk."""
+    if not server.disks:
+        return server.free >= chunk_size
+    return any(disk.state == "ok" and disk.free >= chunk_size for disk in server.disks)
+
+
+def deleted_data_advice(status: GetClusterStatusReply) -> str:
+    """Return how to free space for a blocked repair, or "" unless a server is full while deleted data is kept."""
+    usable = (it for it in status.servers if is_running(it) and not it.mode)
+    working = (it for it in usable if any(disk.state in ("ok", "full") for disk in it.disks))
+    full = [server.info.name for server in working if not has_room(server, status.chunk_size)]
+    space, ways = status.space, []
+    if space.trash_size:
+        ways.append(f"the trash holds {size_text(space.trash_size)}, which `dfs expunge` deletes permanently")
+    if space.snapshot_count:
+        ways.append("`dfs snapshot du` shows what the removal of each snapshot would free")
+    if not (full and ways):
+        return ""
+    return (
+        f"{names_text(full)} {'is' if len(full) == 1 else 'are'} full, and deleted data takes space: {'; '.join(ways)}"
+    )
 
 
 def _check_expired_trash(status: GetClusterStatusReply) -> Iterator[Finding]:

@@ -145,6 +145,14 @@ NEXT = {
 }
 
 
+def test_blocked_repair_names_the_full_server_and_the_trash() -> None:
+    known = facts(server(2, "dead", 95.0), server(4, free=0))
+    space = msgspec.structs.replace(known.status.space, trash_size=70 * MIB)
+    known = Facts(msgspec.structs.replace(known.status, space=space), known.report)
+    text = " ".join(explain_text(known, verdict(known, 1, 2, 3)).split())
+    assert "c4 is full, and deleted data takes space: the trash holds 70.0 MiB, which `dfs expunge`" in text
+
+
 @pytest.mark.parametrize("case", NEXT)
 def test_next_repair_step(case: str) -> None:
     changed, numbers, expected = NEXT[case]

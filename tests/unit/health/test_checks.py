@@ -655,6 +655,18 @@ def test_maintenance_warns_and_blocked_repair_fails() -> None:
     ]
 
 
+def test_blocked_repair_names_the_full_server_and_the_deleted_data() -> None:
+    def advice(disk: str = "full", **space: int) -> str:
+        known = status(chunk_server(1, disk=disk, free=0), chunk_server(2))
+        changes = {"space": msgspec.structs.replace(known.space, **space), "healing": HealingStatus(blocked_count=1)}
+        seen = Observation(cluster=msgspec.structs.replace(known, **changes))
+        return next(it.todo for it in check_chunks(seen) if it.code is Code.REPAIR_BLOCKED)
+
+    assert advice(trash_size=GIB).startswith("c1 is full, and deleted data takes space: the trash holds 1.0 GiB")
+    assert "`dfs snapshot du`" in advice(trash_size=0, snapshot_count=1)
+    assert "deleted" not in advice(trash_size=0) + advice("failed", trash_size=GIB)
+
+
 def test_a_hanging_disk_is_degraded_without_faster_servers() -> None:
     hanging = msgspec.structs.replace(chunk_server(1), disk_wait_ms=32_000)
     assert problems(diagnose_cluster(status(hanging), report(), None)) == [
