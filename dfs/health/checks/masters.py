@@ -116,6 +116,9 @@ def check_hanging_disk(master: MasterStatus) -> Iterator[Finding]:
         name, what = master.name, f"its disk hangs: a journal write has taken {master.disk_wait_ms // 1000} s"
         why = "this master does not count towards the quorum, so another failure may stop all writes"
         todo = f"stop no other master; check the disk of {name} (dmesg, smartctl), and that no file system is frozen"
+        if master.role == "leader":
+            why = "no change succeeds, because the leader acknowledges only what is on its own disk"
+            todo += f". If the other masters are a majority, stop {name}, so that they elect a new leader"
         summary = f"the disk of master {name} hangs"
         yield problem(Code.MASTER_DISK_HANGING, name, what, why, todo, summary=summary, node=name)
 

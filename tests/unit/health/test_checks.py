@@ -408,7 +408,9 @@ def test_master_whose_disk_hangs_is_named_and_has_no_vote(name: str) -> None:
         "FAIL disk: its disk hangs: a journal write has taken 30 s",
         "WARN quorum: 2 of 3 masters are voting, 2 are needed; m1 is the leader",
     ]
-    assert diagnose(Observation(masters(30_000))).problems == [f"the disk of master {name} hangs"]
+    diagnosis = diagnose(Observation(masters(30_000)))
+    assert diagnosis.problems == [f"the disk of master {name} hangs"]
+    assert (f"stop {name}" in diagnosis.select({Code.MASTER_DISK_HANGING})[0].todo) == (name == "m1")
 
 
 def test_master_findings() -> None:
