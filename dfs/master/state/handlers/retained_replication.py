@@ -134,6 +134,7 @@ class _Step:
         snapshots, top = self._parts.snapshots, inner[1:]
         roots = snapshots.roots_of(directory, *inner[:1])
         after = tuple(self.after.split("/")) if is_begun and self.after else top
+        entries: Iterator[tuple[Names, list[Node]]]
         entries = takewhile(lambda it: it[0][: len(top)] == top, versions_after(roots, after))
         if not is_begun:
             entries = chain([(top, [node for root in roots if (node := node_below(root, top))])], entries)

@@ -45,7 +45,8 @@ class Masters:
         return self.apply(kind(CallId(SessionId(b"s" * 16), self._count, self._count), *arguments))
 
     def do(self, kind: type[m.Mutation], *arguments: object) -> m.Message:
-        assert not isinstance(reply := self.send(kind, *arguments), m.ErrorReply), reply
+        reply = self.send(kind, *arguments)
+        assert not isinstance(reply, m.ErrorReply), reply
         return reply
 
     def put(self, path: str, replication: int = 1, extent_count: int = 1) -> None:
