@@ -21,6 +21,7 @@ listed in docs/internals/testing.md:
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -193,6 +194,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.connection_count = 0
         self.checkpoint_index = 0
         self.checkpoint_size = 0  # journal.appended_size at the last checkpoint
+        self.state_size = 0  # bytes of the last checkpoint that was written or loaded
         self.checkpoint_failed_at_s: float | None = None
         self._outbox, self._role_changed, self._report_failure = outbox, on_role, on_failure
         self._paused: set[str] = set()  # slow followers, which the library sees as disconnected
@@ -663,9 +665,14 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     def checkpoint_done(self, index: int, *, is_good: bool) -> None:
         if is_good:
             self.checkpoint_failed_at_s = None
+            self._measure_state(index)
             _log.info("checkpoint_written", index=index)
         else:
             self.checkpoint_failed_at_s = time.monotonic()
+
+    def _measure_state(self, index: int) -> None:
+        with contextlib.suppress(OSError):  # the previous size is a good enough estimate
+            self.state_size = self.checkpoints.directory.path(index).stat().st_size
 
     def accept_checkpoint(self, draft: Path) -> None:
         """Start loading a received checkpoint alongside the current state, if it is newer."""
@@ -776,6 +783,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self._compact_before(index - 1)
         behind = index - journal.first_index + 1
         self.checkpoint_index = index
+        self._measure_state(index)
         self.checkpoint_size = journal.appended_size - sum(len(entry[0]) for entry in journal.entries[behind:])
         _log.info("checkpoint_loaded", index=index, log_end=journal.last_index)
 

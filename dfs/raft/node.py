@@ -53,8 +53,11 @@ LEADER_INLINE_SYNC_S = (
 )
 FOLLOWER_INLINE_SYNC_S = 0.02  # the same limit for a follower, which has no clients to serve
 DISK_PROBE_S = 30.0  # interval between writes that show whether the disk of an idle master still responds
-CHECKPOINT_ENTRIES = 200_000  # log entries after which a checkpoint is written
-CHECKPOINT_SIZE = 64 * 1024 * 1024  # bytes of commands after which a checkpoint is written
+CHECKPOINT_ENTRIES = 200_000  # log entries after which the checkpoint of a small state is written
+CHECKPOINT_SIZE = 64 * 1024 * 1024  # bytes of commands after which the checkpoint of a small state is written
+SMALL_STATE_SIZE = 128 * 1024 * 1024  # bytes of a checkpoint above which both grow in proportion, up to:
+CHECKPOINT_ENTRIES_MAX = 800_000  # limits the replay after a restart, and stays below `checkpoints_failing`
+CHECKPOINT_SIZE_MAX = 512 * 1024 * 1024  # a master keeps this much log in memory, and twice as much on disk
 CHECKPOINT_RETRY_S = 30.0  # delay after a failed checkpoint
 COPY = (
     "it lacks changes acknowledged since the copy, so this master joins without a vote and catches up from the others"
@@ -62,6 +65,17 @@ COPY = (
 
 _NEVER_S = float("-inf")
 _log = get_logger(__name__)
+
+
+def is_checkpoint_due(entry_count: int, log_size: int, state_size: int) -> bool:
+    """Return whether the log since the last checkpoint, whose size is `state_size`, is long enough for another.
+
+    A checkpoint rewrites the whole state, so a larger state waits for a longer log.
+    """
+    scale = max(1.0, state_size / SMALL_STATE_SIZE)
+    if entry_count >= min(scale * CHECKPOINT_ENTRIES, CHECKPOINT_ENTRIES_MAX):
+        return True
+    return log_size >= min(scale * CHECKPOINT_SIZE, CHECKPOINT_SIZE_MAX) and entry_count > 1
 
 
 class NodeListener(FilterOwner, Protocol):
@@ -125,8 +139,7 @@ class RaftNode:
         self._timer: asyncio.TimerHandle | None = None
         self._lock = -1
         self._prevote_round = Round(len(peers) - 1)
-        self._timers_run_at_s = self._full_turn_at_s = 0.0
-        self._probed_at_s = time.monotonic()
+        self._timers_run_at_s = self._full_turn_at_s = self._probed_at_s = 0.0
 
     # --- lifecycle ------------------------------------------------------------------------------------------
 
@@ -184,7 +197,8 @@ class RaftNode:
             self._release(journal)
             raise
         self.is_running = True
-        self._schedule_first_election(time.monotonic())
+        now = self._probed_at_s = time.monotonic()
+        self._schedule_first_election(now)
         _log.info("raft_started", term=journal.term, log_end=journal.last_index, applied=self.engine.applied_index)
         self._run_timers()
 
@@ -530,7 +544,7 @@ class RaftNode:
         entries = engine.applied_index - engine.checkpoint_index
         size = self.journal.appended_size - engine.checkpoint_size
         failed_at_s = engine.checkpoint_failed_at_s
-        is_due = entries >= CHECKPOINT_ENTRIES or (size >= CHECKPOINT_SIZE and entries > 1) or failed_at_s is not None
+        is_due = is_checkpoint_due(entries, size, engine.state_size) or failed_at_s is not None
         if is_due and (failed_at_s is None or time.monotonic() - failed_at_s >= CHECKPOINT_RETRY_S):
             engine.checkpoint_soon()
 

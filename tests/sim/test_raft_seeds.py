@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from dfs.raft import node
 from tests.support.sim.raft.plan import MEMBERS_FIRST, Plan
 from tests.support.sim.raft.simulation import run
 
@@ -58,3 +59,11 @@ def test_plans_of_seeds_cover_both_sizes_and_every_fault() -> None:
     assert {plan.size for plan in plans} == {3, 5}
     assert {plan.profile for plan in plans} == {"mixed", "power", "laggards", "minorities", "elections", "mistakes"}
     assert {fault for plan in plans for fault in plan.faults} >= {"power_all", "power_in_write", "one_way", "disk_full"}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_disk_probes_and_spaced_checkpoints_keep_the_guarantees(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other runs are too short, and their states too small, for either."""
+    monkeypatch.setattr(node, "DISK_PROBE_S", 0.3)
+    monkeypatch.setattr(node, "SMALL_STATE_SIZE", 1024)
+    assert not run(seed).failure

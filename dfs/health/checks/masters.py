@@ -16,7 +16,7 @@ from dfs.net.members import differences
 from dfs.net.parts import MasterStatus
 
 LAG_MAX: Final = 10_000  # log entries by which a follower may lag
-JOURNAL_LONG: Final = 1_000_000  # entries since the last checkpoint; masters write a checkpoint every 200,000
+JOURNAL_LONG: Final = 1_000_000  # entries since the last checkpoint; masters write one after at most 800,000
 DISK_WAIT_HANGING_MS: Final = 20_000  # for one write with fsync; a saturated hard disk can take several seconds
 FREE_FULL: Final = 128 << 20  # bytes for the journal to grow; the next checkpoint must fit as well
 FREE_LOW: Final = 1 << 30  # bytes, in addition to the size of two checkpoints

@@ -30,6 +30,7 @@ from dfs.errors import (
 from dfs.net.security.auth import ClusterKey
 from dfs.raft import engine
 from dfs.raft import log as raft_log
+from dfs.raft import node as raft_node
 from dfs.raft.log import COMMAND_SIZE_MAX
 from dfs.raft.wire import ReadRound
 from tests.support.sim.raft.group import CommandList, RaftGroup, run_group
@@ -474,6 +475,37 @@ def test_a_follower_that_was_away_too_long_gets_the_checkpoint(monkeypatch: pyte
         await group.stop(away)
         await group.start(away)
         assert len(await group.agree()) == 42
+
+    run_group(scenario)
+
+
+def test_checkpoints_are_spaced_by_the_last_one_also_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    state_sizes: list[int] = []
+    monkeypatch.setattr(raft_node, "is_checkpoint_due", lambda _count, _size, state: state_sizes.append(state))
+
+    async def scenario(group: RaftGroup) -> None:
+        await group.start()
+        await group.propose(bytes(100_000))
+        await group.agree()
+        size = (await group.logs["m1"].write_checkpoint(60)).size
+        await until(lambda: size in state_sizes, "the size of the written checkpoint is used")
+        await group.stop("m1")
+        state_sizes.clear()
+        await group.start("m1")
+        await until(lambda: size in state_sizes, "the size of the loaded checkpoint is used")
+
+    run_group(scenario)
+
+
+def test_idle_master_keeps_testing_its_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(raft_node, "DISK_PROBE_S", 0.05)
+
+    async def scenario(group: RaftGroup) -> None:
+        await group.start()
+        await group.leader()
+        journal = group.logs["m1"].node.journal
+        offsets: set[int] = set()
+        await until(lambda: offsets.add(journal._offset) or len(offsets) > 20, "m1 writes without any proposal")
 
     run_group(scenario)
 

@@ -15,6 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.errors import StorageCorrupt
+from dfs.health.checks.masters import JOURNAL_LONG
+from dfs.raft.node import is_checkpoint_due
 from dfs.raft.storage.checkpoint import (
     PIECE_SIZE,
     CheckpointDirectory,
@@ -224,3 +226,17 @@ def test_a_transfer_with_a_lost_piece_never_completes(directory: CheckpointDirec
     pieces = [sender.next_piece() for _ in range(4)]
     sender.close()
     assert [receiver.take(piece) for piece in (pieces[0], pieces[2], pieces[3])] == [None, None, None]
+
+
+@pytest.mark.parametrize(
+    ("state_mib", "entry_count", "log_mib"),
+    [(0, 200_000, 64), (128, 200_000, 64), (256, 400_000, 128), (512, 800_000, 256), (4096, 800_000, 512)],
+)
+def test_log_between_checkpoints_grows_with_the_state_up_to_a_limit(
+    state_mib: int, entry_count: int, log_mib: int
+) -> None:
+    state_size, log_size = state_mib << 20, log_mib << 20
+    assert not is_checkpoint_due(entry_count - 1, log_size - 1, state_size)
+    assert is_checkpoint_due(entry_count, 0, state_size)
+    assert is_checkpoint_due(2, log_size, state_size)
+    assert entry_count < JOURNAL_LONG

@@ -275,7 +275,6 @@ class RaftWorld:
             (checksums, "time", time),
             (node, "MessageFilter", self._make_filter),
             (node, "CHECKPOINT_ENTRIES", limits.checkpoint_entries),
-            (node, "DISK_PROBE_S", 3.0),
             (engine, "time", time),
             (raft_checkpoint, "CheckpointWriter", self._make_checkpoint_writer),
             (engine, "MasterHandle", _Node),
