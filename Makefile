@@ -39,10 +39,15 @@ durations: $(VENV)/.dev ## update tests/durations.txt from the reports of comple
 	@$(if $(ARGS),$(PYTEST) -n $(or $(JOBS),4) --junitxml=$(JUNIT)/$@.xml $(ARGS))
 	@$(BIN)/python -m tests.support.durations $(JUNIT)/$(if $(ARGS),$@,*).xml
 
-programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm and the AWS SDK for JavaScript for the tests, with micromamba and npm
+programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm, promtool and the AWS SDK for JavaScript for the tests, with micromamba, apt and npm
 	@if ! command -v micromamba >/dev/null; then echo 'micromamba is not installed: skipping MinIO, mc, s5cmd and Helm'; else \
 		micromamba create --quiet --yes --prefix $(abspath $(VENV))/programs --override-channels --channel conda-forge \
 			minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41 s5cmd=2.3.0 kubernetes-helm=4.2.0; fi
+	@# Only unpacked, because Debian 12 has promtool in the package of the server, which would start it.
+	@command -v promtool >/dev/null || ( mkdir -p $(VENV)/programs && cd $(VENV)/programs && \
+		{ apt-get download -qq promtool || apt-get download -qq prometheus; } 2>/dev/null && \
+		dpkg-deb --fsys-tarfile prom*.deb | tar -x --strip-components=2 ./usr/bin/promtool && rm prom*.deb ) || \
+		echo 'apt-get cannot download promtool: skipping it'
 	@if ! command -v npm >/dev/null; then echo 'npm is not installed: skipping the AWS SDK for JavaScript'; else \
 		cp tests/support/s3_clients/package*.json $(VENV) && npm ci --loglevel=error --no-audit --no-fund --ignore-scripts --prefix $(VENV); fi
 

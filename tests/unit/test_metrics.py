@@ -311,7 +311,7 @@ def test_alert_rules_use_existing_metrics() -> None:
     used = set(re.findall(r"\b(dfs_\w+)", "\n".join(re.findall(r"^\s+expr: (.*)$", text, re.MULTILINE))))
     assert len(used) > 10
     known = all_names() | OF_THE_LOG
-    assert {re.sub(r"_(total|bucket|count|sum)$", "", name) for name in used} <= known
+    assert {re.sub(r"_(total|bucket|count|sum)$", "", name) for name in used - {"dfs_cluster"}} <= known
 
 
 def test_grafana_dashboard_uses_existing_metrics_and_labels() -> None:
@@ -320,9 +320,9 @@ def test_grafana_dashboard_uses_existing_metrics_and_labels() -> None:
     assert len(targets) > 20
     known, reference = all_names(), (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
     for target in targets:
-        used = re.findall(r'\b(dfs_\w+)(\{job="\$job")?', target["expr"])
+        used = re.findall(r'\b(dfs_\w+)(\{job="\$job", dfs_cluster="\$cluster")?', target["expr"])
         assert used
-        labels = {"job", "instance", "le"}
+        labels = {"job", "dfs_cluster", "instance", "le"}
         for name, job in used:
             family = re.sub(r"_(total|bucket|count)$", "", name)
             assert family in known

@@ -269,6 +269,8 @@ def test_ingress_and_service_monitor_are_optional_and_name_existing_services(def
     ]
     assert sorted(scraped) == ["Service/dfs-chunk", "Service/dfs-master", "Service/dfs-s3-metrics"]
     assert monitor["metadata"]["labels"]["release"] == "prometheus"
+    (relabeling,) = monitor["spec"]["endpoints"][0]["relabelings"]
+    assert (relabeling["targetLabel"], relabeling["replacement"]) == ("dfs_cluster", "storage/dfs")
 
 
 def test_values_of_the_first_chart_render_the_same_objects(default):

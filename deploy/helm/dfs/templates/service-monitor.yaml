@@ -28,6 +28,11 @@ spec:
       app.kubernetes.io/instance: {{ .Release.Name | quote }}
   endpoints:
     - port: metrics
+      # All releases share the job "dfs". The alert rules and the dashboard tell them apart by this label.
+      relabelings:
+        - action: replace
+          targetLabel: dfs_cluster
+          replacement: {{ printf "%s/%s" .Release.Namespace .Release.Name | quote }}
       {{- with $monitor.interval }}
       interval: {{ quote . }}
       {{- end }}
