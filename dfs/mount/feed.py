@@ -39,6 +39,7 @@ CATCH_UP_POLL_S: Final = 0.01
 REGISTER_PAUSE_S: Final = 0.03  # between two registrations, so that more inodes share one
 REWATCH_S: Final = 60.0  # the least age at which a watch is replaced because unrelated changes arrive
 SURPLUS_MAX: Final = 50_000  # a watch is also replaced when it has this many inodes more than twice the cache
+MISSED_NOTIFICATIONS: Final = "no data is lost; the mount has missed change notifications, and invalidates its caches"
 
 log = get_logger(__name__)
 
@@ -281,7 +282,7 @@ class ChangeFeed:
         """Invalidate everything, once per outage, because changes may go unreported."""
         with self._lock:
             if self._is_cached:
-                log.info("mount_changes_lost", reason=reason)
+                log.info("mount_changes_lost", reason=reason, effect=MISSED_NOTIFICATIONS)
                 self._gap(math.inf)
                 self._feed, self._last, self._is_cached = 0, 0, False
 

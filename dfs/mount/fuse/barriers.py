@@ -13,9 +13,11 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Final
 
+from dfs.log import get_logger
 from dfs.mount.fuse import protocol as k
 
 POLL_S: Final = 0.002
@@ -24,6 +26,9 @@ RESOLVING_WAIT_S: Final = 30.0  # it is resolving a path, so it holds no lock
 RAISER_WAIT_S: Final = 2.0  # it has raised the barrier, so it has released the lock, unless it is overlayfs
 UNKNOWN_WAIT_S: Final = 0.1
 WAITERS_MAX: Final = 32  # the other request threads must be free to serve the holder of the lock
+PATH_WALK: Final = b"link_path_walk"  # the kernel function that resolves a path; its name is no stable interface
+
+log = get_logger(__name__)
 
 
 @dataclass(slots=True)
@@ -76,7 +81,23 @@ class Barriers:
 
 
 def _is_resolving_path(thread: int) -> bool:
-    """Return whether a waiting thread is known to be resolving a path. Only root can read a kernel stack."""
+    """Return whether a waiting thread is known to be resolving a path."""
+    _report_unusable_stacks()
     with suppress(OSError):
-        return b"link_path_walk" in Path(f"/proc/{thread}/stack").read_bytes()
+        return PATH_WALK in Path(f"/proc/{thread}/stack").read_bytes()
     return False
+
+
+@cache
+def _report_unusable_stacks() -> None:
+    """Log once if kernel stacks cannot show a path resolution."""
+    effect = f"processes wait at most {UNKNOWN_WAIT_S} s for the name changes that another one has revealed"
+    try:
+        Path("/proc/self/stack").read_bytes()
+    except OSError as error:
+        reason = f"{error}; kernel stacks need CAP_SYS_ADMIN in the initial user namespace"
+        log.info("mount_ordering_limited", reason=reason, effect=effect)
+        return
+    with suppress(OSError), Path("/proc/kallsyms").open("rb") as symbols:
+        if not any(PATH_WALK in line for line in symbols):
+            log.info("mount_ordering_limited", reason=f"the kernel has no function {PATH_WALK.decode()}", effect=effect)

@@ -7,6 +7,7 @@ import threading
 import time
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -52,8 +53,11 @@ def test_everything_is_invalidated_when_the_feed_fails(
     client: Any = Masters(*([m.FollowChangesReply(7, 1, (), False)] if is_heard else []), error)
     following = feed.ChangeFeed(client, nodes, lambda parts: notifications.append(b"".join(parts)))
     monkeypatch.setattr(following._has_ended, "wait", lambda _pause_s: following.close())
+    monkeypatch.setattr(feed, "log", log := Mock())
     following._run()
     wait_until(lambda: NOTIFICATION in notifications, 30, "the dentry is invalidated")
+    (event,) = (call for call in log.info.call_args_list if call.args == ("mount_changes_lost",))
+    assert event.kwargs["effect"].startswith("no data is lost")
     assert not nodes.freshness.is_tracked(1e12)
 
 
