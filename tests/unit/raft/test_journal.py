@@ -444,7 +444,7 @@ def test_disk_counts_as_fast_after_fast_syncs_until_a_stall(directory: Path) -> 
         return now_s[0]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(raft_journal, "time", SimpleNamespace(perf_counter=clock))
+        patch.setattr(raft_journal, "time", SimpleNamespace(monotonic=time.monotonic, perf_counter=clock))
         journal.append(b"hangs", 1, 1)
         journal.flush()
         assert journal.durable_index == 1
