@@ -37,8 +37,8 @@ groups:
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: "{{ or $labels.dfs_cluster $labels.job }}: Some data would not survive the loss of a rack, or appended records have too few replicas"
-          action: "Run dfs status; restart or add chunk servers, or free space in the other racks"
+          summary: "{{ or $labels.dfs_cluster $labels.job }}: Some data would not survive the loss of a machine or rack, or appended records have too few replicas"
+          action: "Run dfs status; restart or add chunk servers, or free space on the other machines or racks"
       - alert: DfsSnapshotScheduleFailing
         expr: max by (job, dfs_cluster) (dfs_health_findings{code=~"schedule_failing|schedule_late"}) > 0
         for: 15m
@@ -252,8 +252,8 @@ groups:
         for: 6h
         labels: {severity: ticket}
         annotations:
-          summary: "{{ or $labels.dfs_cluster $labels.job }}: {{ $value }} erasure groups would not survive the loss of a rack"
-          action: "Run dfs status; restart or add chunk servers in the other racks"
+          summary: "{{ or $labels.dfs_cluster $labels.job }}: {{ $value }} erasure groups would not survive the loss of a machine or rack"
+          action: "Run dfs status; restart or add chunk servers on the other machines or racks"
       - alert: DfsCodecUnusable
         expr: max by (job, dfs_cluster) (dfs_health_findings{code="codec_unusable"}) > 0
         labels: {severity: ticket}

@@ -154,17 +154,21 @@ class DfsClient(NamespaceCalls):
 
     # --- metadata -----------------------------------------------------------------------------------
 
-    def set_replication(self, path: AnyPath, replication: int, *, recursive: bool = False) -> int:
+    def set_replication(
+        self, path: AnyPath, replication: int, *, recursive: bool = False, retained: bool = False
+    ) -> int:
         """Set the replication of a file, or with `recursive` of all files in a tree; return the number of files.
 
         A tree of more than 25,000 entries is changed in steps. After an error, call this again to finish it.
 
-        With the cluster secret, `recursive` also raises lower factors in the tree's snapshots and deleted files, which
+        With the cluster secret, `retained` also raises lower factors in the tree's snapshots and deleted files, which
         are not counted, and `path` may be in a snapshot. Their factors are never lowered.
         """
         check_replication(replication, least=1)
         is_node = not self.access.uses_key
-        return self._set_replication(paths.normalise(path), replication, recursive=recursive, is_node=is_node)
+        return self._set_replication(
+            paths.normalise(path), replication, recursive=recursive, retained=retained, is_node=is_node
+        )
 
     # --- content ----------------------------------------------------------------------------------------
 

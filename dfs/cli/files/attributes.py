@@ -72,45 +72,46 @@ def _parse_time(text: str) -> int:
 @click.argument("replication", type=click.IntRange(1, REPLICATION_MAX))
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
 @click.option("-R", "-r", "--recursive", is_flag=True, help="Apply to all files under a directory.")
+@click.option("--retained", is_flag=True, help="Also raise the factor in snapshots and deleted files.")
 @click.option("-w", "--wait", "waits", is_flag=True, help="Wait until the replicas have been created.")
 @json_option
 @pass_cli
 def setrep_command(
-    cli: Cli, replication: int, paths: tuple[str, ...], recursive: bool, waits: bool, as_json: bool
+    cli: Cli, replication: int, paths: tuple[str, ...], recursive: bool, retained: bool, waits: bool, as_json: bool
 ) -> None:
     """Set the replication factor of PATHS; replicas are added or removed in the background.
 
     Small files that were uploaded together share chunks, as do copies. A shared chunk uses the highest replication
     factor of its files. A file with the erasure code K+M stays coded up to a replication factor of M+1.
 
-    With the cluster secret, -R also raises lower factors in the snapshots of the directories under PATHS, and in files
-    that were deleted there. PATHS may be in a snapshot. These factors are never lowered. --wait includes the snapshots,
-    and for / also the deleted files.
+    With the cluster secret, --retained also raises lower factors in the snapshots of the directories under PATHS, and
+    in files that were deleted there. PATHS may be in a snapshot. These factors cannot be lowered again. --wait then
+    includes the snapshots, and for / also the deleted files.
     """
     failures = cli.failures()
     changed: list[dict[str, Any]] = []
     warn_of_replication(cli, replication)
     for operand in operands(cli, paths, failures):
         with failures.catch():
-            count = cli.client.set_replication(operand.path, replication, recursive=recursive)
+            count = cli.client.set_replication(operand.path, replication, recursive=recursive, retained=retained)
             changed.append({"path": operand.path, "replication": replication, "file_count": count})
             if not as_json:
                 output.message(f"{operand.shown}: {output.count_text(count, 'file')} set to replication {replication}")
     for one in changed if waits else ():
         with failures.catch():
-            _wait_for_replicas(cli, str(one["path"]), recursive=recursive)
+            _wait_for_replicas(cli, str(one["path"]), retained=retained)
     if as_json:
         output.print_json(changed)
     failures.finish()
 
 
-def _wait_for_replicas(cli: Cli, path: str, *, recursive: bool) -> None:
+def _wait_for_replicas(cli: Cli, path: str, *, retained: bool) -> None:
     def wait_until(is_done: Callable[[], bool]) -> None:
         while not is_done():
             time.sleep(WAIT_PAUSE_S)
 
     wait_until(partial(_has_replicas, cli, path))
-    if not recursive or cli.client.access.uses_key or split_snapshot(path) is not None:
+    if not retained or split_snapshot(path) is not None:
         return
     if path == ROOT:
         wait_until(partial(_is_all_replicated, cli))

@@ -12,7 +12,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller
-from dfs.errors import DfsError, IsADirectory, LimitExceeded, NotFound, Unsupported
+from dfs.errors import AccessDenied, DfsError, IsADirectory, LimitExceeded, NotFound, Unsupported
 from dfs.feature_level import LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind
@@ -47,10 +47,15 @@ class TreeCalls(Caller):
         except NotFound:  # the client has the cluster secret
             return False
 
-    def _set_replication(self, path: str, replication: int, *, recursive: bool, is_node: bool) -> int:
-        """With the cluster secret (`is_node`), also raise the factor of snapshots and deleted files."""
+    def _set_replication(self, path: str, replication: int, *, recursive: bool, retained: bool, is_node: bool) -> int:
+        """Only the cluster secret (`is_node`) can raise the factor of snapshots and deleted files."""
         is_in_snapshot = paths.split_snapshot(path) is not None
-        if not (is_node and (recursive or is_in_snapshot) and self._has_feature_level(LEVEL_RETAINED_REPLICAS)):
+        if not ((retained or is_in_snapshot) and is_node and self._has_feature_level(LEVEL_RETAINED_REPLICAS)):
+            if retained:
+                what = "raising the replication factor of snapshots and deleted files needs"
+                if not is_node:
+                    raise AccessDenied(f"{what} the cluster secret, not an access key")
+                raise Unsupported(f"{what} feature level {LEVEL_RETAINED_REPLICAS}; run `dfs admin finish-upgrade`")
             return self._set_live_replication(path, replication, recursive=recursive)
         if is_in_snapshot:
             status = self._ask(m.Stat(path), m.StatReply).status
@@ -58,7 +63,7 @@ class TreeCalls(Caller):
                 raise IsADirectory(f"{paths.shown(path)} is a directory; setrep -R changes all files below it")
             file_count = status.file_count if status.kind is Kind.DIRECTORY else 1
         else:  # first, so that a file that is deleted or snapshotted meanwhile is not missed
-            file_count = self._set_live_replication(path, replication, recursive=True)
+            file_count = self._set_live_replication(path, replication, recursive=recursive)
         with contextlib.suppress(Unsupported):  # a cluster without any file reports the level that it is about to have
             self._in_steps(lambda call, after: m.RaiseRetainedStep(call, path, replication, after))
         return file_count

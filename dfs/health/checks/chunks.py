@@ -167,8 +167,10 @@ def _check_single_copies(status: GetClusterStatusReply) -> Iterator[Finding]:
 def single_copy_remedy(status: GetClusterStatusReply) -> str:
     """Return how to add replicas to all data whose replication factor is 1."""
     is_kept = status.space.snapshot_count or status.space.trash_count
-    first = "`dfs admin finish-upgrade`, then " if is_kept and status.level < LEVEL_RETAINED_REPLICAS else ""
-    command = f"`dfs setrep -R {status.replication} /`"
+    if not (is_kept or status.level >= LEVEL_RETAINED_REPLICAS):
+        return f"unless that is intended, run `dfs setrep -R {status.replication} /`"
+    first = "`dfs admin finish-upgrade`, then " if status.level < LEVEL_RETAINED_REPLICAS else ""
+    command = f"`dfs setrep -R --retained {status.replication} /`"
     return f"unless that is intended, run {first}{command}, which also covers snapshots and the trash"
 
 

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from dfs.client import ClusterAccess, DfsClient
-from dfs.errors import NoQuorum, ReadOnly
+from dfs.errors import AccessDenied, NoQuorum, ReadOnly, Unsupported
 from dfs.health.observation import Observation
 from dfs.master.files.schedules import Failure
 from dfs.master.metrics import findings_family
@@ -81,6 +81,8 @@ def test_printed_remedy_covers_snapshots_and_the_trash(admin):
     dfs = Dfs(admin)
     keep_single_copies(admin)
     assert "2 chunks of snapshots or deleted files have only one copy" in unwrapped(dfs._run(("fsck", "/")).stderr)
+    dfs("setrep", "-R", "3", "/")
+    assert admin.cluster_status().protection.single_copy_count == 2, "an irreversible change needs the option"
     (remedy,) = re.findall("`dfs (setrep.*?)`", unwrapped(dfs("status").decode()))
     dfs(*remedy.split())
     status = admin.cluster_status()
@@ -97,7 +99,7 @@ def test_setrep_waits_for_the_replicas_of_snapshots(admin, monkeypatch, path):
     keep_single_copies(admin)
     sleep = Mock(side_effect=NoQuorum("waiting"))  # the servers of this cluster carry out no repairs
     monkeypatch.setattr("dfs.cli.files.attributes.time", Mock(sleep=sleep))
-    assert "waiting" in Dfs(admin).error("setrep", "-R", "--wait", "3", path)
+    assert "waiting" in Dfs(admin).error("setrep", "-R", "--retained", "--wait", "3", path)
 
 
 def test_remedy_begins_with_the_upgrade_below_level_6(tmp_path):
@@ -105,7 +107,11 @@ def test_remedy_begins_with_the_upgrade_below_level_6(tmp_path):
         admin.make_directory("/data")
         keep_single_copies(admin)
         admin.set_replication("/", 3, recursive=True)
-        assert "`dfs admin finish-upgrade`, then `dfs setrep -R 3 /`" in unwrapped(Dfs(admin)("status").decode())
+        assert "`dfs admin finish-upgrade`, then `dfs setrep -R --retained 3 /`" in unwrapped(
+            Dfs(admin)("status").decode()
+        )
+        with pytest.raises(Unsupported, match="finish-upgrade"):
+            admin.set_replication("/", 3, recursive=True, retained=True)
         with pytest.raises(ReadOnly):
             admin.set_replication("/data/.snapshot/s/old", 3)
 
@@ -114,6 +120,8 @@ def test_a_key_changes_the_factor_of_live_files_only(admin):
     keep_single_copies(admin)
     with admin.as_key(admin.keys.create("alice", "/data", "read,list,write,append")) as client:
         client.set_replication("/data", 3, recursive=True)
+        with pytest.raises(AccessDenied, match="cluster secret"):
+            client.set_replication("/data", 3, recursive=True, retained=True)
         with pytest.raises(ReadOnly):
             client.set_replication("/data/.snapshot/s/old", 3)
     assert admin.cluster_status().protection.single_copy_count == 2

@@ -76,7 +76,7 @@ def test_a_higher_factor_of_a_mirror_and_its_snapshots_is_no_local_change(cluste
         sites = Sites(source, target, "/raised", (clusters[0], cluster))
         source.put_many({f"/raised/{name}/f": name.encode() for name in "ab"}, parents=True)
         sites.mirror()
-        target.set_replication("/", 2, recursive=True)
+        target.set_replication("/", 2, recursive=True, retained=True)
         assert {it.replication for _, it in target.walk("/raised/.snapshot")} == {0, 2}
         change(sites)
         assert sites.checked(sites.pull()).saved == ()
