@@ -17,10 +17,13 @@ from dfs.chunk.master_addresses import MasterAddresses
 from dfs.chunk.replication.replicator import COPY_WORKERS
 from dfs.chunk.serving.groups import GroupLookup
 from dfs.chunk.serving.service import ChunkService
-from dfs.chunk.storage.disk import CachedSpaceProbe
+from dfs.chunk.start_reports import StartReports
+from dfs.chunk.storage.disk import CachedSpaceProbe, Disk
 from dfs.chunk.storage.disk_watch import DiskMonitor
 from dfs.chunk.storage.identity import can_start_without
 from dfs.chunk.storage.marks import MarkFiles
+from dfs.chunk.storage.progress import StoreProgress
+from dfs.chunk.storage.replica_index import SAVE_EVERY_S
 from dfs.chunk.storage.scrubber import PositionFiles, Scrubber
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails.service import TailReports
@@ -104,15 +107,14 @@ def serve(
         listener = Listener.bind(server.bind_address, advertised=server.address)
         stack.callback(listener.close)
         port = _open_metrics_port(stack, server.metrics_address)
-        reserve, fsync, probe = config.disk_reserve, config.fsync, CachedSpaceProbe()
-        unmounted = find_unmounted(server.data_dirs)  # before the store removes `new-disk`
-        store = FileStore(server.data_dirs, config.name, disk_reserve=reserve, fsync=fsync, probe=probe)
-        stack.callback(store.close)
-        for directory in store.usable_directories():
-            if directory not in unmounted:
-                remember_mounts(directory)
         cluster = ClusterFacts()
         key.hellos.known_level = lambda: cluster.level if cluster.is_reported else LEVEL_UNKNOWN
+        progress = StoreProgress()
+        start = StartReports(config, server, key, progress.report)
+        stack.callback(start.end)
+        start.begin()
+        store = stack.enter_context(contextlib.closing(_open_store(config, server, progress)))
+        start.end_log()
         masters = MasterAddresses([master.address for master in config.masters], store.usable_directories)
         service = ChunkService(
             store=store,
@@ -149,7 +151,8 @@ def serve(
             scrub=scrubber.status,
             evicting=lambda: drain.evicting,
             traffic=service.meter.client_traffic,
-            marks=MarkFiles(store.usable_directories, fsync=fsync),
+            on_registered=start.end,
+            marks=MarkFiles(store.usable_directories, fsync=config.fsync),
         )
         tail_reports = TailReports(service.tails, store.server_id, masters, key)
         stack.callback(tail_reports.close)
@@ -166,6 +169,8 @@ def serve(
             ("address watch", watch_addresses),
             *((f"copier {number}", replicator.run) for number in range(1, COPY_WORKERS + 1)),
         ]
+        for number, disk in enumerate(store.data_disks, start=1):
+            tasks.append((f"index {number}", functools.partial(_keep_index, store, disk)))
         if config.local_reads and (local := _open_local_socket(store.server_id)) is not None:
             stack.callback(local.close)
             limits = ServeLimits(drain_s=DRAIN_S)
@@ -190,6 +195,34 @@ def serve(
                 thread.join(THREAD_END_S)
         log.info("stopped")
     return must_restart.is_set()
+
+
+def _open_store(config: ClusterConfig, server: ChunkServerConfig, progress: StoreProgress) -> FileStore:
+    unmounted = find_unmounted(server.data_dirs)  # before the store removes `new-disk`
+    store = FileStore(
+        server.data_dirs,
+        config.name,
+        disk_reserve=config.disk_reserve,
+        fsync=config.fsync,
+        probe=CachedSpaceProbe(),
+        progress=progress,
+    )
+    try:
+        for directory in store.usable_directories():
+            if directory not in unmounted:
+                remember_mounts(directory)
+    except BaseException:
+        store.close()
+        raise
+    return store
+
+
+def _keep_index(store: FileStore, disk: Disk, stop: threading.Event) -> None:
+    while not stop.wait(SAVE_EVERY_S):
+        try:
+            store.save_index(disk)
+        except Exception:
+            log.exception("replica_index_failed")
 
 
 def _open_local_socket(server_id: ServerId) -> LocalListener | None:

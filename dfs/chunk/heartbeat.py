@@ -68,6 +68,7 @@ class Heartbeats:
     scrub: Callable[[], ScrubStatus]
     evicting: Callable[[], tuple[ChunkHandle, ...]] = tuple
     traffic: Callable[[], ClientTraffic] = ClientTraffic
+    on_registered: Callable[[], None] = lambda: None
     marks: MarkFiles = field(default_factory=MarkFiles)
     clock: Clock = SYSTEM_CLOCK
     page_max: int = m.REPORT_PAGE_MAX
@@ -207,6 +208,7 @@ class Heartbeats:
         except errors.InvalidArgument as error:
             return error.message
         self._refusals = 0
+        self.on_registered()
         log.info("registered", server=self.store.server_id)
         return ""
 

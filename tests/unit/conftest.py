@@ -24,6 +24,7 @@ IN_MEMORY = ("tests/unit/chunk/", "tests/unit/client/", "tests/unit/master/", "t
 # Exceptions, whose subject is the local file system. For example, a tmpfs does not reuse inode numbers.
 ON_DISK = (
     "tests/unit/chunk/storage/test_identity.py",
+    "tests/unit/chunk/storage/test_replica_index.py",
     "tests/unit/client/test_local_targets.py",
     "tests/unit/master/state/handlers/test_inheritance.py",
 )

@@ -13,7 +13,7 @@ import errno
 import os
 import stat
 import threading
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
@@ -21,7 +21,8 @@ from typing import Final, TypeVar
 from dfs.chunk.storage.identity import DRAINING_FILE, DataDirectory, check_returned
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, TRAILER_SIZE, Footer, data_length, decode_footer, file_size
 from dfs.chunk.storage.quarantine import Quarantine
-from dfs.chunk.storage.replicas import Replica, Space, SpaceProbe
+from dfs.chunk.storage.replica_index import INDEX_FILE, ReplicaIndex
+from dfs.chunk.storage.replicas import Space, SpaceProbe
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, DfsError, DiskFailed, DiskFull, Overloaded
 from dfs.formatting import count_text, size_text
@@ -112,6 +113,7 @@ class Disk:
         self.temporary = claimed.path / "tmp"
         self.damaged = Quarantine(claimed.path / "quarantine")
         self.chunks = claimed.path / "chunks"
+        self.index = ReplicaIndex(claimed.path / INDEX_FILE, draft=self.temporary / INDEX_FILE)
         self.writers = 0  # replicas being written; maintained by the store
         self.chunk_count = 0  # maintained by the store
         self.was_unmounted = claimed.is_unmounted  # the disk appeared to be unmounted at startup
@@ -317,13 +319,14 @@ class Disk:
         name = id_text(handle)
         return self.chunks / name[:2] / name
 
+    def chunk_directories(self) -> list[Path]:
+        return [self.chunks / f"{number:02x}" for number in range(CHUNK_DIRECTORY_COUNT)]
+
     def prepare(self) -> None:
         """Create the subdirectories and remove incomplete replicas from `tmp/`. An error marks the disk failed."""
         try:
-            for directory in (self.temporary, self.damaged.directory, self.chunks):
+            for directory in (self.temporary, self.damaged.directory, self.chunks, *self.chunk_directories()):
                 directory.mkdir(mode=0o700, exist_ok=True)
-            for number in range(CHUNK_DIRECTORY_COUNT):
-                (self.chunks / f"{number:02x}").mkdir(mode=0o700, exist_ok=True)
             sync_directory(self.chunks)
             sync_directory(self.path)
             self.damaged.scan()
@@ -334,48 +337,6 @@ class Disk:
                     Path(entry.path).unlink()
         except OSError as error:
             self.fail(f"preparing data directory {self.path} failed: {error.strerror or error}")
-
-    def scan_directory(self, number: int) -> Iterator[Replica]:
-        """Yield the valid replicas in one subdirectory of `chunks/`; quarantine corrupt and unrecognized files.
-
-        Raise `VersionMismatch` for a replica written by a newer version of dfs.
-        """
-        directory = self.chunks / f"{number:02x}"
-        try:
-            entries = list(os.scandir(directory))
-            if entries:
-                sync_directory(directory)  # reported replicas must be durable, even after a crash before this fsync
-        except OSError as error:
-            self.fail(f"listing {directory} failed: {error.strerror or error}")
-            return
-        for entry in entries:
-            if self._failure:
-                return
-            replica = self._examine(Path(entry.path), f"{number:02x}")
-            if replica is not None:
-                yield replica
-
-    def _examine(self, path: Path, directory: str) -> Replica | None:
-        try:
-            handle = _handle_of(path.name, directory)
-            footer, status = self.read(handle, lambda: self.read_footer(path, handle))
-            return Replica(handle, footer.length, footer.crc, status.st_mtime_ns // 1_000_000)
-        except ChunkCorrupt as error:
-            self.quarantine(path, error.message)
-        except OSError as error:
-            if error.errno == errno.ELOOP:
-                self.quarantine(path, "it is a symbolic link")
-            elif error.errno != errno.ENOENT:
-                self.fail(f"reading {path} failed: {error.strerror or error}")
-        return None
-
-    def read_footer(self, path: Path, handle: ChunkHandle) -> tuple[Footer, os.stat_result]:
-        """Open a replica file and return its verified footer and its fstat result.
-
-        Raise like `decode_footer`, or `OSError`.
-        """
-        with opened_fd(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK) as fd:
-            return read_open_footer(fd, handle)
 
     def quarantine(self, path: Path, reason: str) -> bool:
         """Move a corrupt file to the quarantine directory; return False if that failed and the file was not moved."""
@@ -402,6 +363,7 @@ class Disk:
 
     def release(self) -> None:
         """Release the lock on the data directory."""
+        self.index.close()
         self._claimed.release()
 
 
@@ -417,14 +379,13 @@ def read_open_footer(fd: int, handle: ChunkHandle) -> tuple[Footer, os.stat_resu
     return decode_footer(os.pread(fd, file_size(length) - length, length), length, handle), status
 
 
-def _handle_of(name: str, directory: str) -> ChunkHandle:
+def handle_of_file(name: str, directory: str) -> ChunkHandle | None:
+    """Return the chunk of a file in the subdirectory `directory` of `chunks/`, or None if it is misnamed."""
     try:
         handle = bytes.fromhex(name)
     except ValueError:
-        handle = b""
-    if len(handle) != ID_SIZE or name != id_text(ChunkHandle(handle)) or name[:2] != directory:
-        raise ChunkCorrupt(f"file name {name!r} in chunks/{directory} is not a valid chunk handle for that directory")
-    return ChunkHandle(handle)
+        return None
+    return ChunkHandle(handle) if len(handle) == ID_SIZE and name == handle.hex() and name[:2] == directory else None
 
 
 BALLAST_NAME: Final = "ballast"

@@ -14,17 +14,17 @@ import contextlib
 import os
 import threading
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import chain
 from pathlib import Path
 
 from dfs.checksum import BLOCK_SIZE, Buffer, first_bad_block
 from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica
-from dfs.chunk.storage.disk import CHUNK_DIRECTORY_COUNT, Disk, measure_space, read_open_footer
+from dfs.chunk.storage.disk import Disk, measure_space, read_open_footer
 from dfs.chunk.storage.identity import claim
 from dfs.chunk.storage.layout import Footer, encode_footer, file_size
+from dfs.chunk.storage.progress import DUPLICATES_SHARE, RECORDS_SHARE, LoadProgress, StoreProgress
 from dfs.chunk.storage.replicas import (
     BlockSequence,
     Pace,
@@ -36,6 +36,7 @@ from dfs.chunk.storage.replicas import (
     checksums_of,
     read_bytes,
 )
+from dfs.chunk.storage.scan import scan_files
 from dfs.chunk.storage.scrubber import find_corruption
 from dfs.chunk.storage.volumes.compaction import Compactor
 from dfs.chunk.storage.volumes.volumes import VOLUME_SIZE, OpenRecord, VolumeSet
@@ -50,7 +51,6 @@ from dfs.small_data import VOLUME_CHUNK_MAX
 from dfs.system.file_handle import write_at
 from dfs.system.files import opened_fd, sync_directory
 
-SCAN_THREADS = 8  # directories scanned concurrently at startup
 WRITEBACK_SIZE = 8 * 1024 * 1024  # start writeback after this many bytes, to keep the final fsync short
 MOVE_PIECE_SIZE = 16 * BLOCK_SIZE  # bytes read at a time when a replica moves to another disk
 
@@ -74,8 +74,9 @@ class FileStore:
         fd_cache_max: int = FD_CACHE_MAX,
         volume_chunk_max: int = VOLUME_CHUNK_MAX,
         volume_size: int = VOLUME_SIZE,
+        progress: StoreProgress | None = None,
     ) -> None:
-        """Lock and scan the data directories. Raise `ConfigError`, or `DiskFailed` if none is usable.
+        """Lock the data directories and scan them in parallel. Raise `ConfigError`, or `DiskFailed` if none is usable.
 
         Raise `VersionMismatch` if a newer version of dfs has written to any of them. The server does not start with the
         remaining disks: the masters would immediately re-replicate the missing chunks, whereas they wait for a server
@@ -108,52 +109,54 @@ class FileStore:
             if found.failure:
                 log.error("disk_failed", disk=found.path, reason=found.failure)
         try:
-            self._load()
+            self._load(progress or StoreProgress())
         except BaseException:
             self.close()
             raise
 
     # --- start ------------------------------------------------------------------------------------------
 
-    def _load(self) -> None:
+    def _load(self, progress: StoreProgress) -> None:
         working = [disk for disk in self._disks if not disk.has_failed]
-        with ThreadPoolExecutor(SCAN_THREADS, thread_name_prefix="scan") as pool:
-            list(pool.map(Disk.prepare, working))
-            jobs = [(disk, start) for disk in working if not disk.has_failed for start in range(SCAN_THREADS)]
-            files = list(chain.from_iterable(pool.map(lambda job: self._load_directories(*job), jobs)))
-            volumes = [disk for disk in working if not disk.has_failed]
-            records = list(chain.from_iterable(pool.map(self._load_volumes, volumes)))
-        self._remove_duplicates(files, records)
+        parts = progress.begin(len(working))
+        with ThreadPoolExecutor(max(1, len(working)), thread_name_prefix="scan") as pool:
+            files = list(pool.map(self._load_files, working, parts))
+            records = list(pool.map(self._load_volumes, working, parts))  # a file takes precedence over a record
+        for disk, part, *duplicates in zip(working, parts, files, records, strict=True):
+            self._remove_duplicates(disk, part, *duplicates)
         if all(disk.has_failed for disk in self._disks):
             raise DiskFailed("no data directory is usable: " + "; ".join(disk.report().reason for disk in self._disks))
+        for disk in working:
+            self.save_index(disk)
         log.info("store_opened", server=self.server_id, replicas=len(self._index), disks=len(working))
 
-    def _load_directories(self, disk: Disk, start: int) -> list[Entry]:
-        """Add the replicas in every SCAN_THREADS-th subdirectory of `chunks/` to the in-memory index.
+    def _load_files(self, disk: Disk, progress: LoadProgress) -> list[Replica]:
+        """Index the replicas in a disk's `chunks/`, and return those whose chunk was already indexed."""
+        disk.prepare()
+        found = () if disk.has_failed else scan_files(disk, progress)
+        return [replica for replica in found if not self._add_to_index(replica, disk)]
 
-        Return the duplicates: replicas of chunks that were already indexed.
-        """
-        found = chain.from_iterable(map(disk.scan_directory, range(start, CHUNK_DIRECTORY_COUNT, SCAN_THREADS)))
-        return [(replica, disk) for replica in found if not self._add_to_index(replica, disk)]
-
-    def _load_volumes(self, disk: Disk) -> list[Entry]:
+    def _load_volumes(self, disk: Disk, progress: LoadProgress) -> list[Replica]:
         """Index the small replicas in a disk's volume files, and return those whose chunk was already indexed."""
-        return [(replica, disk) for replica in self._volumes[disk].load() if not self._add_to_index(replica, disk)]
+        found = [] if disk.has_failed else self._volumes[disk].load(progress)
+        return [replica for replica in progress.track(found, RECORDS_SHARE) if not self._add_to_index(replica, disk)]
 
-    def _remove_duplicates(self, files: Sequence[Entry], records: Sequence[Entry]) -> None:
-        """Remove the extra replicas of chunks that the startup scan found more than once on this server.
+    def _remove_duplicates(
+        self, disk: Disk, progress: LoadProgress, files: Sequence[Replica], records: Sequence[Replica]
+    ) -> None:
+        """Remove a disk's replicas of chunks that the startup scan had already found elsewhere on this server.
 
         Either replica may be the only intact one. A small replica is verified before its duplicate is deleted. That
         would take too long for large ones, so their duplicates wait in the quarantine until the leader orders their
         deletion. If the disk of the indexed replica has failed, the duplicate is indexed instead.
         """
-        counts: Counter[Disk] = Counter()
-        for replica, disk in files:
+        volumes, count = self._volumes[disk], 0
+        for replica in progress.track(files, DUPLICATES_SHARE):
             if not self._add_to_index(replica, disk):
                 disk.quarantine(disk.chunk_path(replica.handle), "another disk of this server has the same chunk")
-                counts[disk] += 1
-        handles: dict[Disk, list[ChunkHandle]] = defaultdict(list)
-        for replica, disk in records:
+                count += 1
+        spare: list[ChunkHandle] = []
+        for replica in progress.track(records, DUPLICATES_SHARE):
             with contextlib.suppress(DfsError):
                 self.verify(replica.handle)
             if self._add_to_index(replica, disk):
@@ -161,25 +164,16 @@ class FileStore:
             kept = self.replica(replica.handle)
             is_same = kept is not None and (kept.length, kept.crc) == (replica.length, replica.crc)
             # The disk of another server can hold a tail that was sealed at another length.
-            if is_same or self._volumes[disk].copy_to_quarantine(
-                replica.handle, "another disk has a different replica"
-            ):
-                handles[disk].append(replica.handle)
-        for disk, spare in handles.items():
-            try:
-                # batched: a returning disk may have a million duplicates.
-                self._volumes[disk].delete_all(spare, self.clock.wall_ms())
-            except DfsError:  # the next startup finds them again
-                for handle in spare:
-                    self._volumes[disk].forget(handle)
-            counts[disk] += len(spare)
-        for disk, count in counts.items():
-            log.info(
-                "spare_replicas_removed",
-                disk=disk.path,
-                count=count,
-                reason="duplicates of other replicas on this server",
-            )
+            if is_same or volumes.copy_to_quarantine(replica.handle, "another disk has a different replica"):
+                spare.append(replica.handle)
+        try:
+            volumes.delete_all(spare, self.clock.wall_ms())  # batched: a returning disk may have a million duplicates
+        except DfsError:  # the next startup finds them again
+            for handle in spare:
+                volumes.forget(handle)
+        if count := count + len(spare):
+            reason = "duplicates of other replicas on this server"
+            log.info("spare_replicas_removed", disk=disk.path, count=count, reason=reason)
 
     def _add_to_index(self, replica: Replica, disk: Disk) -> bool:
         """Add a replica found at startup to the index. Return False if its chunk is already indexed."""
@@ -344,6 +338,8 @@ class FileStore:
         self._begin_writing(handle, disk)
         try:
             self._adopt_file(disk, path, footer)
+            with contextlib.suppress(OSError):
+                disk.index.add(handle, disk.chunk_path(handle).lstat(), footer.crc)
             self.add(Replica(handle, footer.length, footer.crc, self.clock.wall_ms()), disk)
         except FileNotFoundError:
             disk.check_mounted()
@@ -670,13 +666,22 @@ class FileStore:
         spaces = {disk.device: disk.space() for disk in staying or working}.values()  # registration needs a capacity
         return Space(sum(space.capacity for space in spaces), sum(space.free for space in spaces) if staying else 0)
 
+    def save_index(self, disk: Disk) -> None:
+        """Bring a disk's index file up to date, so that the next startup does not read the new replicas' footers."""
+        if disk.is_usable():
+            disk.index.save()
+            disk.index.compact(lambda handle: (entry := self._index.get(handle)) is not None and entry[1] is disk)
+
     def close(self) -> None:
-        """Close all files and unlock the data directories. Nothing needs to be flushed."""
+        """Close all files and unlock the data directories. All replicas are already durable."""
         self._open.close()
         for volumes in self._volumes.values():
             volumes.close()
-        for disk in self._disks:
-            disk.release()
+        with contextlib.ExitStack() as stack:
+            for disk in self._disks:
+                stack.callback(disk.release)
+                if disk.is_usable():
+                    stack.callback(disk.index.save)
 
 
 class FileReplicaWriter:
@@ -785,6 +790,7 @@ class FileReplicaWriter:
             self._path = target  # a failure from here on must remove the renamed file
             if self._store.fsync:
                 sync_directory(target.parent)
+            self._disk.index.add(self._handle, os.fstat(self._fd), self._crc)
 
     def discard(self) -> None:
         if not self._is_open:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import signal
 import threading
@@ -12,24 +13,30 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chunk import daemon
+from dfs.chunk import daemon, start_reports
 from dfs.chunk.daemon import run, serve
 from dfs.chunk.storage import disk_watch
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.disk_watch import DiskMonitor
 from dfs.chunk.storage.identity import IDENTITY_FILE
+from dfs.chunk.storage.progress import LoadProgress
+from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.volumes.volumes import VolumeSet
 from dfs.clock import Deadline
 from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig
-from dfs.errors import ConfigError, ConnectionFailed
+from dfs.errors import ConfigError, ConnectionFailed, Unsupported
 from dfs.ids import ServerId
 from dfs.local.ports import free_ports
+from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
-from dfs.net.blocking.listener import Listener
+from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.blocking.local import LocalChannel
 from dfs.net.messages import Ping, Pong
 from dfs.net.security.auth import ClusterKey, make_secret
 from dfs.net.sockets import LateAddresses
+from dfs.system.boot import boot_id
+from dfs.testing.cluster import wait_until
 
 
 @pytest.fixture
@@ -153,3 +160,54 @@ def test_local_socket_follows_the_configuration(config: ClusterConfig, is_open: 
     assert not thread.is_alive()
     with pytest.raises(ConnectionFailed):
         LocalChannel.enter(server_id, key, Deadline.after(60))
+
+
+def test_long_start_is_logged_and_reported_until_the_server_registers(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    monkeypatch.setattr(start_reports, "LOG_EVERY_S", 0.01)
+    config = replace(config, heartbeat_interval_s=0.01)
+    server, key = config.chunk_server("c1"), ClusterKey.load(config.secret_file, config.name)
+    stop, may_load, load, seen = threading.Event(), threading.Event(), VolumeSet.load, list[m.Message]()
+
+    def load_slowly(volumes: VolumeSet, progress: LoadProgress) -> list[Replica]:
+        may_load.wait(60)
+        return load(volumes, progress)
+
+    def answer_like_an_older_master(channel: Channel) -> None:
+        while True:
+            received = channel.receive(Deadline.after(60))
+            seen.append(received.message)
+            reply: m.Message = m.ErrorReply.of(Unsupported("unknown message"))
+            if isinstance(received.message, m.Heartbeat):
+                reply = m.HeartbeatReply(must_register=not of(m.RegisterServer), must_report=False)
+            elif isinstance(received.message, m.RegisterServer):
+                reply = m.RegisterServerReply("test")
+            channel.send(reply, Deadline.after(60), request_id=received.request_id)
+
+    def of(kind: type[m.Message]) -> list[m.Message]:
+        return [message for message in seen if isinstance(message, kind)]
+
+    monkeypatch.setattr(VolumeSet, "load", load_slowly)
+    listener = Listener.bind(config.masters[0].address)
+    master = (listener, key, answer_like_an_older_master, ServeLimits(drain_s=0.0), stop)
+    threads = [
+        threading.Thread(target=serve_forever, args=master, daemon=True),
+        threading.Thread(target=serve, args=(config, server, key, stop), daemon=True),
+    ]
+    for thread in threads:
+        thread.start()
+    try:
+        wait_until(lambda: sum(it.progress.fraction > 0.5 for it in of(m.ReportStart)) > 2, 60, "reports continue")
+        wait_until(lambda: "store_loading" in caplog.messages, 60, "the progress is logged")
+        assert {(it.name, it.address) for it in list(seen)} == {("c1", server.address)}
+        may_load.set()
+        wait_until(lambda: "dfs start reports" not in [it.name for it in threading.enumerate()], 60, "reports end")
+        assert [it.boot_id for it in of(m.RegisterServer)] == [boot_id()]
+    finally:
+        may_load.set()
+        stop.set()
+        for thread in threads:
+            thread.join(60)
+        listener.close()

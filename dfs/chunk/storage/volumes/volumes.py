@@ -12,7 +12,7 @@ import errno
 import os
 import threading
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -23,6 +23,7 @@ from dfs.chunk.storage.descriptors import DescriptorCache, OpenFile, path_exists
 from dfs.chunk.storage.disk import BALLAST_SIZE, Ballast, Disk
 from dfs.chunk.storage.group_commit import GroupCommit
 from dfs.chunk.storage.layout import Footer, decode_footer, file_size
+from dfs.chunk.storage.progress import RESOLVING_SHARE, VOLUMES_SHARE, LoadProgress
 from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.volumes.records import (
     HEADER_SIZE,
@@ -155,16 +156,16 @@ class VolumeSet:
 
     # --- start --------------------------------------------------------------------------------------------
 
-    def load(self) -> list[Replica]:
+    def load(self, progress: LoadProgress) -> list[Replica]:
         """Load the disk's volume files and return the undeleted replicas. A read error marks the disk failed."""
         try:
-            replicas = self._load()
+            replicas = self._load(progress)
             return [] if self.disk.has_failed else replicas  # quarantining a corrupt record can fail the disk
         except OSError as error:
             self.disk.fail(f"reading the volumes in {self.directory} failed: {error.strerror or error}")
             return []
 
-    def _load(self) -> list[Replica]:
+    def _load(self, progress: LoadProgress) -> list[Replica]:
         if not path_exists(self.directory):
             self.directory.mkdir(mode=0o700)
             sync_directory(self.directory.parent)
@@ -172,7 +173,7 @@ class VolumeSet:
         found = self._clean_directory()
         if self._fsync:
             sync_directory(self.directory)  # reported replicas must be durable, even after a crash before this fsync
-        for name, path in found:
+        for name, path in progress.track(found, VOLUMES_SHARE):
             volume = Volume(name, path)
             scan = self._read(volume)
             volume.end, volume.is_full, volume.has_bad_sector = scan.end, scan.has_index, bool(scan.bad_pages)
@@ -182,10 +183,12 @@ class VolumeSet:
             kept = [self._copy_to_quarantine(volume, *record) for record in (*scan.damaged, *scan.torn)]
             volume.is_pinned = not all(kept)
             scans.append((volume, scan))
+            progress.found_count += len(scan.headers)
         if scans and not scans[-1][0].is_pinned:
             self._resume(*scans[-1])
-        replicas = self._resolve(scans)
-        for volume, scan in scans:
+        replicas = self._resolve(progress.track(scans, RESOLVING_SHARE / 2))
+        progress.found_count += len(replicas) - sum(len(scan.headers) for _, scan in scans)  # some were deleted
+        for volume, scan in progress.track(scans, RESOLVING_SHARE / 2):
             if not volume.is_pinned:
                 self._finish_scanned(volume, scan)
         return replicas
@@ -205,9 +208,9 @@ class VolumeSet:
 
     def _clean_directory(self) -> list[tuple[VolumeName, Path]]:
         """Remove incomplete and orphaned index files, and return the volume files in order of number."""
-        names = sorted(entry.name for entry in os.scandir(self.directory))
+        names = {entry.name for entry in os.scandir(self.directory)}
         found: list[tuple[VolumeName, Path]] = []
-        for text in names:
+        for text in sorted(names):
             path = self.directory / text
             name = VolumeName.parse(path.stem) if path.suffix == _VOLUME else None
             if name is not None:
@@ -233,7 +236,7 @@ class VolumeSet:
                 sync_directory(self.directory)
         volume.headers = [encode_header(header, volume.name.salt) for header in scan.headers]
 
-    def _resolve(self, scans: Sequence[tuple[Volume, ScannedVolume]]) -> list[Replica]:
+    def _resolve(self, scans: Iterable[tuple[Volume, ScannedVolume]]) -> list[Replica]:
         """Find the current record of each chunk: the last one appended, unless a tombstone deletes it."""
         latest: dict[ChunkHandle, tuple[Volume, RecordHeader]] = {}
         outdated: list[tuple[Volume, int]] = []

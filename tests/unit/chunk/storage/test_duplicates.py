@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from dfs.chunk.storage.disk import Disk
+from dfs.chunk.storage.progress import LoadProgress
 from dfs.chunk.storage.replicas import Replica, Space
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.volumes import VolumeSet
@@ -151,10 +152,10 @@ def test_duplicates_are_kept_until_all_disks_are_scanned(tmp_path: Path, monkeyp
         for path in paths:
             path.write_bytes(content_of_one)
 
-    def load_second(volumes: VolumeSet) -> list[Replica]:
+    def load_second(volumes: VolumeSet, progress: LoadProgress) -> list[Replica]:
         if volumes.disk.path == disks[0]:
             volumes.disk.fail("it cannot be read")
-        return load(volumes)
+        return load(volumes, progress)
 
     monkeypatch.setattr(VolumeSet, "load", load_second)
     with closing(FileStore(disks, "test", disk_reserve=0, fsync=False)) as store:

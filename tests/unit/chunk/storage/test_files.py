@@ -14,6 +14,7 @@ import pytest
 from dfs.checksum import BLOCK_SIZE, block_checksums
 from dfs.chunk.storage.identity import NEW_DISK_FILE
 from dfs.chunk.storage.layout import file_size
+from dfs.chunk.storage.replica_index import INDEX_FILE
 from dfs.chunk.storage.replicas import Space
 from dfs.chunk.storage.store import FileStore
 from dfs.errors import ChunkCorrupt, ChunkNotFound, ConfigError, DiskFailed, DiskFull, Overloaded
@@ -65,10 +66,11 @@ def test_restart_finds_all_replicas_and_the_same_server_id(tmp_path: Path) -> No
         assert len(store.changes) == 0
 
 
-def test_startup_reads_only_footers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_startup_without_an_index_reads_only_footers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path / "a") as store:
         for _ in range(3):
             put(store, bytes(2_000_000))
+    (tmp_path / "a" / INDEX_FILE).unlink()
     read, pread = [], os.pread
 
     def counted(fd: int, size: int, offset: int) -> bytes:
@@ -124,10 +126,11 @@ def test_truncated_file_is_quarantined_at_startup(tmp_path: Path, kept: int) -> 
 
 
 @pytest.mark.parametrize("from_end", [1, 5, 30, 44, 45, 56], ids=lambda value: f"byte -{value}")
-def test_flipped_bit_in_list_or_trailer_is_found_at_start(tmp_path: Path, from_end: int) -> None:
+def test_flipped_bit_in_list_or_trailer_is_found_by_a_start_without_an_index(tmp_path: Path, from_end: int) -> None:
     with opened(tmp_path / "a") as store:
         bad = put(store).handle
     flip(path_of(tmp_path / "a", bad), file_size(len(DATA)) - from_end)
+    (tmp_path / "a" / INDEX_FILE).unlink()
     with opened(tmp_path / "a") as store:
         assert store.handles() == []
         assert len(quarantined(tmp_path / "a")) == 1

@@ -10,6 +10,7 @@ import pytest
 
 from dfs.checksum import crc32c
 from dfs.chunk.storage import layout
+from dfs.chunk.storage.replica_index import INDEX_FILE
 from dfs.chunk.storage.volumes import records
 from dfs.chunk.storage.volumes.records import RecordHeader, RecordKind, VolumeName, encode_header
 from dfs.chunk.tails.log import JOURNAL_START, TAIL_SUFFIX, Seal, TailLog, encode_frame, read_seal
@@ -24,8 +25,9 @@ HANDLE = ChunkHandle(bytes(range(16)))
 
 
 def files_of(directory: Path) -> dict[str, bytes]:
-    """Return the content of a data directory, except for the PID in `lock`."""
-    return {str(path): path.read_bytes() for path in directory.rglob("*") if path.is_file() and path.name != "lock"}
+    """Return the content of a data directory, except for the PID in `lock` and the disposable index."""
+    files = (path for path in directory.rglob("*") if path.is_file() and path.name not in ("lock", INDEX_FILE))
+    return {str(path): path.read_bytes() for path in files}
 
 
 @pytest.mark.parametrize(

@@ -73,8 +73,7 @@ def test_acknowledged_chunks_survive_a_power_failure(
 def test_drain_loses_nothing_if_the_power_fails_at_any_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(identity, "file_handle", lambda _: b"")  # `lose_power` replaces the lock files
     monkeypatch.setattr("dfs.chunk.tails.log.JOURNAL_START", 1 << 14)  # `Disk` reads the holes in files
-    for module in ("disk", "store"):
-        monkeypatch.setattr(f"dfs.chunk.storage.{module}.CHUNK_DIRECTORY_COUNT", 1)
+    monkeypatch.setattr("dfs.chunk.storage.disk.CHUNK_DIRECTORY_COUNT", 1)
     chunks = {ChunkHandle(bytes(ID_SIZE - 1) + bytes([n])): os.urandom(size) for n, size in enumerate((10, 20, 5000))}
     damaged = ChunkHandle(bytes(ID_SIZE - 1) + b"d")
     for step in itertools.count():

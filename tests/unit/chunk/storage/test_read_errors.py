@@ -166,6 +166,7 @@ def test_startup_survives_a_bad_sector(tmp_path: Path, opened: Callable[..., Fil
     store = opened(volume_chunk_max=0)
     lost, kept = put(store).handle, put(store).handle
     bad.add(path_of(tmp_path / "a", lost), len(DATA))
+    store.data_disks[0].index.close()  # so that the next startup reads the footers
     store = opened(volume_chunk_max=0)
     assert store.disks()[0].state == "ok"
     assert store.handles() == [kept]

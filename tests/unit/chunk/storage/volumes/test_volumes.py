@@ -18,6 +18,7 @@ from dfs.checksum import block_checksums, crc32c
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.identity import MOVED_FILE, DataDirectory
 from dfs.chunk.storage.layout import encode_footer
+from dfs.chunk.storage.progress import LoadProgress
 from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.records import HEADER_SIZE
@@ -157,7 +158,7 @@ def volume_set(path: Path) -> Iterator[tuple[VolumeSet, list[Replica]]]:
     disk = Disk(DataDirectory(path), reserve=0, probe=roomy, clock=SYSTEM_CLOCK, on_failed=lambda _: None)
     volumes = VolumeSet(disk, fsync=False)
     try:
-        yield volumes, volumes.load()
+        yield volumes, volumes.load(LoadProgress())
     finally:
         volumes.close()
 
