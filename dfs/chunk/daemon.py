@@ -21,6 +21,7 @@ from dfs.chunk.start_reports import StartReports
 from dfs.chunk.storage.disk import CachedSpaceProbe, Disk
 from dfs.chunk.storage.disk_watch import DiskMonitor
 from dfs.chunk.storage.identity import can_start_without
+from dfs.chunk.storage.inventory import Inventory
 from dfs.chunk.storage.marks import MarkFiles
 from dfs.chunk.storage.progress import StoreProgress
 from dfs.chunk.storage.replica_index import SAVE_EVERY_S
@@ -171,6 +172,7 @@ def serve(
         ]
         for number, disk in enumerate(store.data_disks, start=1):
             tasks.append((f"index {number}", functools.partial(_keep_index, store, disk)))
+            tasks.append((f"inventory {number}", Inventory(disk, store.forget_missing).run))
         if config.local_reads and (local := _open_local_socket(store.server_id)) is not None:
             stack.callback(local.close)
             limits = ServeLimits(drain_s=DRAIN_S)

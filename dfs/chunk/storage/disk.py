@@ -13,7 +13,7 @@ import errno
 import os
 import stat
 import threading
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
@@ -116,6 +116,7 @@ class Disk:
         self.index = ReplicaIndex(claimed.path / INDEX_FILE, draft=self.temporary / INDEX_FILE)
         self.writers = 0  # replicas being written; maintained by the store
         self.chunk_count = 0  # maintained by the store
+        self.has_lost_file = False  # a replica has vanished since the last listing
         self.was_unmounted = claimed.is_unmounted  # the disk appeared to be unmounted at startup
         self.drain = DrainProgress() if claimed.is_draining else None
         self._claimed = claimed
@@ -322,6 +323,12 @@ class Disk:
     def chunk_directories(self) -> list[Path]:
         return [self.chunks / f"{number:02x}" for number in range(CHUNK_DIRECTORY_COUNT)]
 
+    def list_files(self) -> Iterator[ChunkHandle]:
+        """Yield the chunks that have a file in `chunks/`. A missing subdirectory has none. May raise `OSError`."""
+        for directory in self.chunk_directories():
+            prefix = directory.name
+            yield from filter(None, (handle_of_file(name, prefix) for name in names_in(directory)))
+
     def prepare(self) -> None:
         """Create the subdirectories and remove incomplete replicas from `tmp/`. An error marks the disk failed."""
         try:
@@ -377,6 +384,14 @@ def read_open_footer(fd: int, handle: ChunkHandle) -> tuple[Footer, os.stat_resu
         raise ChunkCorrupt(f"the file of replica {id_text(handle)} ({status.st_size} bytes) is not a sealed replica")
     length = data_length(status.st_size)
     return decode_footer(os.pread(fd, file_size(length) - length, length), length, handle), status
+
+
+def names_in(directory: Path) -> list[str]:
+    """Return the names in a directory, or none if it does not exist. May raise `OSError`."""
+    try:
+        return os.listdir(directory)  # noqa: PTH208 - names are enough
+    except FileNotFoundError:
+        return []
 
 
 def handle_of_file(name: str, directory: str) -> ChunkHandle | None:

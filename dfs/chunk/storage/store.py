@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from dfs.checksum import BLOCK_SIZE, Buffer, first_bad_block
-from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica
+from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica, path_exists
 from dfs.chunk.storage.disk import Disk, measure_space, read_open_footer
 from dfs.chunk.storage.identity import claim
 from dfs.chunk.storage.layout import Footer, encode_footer, file_size
@@ -229,12 +229,10 @@ class FileStore:
         try:
             opened = disk.read(handle, lambda: volumes.open(handle) if is_record else self._open_file(path, entry))
         except FileNotFoundError:
-            with self._lock:  # it was in the index a moment ago
-                is_being_removed = self._index.get(handle) is not entry or handle in self._removing
-            if is_being_removed:
+            if not self._forget_vanished(handle, entry):
                 raise ChunkNotFound(f"the replica of chunk {id_text(handle)} is being removed") from None
             log.error("replica_vanished", path=path)
-            self._forget_vanished(handle, entry)
+            disk.has_lost_file = True
             disk.check_mounted()
             raise ChunkNotFound(
                 f"the file of replica {id_text(handle)} vanished from {disk.path}", vanished=id_text(handle)
@@ -410,9 +408,12 @@ class FileStore:
 
     def replicas_on(self, disk: Disk) -> list[Replica]:
         """Return the replicas on a disk, including damaged ones that could not be quarantined."""
+        return [replica for replica, _ in self._entries_on(disk)]
+
+    def _entries_on(self, disk: Disk) -> list[Entry]:
         with self._lock:
             entries = list(self._index.values())
-        return [replica for replica, home in entries if home is disk]
+        return [entry for entry in entries if entry[1] is disk]
 
     def has_unsaved_damage(self, disk: Disk) -> bool:
         """Return whether startup found a damaged record on the disk, and could not copy it to the quarantine."""
@@ -590,15 +591,40 @@ class FileStore:
         volumes = self._volumes[disk]
         return volumes if volumes.holds(handle) else None
 
-    def _forget_vanished(self, handle: ChunkHandle, entry: Entry) -> None:
-        """Drop a replica whose file has vanished, and report it as corrupt."""
+    def forget_missing(self, disk: Disk) -> None:
+        """List a disk's directories, and report every replica whose file or volume has vanished."""
+        volumes, count = self._volumes[disk], 0
+        unlisted = {entry[0].handle: entry for entry in self._entries_on(disk) if not volumes.holds(entry[0].handle)}
+
+        def forget_record(handle: ChunkHandle) -> None:
+            nonlocal count
+            if (entry := self._index.get(handle)) is not None and entry[1] is disk:
+                count += self._forget_vanished(handle, entry)
+
+        try:
+            for handle in disk.list_files() if disk.is_usable() else ():
+                unlisted.pop(handle, None)
+            for handle, entry in unlisted.items():
+                # The mount is checked last: the files of an unmounted disk are unreachable, not absent.
+                if not (disk.has_failed or path_exists(disk.chunk_path(handle))) and disk.is_usable():
+                    count += self._forget_vanished(handle, entry)
+            if not disk.has_failed:
+                volumes.forget_missing(forget_record)
+        except OSError as error:
+            log.warning("disk_not_listed", disk=disk.path, reason=disk.handle_error(error, "listing replicas").message)
+        if count:
+            log.error("replicas_vanished", disk=disk.path, count=count)
+
+    def _forget_vanished(self, handle: ChunkHandle, entry: Entry) -> bool:
+        """Drop a replica whose file is missing, and report it as corrupt. Return False if this server removed it."""
         with self._lock:
-            if self._index.get(handle) is not entry:
-                return
+            if self._index.get(handle) is not entry or handle in self._removing:
+                return False
             self.changes.found_corrupt(handle)
             self._drop_entry(handle)
             self._volumes[entry[1]].forget(handle)
         self._open.evict(handle)
+        return True
 
     def _drop_entry(self, handle: ChunkHandle) -> None:
         """Remove a replica from the index and report it as removed. The caller holds the lock."""

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from dfs.checksum import BLOCK_SIZE, Buffer, EdgeChecksumCache
 from dfs.chunk.storage.descriptors import DescriptorCache, OpenFile, path_exists
-from dfs.chunk.storage.disk import BALLAST_SIZE, Ballast, Disk
+from dfs.chunk.storage.disk import BALLAST_SIZE, Ballast, Disk, names_in
 from dfs.chunk.storage.group_commit import GroupCommit
 from dfs.chunk.storage.layout import Footer, decode_footer, file_size
 from dfs.chunk.storage.progress import RESOLVING_SHARE, VOLUMES_SHARE, LoadProgress
@@ -486,13 +486,16 @@ class VolumeSet:
 
     def _retire(self) -> None:
         """Stop appending to the current volume file, and write its index file."""
-        if self._active is None:
-            return
-        volume, fd = self._active
-        self._active = None
-        with contextlib.suppress(OSError):  # all committed data is already fsynced
-            os.close(fd)
-        self._finish(volume)
+        if self._active is not None:
+            volume = self._active[0]
+            self._close_active()
+            self._finish(volume)
+
+    def _close_active(self) -> None:
+        active, self._active = self._active, None
+        if active is not None:
+            with contextlib.suppress(OSError):  # all committed data is already fsynced
+                os.close(active[1])
 
     def _finish(self, volume: Volume) -> None:
         """Mark a volume file as full and write its index file. Without the index, the next startup scans it."""
@@ -612,14 +615,42 @@ class VolumeSet:
                     volume.index_path.unlink(missing_ok=True)
                     if self._fsync:
                         os.fsync(directory)  # must be durable before tombstones for this volume are dropped
-            with self._lock:
-                del self._volumes[volume.name.number]
-                for other in self._volumes.values():
-                    other.live -= HEADER_SIZE * other.tombstones.pop(volume.name.number, 0)
-        self._files.evict(volume.name.number)
+            self._drop(volume)
         return True
 
+    def _drop(self, volume: Volume) -> None:
+        """Forget a volume that has no file and no replicas. Commits are paused."""
+        with self._lock:
+            self._volumes.pop(volume.name.number, None)
+            for other in self._volumes.values():
+                other.live -= HEADER_SIZE * other.tombstones.pop(volume.name.number, 0)
+        self._files.evict(volume.name.number)
+
     # --- damage -----------------------------------------------------------------------------------------------
+
+    def forget_missing(self, on_lost: Callable[[ChunkHandle], None]) -> None:
+        """Forget the volumes whose files have vanished, and call `on_lost` for each replica. May raise `OSError`.
+
+        Nothing is written, so a file that is put back is loaded at the next startup.
+        """
+        with self._lock:
+            known = list(self._volumes.values())
+        names = set(names_in(self.directory))
+        if not (unlisted := [volume for volume in known if volume.path.name not in names]):
+            return
+        with self._group_commit.paused():  # so that no record enters or leaves these volumes
+            gone = {volume for volume in unlisted if not path_exists(volume.path)}
+            if not self.disk.is_usable():
+                return
+            if self._active is not None and self._active[0] in gone:
+                self._close_active()
+            with self._lock:
+                lost = [handle for handle, location in self._locations.items() if location.volume in gone]
+            for handle in lost:
+                on_lost(handle)
+                self.forget(handle)
+            for volume in gone:
+                self._drop(volume)
 
     def held_by(self, volume: Volume) -> list[RecordHeader]:
         """Return record headers, without CRC and timestamp, for the live replicas in a volume file."""
@@ -691,10 +722,7 @@ class VolumeSet:
         """Close all files. Nothing needs to be flushed."""
         with self._group_commit.paused():
             self._is_closed = True
-            if self._active is not None:
-                with contextlib.suppress(OSError):  # all committed data is already fsynced
-                    os.close(self._active[1])
-                self._active = None
+            self._close_active()
         self._files.close()
 
     @contextlib.contextmanager
