@@ -128,7 +128,7 @@ def serve(
         )
         stack.callback(service.close)
         drain = service.drain = DiskDrain(server.name, store, service.tails, config.repair_rate)
-        orders = DeletionOrders(store)
+        orders = DeletionOrders(store, store.delete_all)
         replicator = service.replicator
         watch = DiskMonitor(store.data_disks, on_return=request_restart)
         scrubber = Scrubber(

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
@@ -362,13 +362,20 @@ class LeaderConnection:
 
 ORDERS_WAITING_MAX = 10_000  # further orders are dropped; the leader resends unconfirmed ones
 IDLE_WAIT_S = 60.0  # interval for checking `stop` while the queue is empty; `wake` interrupts the wait
+DELETION_BATCH_MAX = 1000  # deletions that share an fsync
+
+OnError = Callable[[ChunkHandle, errors.DfsError], None]
 
 
 class DeletionOrders:
     """A deduplicated queue of replicas to delete, filled by any thread and drained by one."""
 
-    def __init__(self, store: ChunkStore) -> None:
+    def __init__(
+        self, store: ChunkStore, delete_all: Callable[[Iterable[ChunkHandle], OnError], int] | None = None
+    ) -> None:
+        """`delete_all` is the store's way to let deletions share an fsync, if it has one."""
         self._store = store
+        self._delete_all = delete_all or self._delete_singly
         self._waiting: dict[ChunkHandle, Callable[[], bool]] = {}
         self._damaged: Sequence[tuple[m.DeleteDamaged, Callable[[], bool]]] = ()
         self._checked: ChunkHandle | None = None  # its order has left the queue, but can still be cancelled
@@ -413,20 +420,33 @@ class DeletionOrders:
     def run_once(self) -> int:
         """Execute the pending deletions, and return the number of replicas removed."""
         count = 0
-        while True:
-            with self._changed:
-                if not self._waiting:
-                    break
-                handle = self._checked = next(iter(self._waiting))
-                is_safe = self._waiting.pop(handle)
-            try:
-                # `is_safe` may take so long that the leader relies on this replica again, and deletes its keeper.
-                count += is_safe() and self._checked == handle and self._store.delete(handle)
-            except errors.DfsError as error:
-                log.warning("replica_not_deleted", handle=handle, code=error.code, reason=error.message)
+        while self._waiting:
+            count += self._delete_all(self._checked_batch(), _log_not_deleted)
         if count:
             log.info("replicas_deleted", count=count)
         self._delete_damaged()
+        return count
+
+    def _checked_batch(self) -> Iterator[ChunkHandle]:
+        """Yield the next replicas to delete. Each is checked only when the store is ready to begin its deletion."""
+        for _ in range(DELETION_BATCH_MAX):
+            with self._changed:
+                if not self._waiting:
+                    return
+                handle = self._checked = next(iter(self._waiting))
+                is_safe = self._waiting.pop(handle)
+            # `is_safe` may take so long that the leader relies on this replica again, and deletes its keeper.
+            if not (is_safe() and self._checked == handle):
+                return  # the next checks may time out too, and the deletions so far must not wait for them
+            yield handle
+
+    def _delete_singly(self, handles: Iterable[ChunkHandle], on_error: OnError) -> int:
+        count = 0
+        for handle in handles:
+            try:
+                count += self._store.delete(handle)
+            except errors.DfsError as error:
+                on_error(handle, error)
         return count
 
     def _delete_damaged(self) -> None:
@@ -440,7 +460,7 @@ class DeletionOrders:
                 if is_safe() and self._checked == order.handle:
                     self._store.delete_damaged(order.handle, is_replaced=order.is_replaced)
             except errors.DfsError as error:
-                log.warning("replica_not_deleted", handle=order.handle, code=error.code, reason=error.message)
+                _log_not_deleted(order.handle, error)
 
     def run(self, stop: threading.Event) -> None:
         """Execute deletions until `stop` is set. The caller that sets `stop` must also call `wake`."""
@@ -452,6 +472,10 @@ class DeletionOrders:
             with self._changed:
                 if not (self._waiting or self._damaged or stop.is_set()):
                     self._changed.wait(IDLE_WAIT_S)
+
+
+def _log_not_deleted(handle: ChunkHandle, error: errors.DfsError) -> None:
+    log.warning("replica_not_deleted", handle=handle, code=error.code, reason=error.message)
 
 
 def queue_orders(

@@ -15,7 +15,7 @@ import os
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -508,37 +508,90 @@ class FileStore:
         self._report_damage(handle)
 
     def delete(self, handle: ChunkHandle) -> bool:
-        if handle in self._stranded:
+        return not self._refuses_deletion(handle) and self._delete(handle)
+
+    def delete_all(self, handles: Iterable[ChunkHandle], on_error: Callable[[ChunkHandle, DfsError], None]) -> int:
+        """Delete replicas like `delete`, with one fsync per disk for the small ones. Return how many were deleted.
+
+        Each deletion begins before the next handle is taken from `handles`. From then on `verify` fails for that
+        replica, so no other server relies on it while its tombstone waits.
+        """
+        count, records = 0, defaultdict[VolumeSet, list[ChunkHandle]](list)
+        try:
+            for handle in handles:
+                if self._refuses_deletion(handle) or (begun := self._begin_deletion(handle)) is None:
+                    continue
+                entry, volumes = begun
+                if volumes is not None:
+                    records[volumes].append(handle)
+                    continue
+                try:
+                    self._delete_file(entry)
+                    count += 1
+                except DfsError as error:
+                    on_error(handle, error)
+        finally:
+            for volumes, begun_handles in records.items():
+                try:
+                    self._delete_records(volumes, begun_handles)
+                    count += len(begun_handles)
+                except DfsError as error:
+                    for handle in begun_handles:
+                        on_error(handle, error)
+        return count
+
+    def _refuses_deletion(self, handle: ChunkHandle) -> bool:
+        """Return whether a replica is damaged, so that only `delete_damaged` removes it. It is reported as removed."""
+        if is_stranded := handle in self._stranded:
             self.changes.removed(handle)
-            return False
-        return self._delete(handle)
+        return is_stranded
 
     def _delete(self, handle: ChunkHandle) -> bool:
+        if (begun := self._begin_deletion(handle)) is None:
+            return False
+        entry, volumes = begun
+        if volumes is None:
+            self._delete_file(entry)
+        else:
+            self._delete_records(volumes, [handle])
+        return True
+
+    def _begin_deletion(self, handle: ChunkHandle) -> tuple[Entry, VolumeSet | None] | None:
+        """Mark a replica as being deleted and return where it is, or return None if there is nothing to delete."""
         with self._lock:
             entry = self._index.get(handle)
             if handle in self._removing:
-                return False
+                return None
             if entry is None:
                 if handle not in self._busy:  # otherwise it is being written, and is reported when published
                     self.changes.removed(handle)
-                return False
+                return None
             self._removing.add(handle)
             self._deleting.add(handle)
             volumes = self._volumes_of(handle, entry[1])
             if volumes is None:
                 self._drop_entry(handle)
+            return entry, volumes
+
+    def _delete_file(self, entry: Entry) -> None:
         try:
-            if volumes is None:
-                self._remove_file(*entry)
-            else:
-                volumes.delete(handle, self.clock.wall_ms())
-                with self._lock:
+            self._remove_file(*entry)
+        finally:
+            self._end_deletions([entry[0].handle])
+
+    def _delete_records(self, volumes: VolumeSet, handles: Sequence[ChunkHandle]) -> None:
+        try:
+            volumes.delete_all(handles, self.clock.wall_ms())
+            with self._lock:
+                for handle in handles:
                     self._drop_entry(handle)  # only after the tombstone is durable
         finally:
-            with self._lock:
-                self._removing.discard(handle)
-                self._deleting.discard(handle)
-        return True
+            self._end_deletions(handles)
+
+    def _end_deletions(self, handles: Sequence[ChunkHandle]) -> None:
+        with self._lock:
+            self._removing.difference_update(handles)
+            self._deleting.difference_update(handles)
 
     def _remove_file(self, replica: Replica, disk: Disk) -> None:
         self._open.evict(replica.handle)
