@@ -22,6 +22,7 @@ from pathlib import Path
 from dfs.checksum import BLOCK_SIZE, Buffer, first_bad_block
 from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica, path_exists
 from dfs.chunk.storage.disk import Disk, measure_space, read_open_footer
+from dfs.chunk.storage.disk_choice import DiskChoice
 from dfs.chunk.storage.identity import claim
 from dfs.chunk.storage.layout import Footer, encode_footer, file_size
 from dfs.chunk.storage.progress import DUPLICATES_SHARE, RECORDS_SHARE, LoadProgress, StoreProgress
@@ -96,6 +97,7 @@ class FileStore:
         self._removing: set[ChunkHandle] = set()  # being removed, or moved to another disk
         self._deleting: set[ChunkHandle] = set()  # the part of `_removing` that the leader has ordered
         self._stranded: set[ChunkHandle] = set()  # damaged, but still indexed because the quarantine had no space
+        self._choice: DiskChoice[Disk] = DiskChoice()
         self._open: DescriptorCache[OpenReplica] = DescriptorCache(fd_cache_max)
         self._disks = tuple(
             Disk(found, reserve=disk_reserve, probe=probe, clock=clock, on_failed=self._drop_disk) for found in claimed
@@ -373,12 +375,13 @@ class FileStore:
             raise
 
     def _choose_disk(self, *, uses_reserve: bool = False) -> Disk:
-        """Return the disk with the most free space per active writer, which spreads concurrent writes over disks."""
+        """Return the disk for a new replica; raise `DiskFull` or `DiskFailed`."""
         # A failed disk reports no space.
         disks = [disk for disk in self._disks if disk.drain is None]
         scores = {disk: disk.space(uses_reserve=uses_reserve).free / (disk.writers + 1) for disk in disks}
-        best = max(disks, key=scores.__getitem__, default=None)
-        if best is not None and scores[best] > 0:
+        with self._lock:
+            best = self._choice.choose(scores)
+        if best is not None:
             return best
         reasons = "; ".join(f"{report.path}: {report.reason}" for report in self.disks())
         if all(disk.has_failed for disk in self._disks):

@@ -1,0 +1,48 @@
+"""Tests that new replicas are spread over a server's disks, and that the disks still fill evenly."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import closing
+from pathlib import Path
+
+from dfs.chunk.storage.disk_choice import DiskChoice
+from dfs.chunk.storage.replicas import Space
+from dfs.chunk.storage.store import FileStore
+from dfs.config import GIB, MIB
+from dfs.ids import new_chunk_handle
+
+TB = 10**12
+
+
+def test_new_disk_beside_full_ones_does_not_get_all_concurrent_writes(tmp_path: Path) -> None:
+    paths = [tmp_path / name for name in "nabcde"]
+
+    def probe(path: Path) -> Space:
+        return Space(20 * TB, 20 * TB if path == paths[0] else 2 * TB)
+
+    with closing(FileStore(paths, "test", disk_reserve=0, probe=probe)) as store:
+        for _ in range(8):
+            store.create(new_chunk_handle())
+        new, *others = (disk.writers for disk in store.data_disks)
+        assert (new, max(others)) == (3, 1)
+
+
+def test_small_disk_gets_its_share() -> None:
+    choice = DiskChoice[str]()
+    assert Counter(choice.choose({"ssd": TB, "hdd": 19 * TB}) for _ in range(100)) == {"ssd": 5, "hdd": 95}
+
+
+def test_disks_approach_full_together() -> None:
+    choice, free = DiskChoice[str](), {"small": 100 * GIB, "used": 300 * GIB, "new": 1000 * GIB}
+    before = dict(free)
+    while sum(free.values()) > sum(before.values()) / 10:
+        free[str(choice.choose(free))] -= 256 * MIB
+    assert all(0.09 < free[name] / before[name] < 0.11 for name in free)
+
+
+def test_disk_on_which_a_chunk_may_not_fit_is_the_last_resort() -> None:
+    choice = DiskChoice[str]()
+    assert {choice.choose({"a": 200 * MIB, "b": 300 * MIB}) for _ in range(10)} == {"b"}
+    assert {choice.choose({"a": 200 * MIB, "b": 100 * MIB}) for _ in range(10)} == {"a"}
+    assert choice.choose({"a": 0}) is choice.choose({}) is None
