@@ -137,6 +137,8 @@ def test_repair_killed_at_every_step_loses_nothing(
                     store.verify(HANDLE)
                     repair(store, data, peers)
                     store.delete_damaged(HANDLE, is_replaced=True)
+                    store.save_index(store.data_disks[0])
+                store.data_disks[0].index.close()  # a killed process does not save it
             was_killed, disk.calls_left = disk.calls_left < 0, None
             if loses_power:
                 disk.lose_power()
