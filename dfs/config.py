@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import combinations
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, Literal, TypeVar, get_args
 
 from dfs.errors import ConfigError
 from dfs.formatting import count_text
@@ -137,6 +137,10 @@ def bind_addresses(node: MasterConfig | ChunkServerConfig) -> dict[str, str]:
     return found
 
 
+DiskRate = Literal["repair_rate", "balance_rate", "scrub_rate"]
+DISK_RATES: tuple[DiskRate, ...] = get_args(DiskRate)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterConfig:
     """A validated cluster.ini. Durations are in seconds, sizes are in bytes, and paths are absolute."""
@@ -181,8 +185,14 @@ class ClusterConfig:
     client_timeout_s: float = 30.0
     election_timeout_min_s: float = 0.5
     election_timeout_max_s: float = 1.0
+    unset_rates: frozenset[str] = frozenset()  # the DISK_RATES that the file omits; their defaults apply per disk
     misread_folders: tuple[tuple[Path, str], ...] = ()  # suspicious missing directories, and what each resembles
     warnings: tuple[str, ...] = ()
+
+    def server_rate(self, key: DiskRate, disk_count: int) -> int:
+        """Return a rate for a server with `disk_count` working disks: the configured one, or the default per disk."""
+        rate: int = getattr(self, key)
+        return rate * max(1, disk_count) if key in self.unset_rates else rate
 
     def check_folders(self, *directories: Path) -> None:
         """Raise `ConfigError` if a configured directory does not exist and its name looks like a syntax mistake.
@@ -577,6 +587,7 @@ class _Reader:
                     whole, fraction, unit = match.groups()
                     read = f"{float(f'{whole}.{fraction}'):g}{unit}"
                     self.odd.append(f"[{section}] {key}: {match[0]} is {read}, not {whole}{fraction}")
+        values["unset_rates"] = frozenset(key for key in DISK_RATES if key not in values)
         for key in _CLUSTER_PATHS:
             values[key] = self._get(section, key, self._path)
         return values

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from dfs.chunk.drain import DiskDrain
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
 from dfs.chunk.master_addresses import MasterAddresses
-from dfs.chunk.replication.replicator import COPY_WORKERS
+from dfs.chunk.replication.replicator import worker_count
 from dfs.chunk.serving.groups import GroupLookup
 from dfs.chunk.serving.service import ChunkService
 from dfs.chunk.start_reports import StartReports
@@ -127,7 +127,9 @@ def serve(
             locate_group=stack.enter_context(contextlib.closing(GroupLookup(masters, key))),
         )
         stack.callback(service.close)
-        drain = service.drain = DiskDrain(server.name, store, service.tails, config.repair_rate)
+        drain = service.drain = DiskDrain(
+            server.name, store, service.tails, functools.partial(config.server_rate, "repair_rate")
+        )
         orders = DeletionOrders(store, store.delete_all)
         replicator = service.replicator
         watch = DiskMonitor(store.data_disks, on_return=request_restart)
@@ -157,6 +159,7 @@ def serve(
         )
         tail_reports = TailReports(service.tails, store.server_id, masters, key)
         stack.callback(tail_reports.close)
+        copier_count = worker_count(len({disk.device for disk in store.data_disks if not disk.has_failed}))
         tasks: list[tuple[str, Callable[[threading.Event], None]]] = [
             ("tail reports", tail_reports.run),
             ("heartbeats", heartbeats.run),
@@ -166,13 +169,13 @@ def serve(
             ("compaction", store.compactor.run),
             ("scrubber", scrubber.run),
             ("disk watch", watch.run),
-            ("drain", drain.run),
             ("address watch", watch_addresses),
-            *((f"copier {number}", replicator.run) for number in range(1, COPY_WORKERS + 1)),
+            *((f"copier {number}", replicator.run) for number in range(1, copier_count + 1)),
         ]
         for number, disk in enumerate(store.data_disks, start=1):
             tasks.append((f"index {number}", functools.partial(_keep_index, store, disk)))
             tasks.append((f"inventory {number}", Inventory(disk, store.forget_missing).run))
+            tasks.append((f"drain {number}", functools.partial(drain.run, disk)))
         if config.local_reads and (local := _open_local_socket(store.server_id)) is not None:
             stack.callback(local.close)
             limits = ServeLimits(drain_s=DRAIN_S)

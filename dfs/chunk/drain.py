@@ -16,6 +16,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import chain, islice, zip_longest
 from pathlib import Path
 from typing import Final
 
@@ -48,16 +49,29 @@ log = get_logger(__name__)
 
 
 class DiskDrain:
-    """Empties the draining disks of one chunk server. `run` is the thread's main loop; any thread may call `answer`."""
+    """Empties the draining disks of one chunk server. Any thread may call `answer`.
 
-    def __init__(self, name: str, store: FileStore, tails: TailService, rate: int = 0) -> None:
-        """`rate` limits the moved replicas, in bytes per second; 0 is unlimited."""
-        self._name, self._store, self._tails, self._clock = name, store, tails, store.clock
-        self._bucket = TokenBucket(rate)
+    `run` is the main loop of one thread per disk.
+    """
+
+    def __init__(
+        self, name: str, store: FileStore, tails: TailService, rate: Callable[[int], int] = lambda _disk_count: 0
+    ) -> None:
+        """`rate` returns the bytes of replicas per second that so many disks may receive together; 0 is unlimited."""
+        self._name, self._store, self._tails, self._clock, self._rate = name, store, tails, store.clock, rate
+        self._bucket = TokenBucket()
+        self._bucket_lock = threading.Lock()
         self._lock = threading.Lock()  # two requests must not each count on the other's disk
+        self._files_lock = threading.Lock()  # other files than replicas move one at a time, through one temporary name
         self._seen_s: dict[Path, float] = {}  # when each tail was first found on a draining disk
-        self._offset = 0  # of the next `evicting` among the replicas that do not fit
-        self.evicting: tuple[ChunkHandle, ...] = ()  # for the next heartbeat
+        self._offsets = dict.fromkeys(store.data_disks, 0)  # of the next offer among the replicas that do not fit
+        self._offers: dict[Disk, Sequence[ChunkHandle]] = dict.fromkeys(store.data_disks, ())
+
+    @property
+    def evicting(self) -> tuple[ChunkHandle, ...]:
+        """The replicas that the next heartbeat offers to the leader."""
+        in_turn = chain.from_iterable(zip_longest(*self._offers.values()))
+        return tuple(islice(filter(None, in_turn), m.EVICTING_MAX))
 
     def answer(self, request: m.SetDiskMode) -> m.DrainDiskReply:
         disks = self._store.data_disks
@@ -85,24 +99,24 @@ class DiskDrain:
             report = replace(report, left_count=len(replicas), left_size=sum(it.length for it in replicas))
         return m.DrainDiskReply(self._name, report, sum({it.device: max(0, it.spare_size()) for it in others}.values()))
 
-    def run(self, stop: threading.Event) -> None:
+    def run(self, disk: Disk, stop: threading.Event) -> None:
         while not stop.wait(PERIOD_S):
             try:
-                self.run_once(stop)
+                self.run_once(disk, stop)
             except Exception:  # keep the thread alive; the next pass may succeed
                 log.exception("drain_failed")
 
-    def run_once(self, stop: threading.Event) -> None:
-        """Move whatever can be moved off each draining disk."""
+    def run_once(self, disk: Disk, stop: threading.Event) -> None:
+        """Move whatever can be moved off a disk, if it is draining."""
         unplaced: list[ChunkHandle] = []
-        for disk in self._store.data_disks:
-            if (progress := disk.drain) is not None and disk.is_usable():
-                self._drain(disk, progress, stop, unplaced)
-        self._offset = self._offset if self._offset < len(unplaced) else 0
-        self.evicting = tuple(unplaced[self._offset : self._offset + m.EVICTING_MAX])
-        self._offset += m.EVICTING_MAX
-        held = set(self._tails.paths().values()) if self._seen_s else ()
-        self._seen_s = {path: seen_s for path, seen_s in self._seen_s.items() if path in held}
+        if (progress := disk.drain) is not None and disk.is_usable():
+            self._drain(disk, progress, stop, unplaced)
+        count = m.EVICTING_MAX // (1 + sum(bool(offer) for other, offer in self._offers.items() if other is not disk))
+        offset = self._offsets[disk] if self._offsets[disk] < len(unplaced) else 0
+        self._offers[disk], self._offsets[disk] = unplaced[offset : offset + count], offset + count
+        with self._files_lock:
+            held = set(self._tails.paths().values()) if self._seen_s else ()
+            self._seen_s = {path: seen_s for path, seen_s in self._seen_s.items() if path in held}
 
     def _drain(self, disk: Disk, progress: DrainProgress, stop: threading.Event, unplaced: list[ChunkHandle]) -> None:
         problems: list[str] = []
@@ -118,7 +132,8 @@ class DiskDrain:
         def move_files() -> None:
             for move in self._file_moves(disk):
                 if disk.drain is progress and not stop.is_set():
-                    attempt(move)
+                    with self._files_lock:
+                        attempt(move)
 
         attempt(move_files)  # first, because only replicas can go to other servers
         disk.scan_quarantine()
@@ -162,7 +177,7 @@ class DiskDrain:
                     size += replica.length
                 else:
                     unplaced.append(replica.handle)
-            while (wait_s := self._bucket.take(size, self._clock.monotonic())) and not stop.wait(wait_s):
+            while (wait_s := self._take(size)) and not stop.wait(wait_s):
                 pass
             if target is not None and batch:
                 moved = self._store.move([replica.handle for replica in batch], disk, target)
@@ -174,8 +189,16 @@ class DiskDrain:
                 "be collected as garbage; if this persists, add a disk or a server"
             )
 
+    def _take(self, size: int) -> float:
+        """Return 0.0 if the rate allows `size` more bytes, or else the seconds to wait."""
+        with self._bucket_lock:
+            now_s = self._clock.monotonic()
+            self._bucket.set_rate(self._rate(len(self._store.working_devices())), now_s)
+            return self._bucket.take(size, now_s)
+
     def _emptiest(self, source: Disk) -> Disk | None:
-        return max(self._targets(source), key=Disk.spare_size, default=None)
+        """Return the disk with the most room per writer, so that concurrent drains use different ones."""
+        return max(self._targets(source), key=lambda disk: disk.spare_size() / (disk.writers + 1), default=None)
 
     def _targets(self, source: Disk) -> list[Disk]:
         """Return the other disks in service. `source` itself returns to service as soon as the drain is cancelled."""

@@ -6,10 +6,11 @@ import contextlib
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from dfs.checksum import BLOCK_SIZE
 from dfs.errors import Overloaded
+from dfs.ids import ChunkHandle
 from dfs.metrics import CountersByLabel, Histogram
 from dfs.net.parts import ClientTraffic
 
@@ -155,34 +156,40 @@ CLIENT_SEEN_S = 0.5  # how long after a client request this server counts as ser
 class ChunkMeter:
     """Request counters and latency histograms. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, device_of: Callable[[ChunkHandle], int | None]) -> None:
+        self._device_of = device_of
         self.reads, self.writes = Histogram(), Histogram()
         self.bytes = CountersByLabel()  # in, out
         self.handed_over = CountersByLabel()  # descriptors passed to local clients, whose reads are not in `bytes`
         self.client_bytes = CountersByLabel()  # read, written; a write counts on only one of its servers
         self.decoded = CountersByLabel()  # bytes computed from other members of erasure groups: read, repair
         self.refused = CountersByLabel()  # by error code
-        self._client_seen_s = float("-inf")
+        self._client_seen_s: dict[int | None, float] = {}  # by device
 
     def client_traffic(self) -> ClientTraffic:
         sizes = self.client_bytes.values()
         return ClientTraffic(sizes.get("read", 0), sizes.get("written", 0))
 
-    def record_client_request(self) -> None:
-        """Record that a request from a client, rather than from another chunk server, was served."""
-        self._client_seen_s = time.monotonic()
+    def record_client_request(self, handle: ChunkHandle) -> None:
+        """Record that a request for a chunk from a client, rather than from another chunk server, was served."""
+        self._client_seen_s[self._device_of(handle)] = time.monotonic()
 
-    def is_serving_clients(self) -> bool:
-        """Return whether a client has read or written here within the last CLIENT_SEEN_S."""
-        return time.monotonic() - self._client_seen_s < CLIENT_SEEN_S
+    def is_serving_clients(self, device: int | None) -> bool:
+        """Return whether a client has used a disk within the last CLIENT_SEEN_S.
+
+        A request that has no disk here, such as a degraded read, counts for all disks.
+        """
+        since_s = time.monotonic() - CLIENT_SEEN_S
+        return any(self._client_seen_s.get(key, since_s) > since_s for key in (device, None))
 
     def read(self, size: int, begun_s: float) -> None:
         """Record a completed read. `begun_s` is a time.perf_counter() value."""
         self.reads.observe(time.perf_counter() - begun_s)
         self.bytes.add("out", size)
 
-    def wrote(self, size: int, begun_s: float) -> None:
+    def wrote(self, handles: Iterable[ChunkHandle], size: int, begun_s: float) -> None:
         """Record a chunk write that this server and all downstream servers completed."""
         self.writes.observe(time.perf_counter() - begun_s)
         self.bytes.add("in", size)
-        self.record_client_request()
+        for handle in handles:
+            self.record_client_request(handle)

@@ -62,6 +62,13 @@ def test_default_file_matches_the_class_defaults() -> None:
     assert parse_config(bare, SOURCE) == replace(cluster, hard_mounts=False)  # only a new installation has it
 
 
+def test_default_rates_apply_per_disk_and_configured_ones_per_server() -> None:
+    cluster = parse_config(changed("# balance_rate =", "balance_rate ="), SOURCE)
+    assert cluster.unset_rates == {"repair_rate", "scrub_rate"}
+    assert [cluster.server_rate("repair_rate", count) >> 20 for count in (0, 1, 6)] == [100, 100, 600]
+    assert cluster.server_rate("balance_rate", 6) == cluster.balance_rate == 20 << 20
+
+
 def test_a_name_may_look_like_a_number() -> None:
     cluster = parse_config(changed("name = dfs", "name = 2.026"), SOURCE)
     assert (cluster.name, cluster.warnings) == ("2.026", ())
@@ -139,9 +146,9 @@ def test_several_data_directories_are_read_from_one_line_or_several() -> None:
         ("orphan_grace = 24 h", "orphan_grace = 5 m", ("[cluster]", "orphan_grace", "token_lifetime")),
         ("heartbeat_interval = 1 s", "heartbeat_interval = 0 s", ("[cluster]", "heartbeat_interval", "longer")),
         ("trash_keep = 3 d", "trash_keep = 9999 d", ("[cluster]", "trash_keep", "3650 d")),
-        ("scrub_rate = 10 MiB/s", "scrub_rate = 0 B", ("[cluster]", "scrub_rate", "64 KiB", "scrub_period")),
-        ("scrub_rate = 10 MiB/s", "scrub_rate = 10/s", ("[cluster]", "scrub_rate", "no unit")),
-        ("scrub_rate = 10 MiB/s", "scrub_rate = 10", ("[cluster]", "scrub_rate", "no unit")),
+        ("# scrub_rate = 10 MiB/s", "scrub_rate = 0 B", ("[cluster]", "scrub_rate", "64 KiB", "scrub_period")),
+        ("# scrub_rate = 10 MiB/s", "scrub_rate = 10/s", ("[cluster]", "scrub_rate", "no unit")),
+        ("# scrub_rate = 10 MiB/s", "scrub_rate = 10", ("[cluster]", "scrub_rate", "no unit")),
         ("scrub_period = 14 d", "scrub_period = 14", ("[cluster]", "scrub_period", "no unit")),
         ("[cluster]", "name = x\n[cluster]", ("line 8", "before any [section]")),
         ("name = dfs", "name = dfs\nname = dfs", ("[cluster]", "name", "twice")),
@@ -430,7 +437,7 @@ def test_limits_match_the_wire_protocol() -> None:
 
 @pytest.mark.parametrize("text", ["10 MiB", "10 MiB/s", "10 MiB / s"])
 def test_scrub_rate_accepts_a_rate_or_a_size(text: str) -> None:
-    changed = DEFAULT.replace("scrub_rate = 10 MiB/s ", f"scrub_rate = {text} ")
+    changed = DEFAULT.replace("# scrub_rate = 10 MiB/s ", f"scrub_rate = {text} ")
     assert parse_config(changed, SOURCE).scrub_rate == 10 * 1024 * 1024
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -52,7 +52,7 @@ log = get_logger(__name__)
 class Replicator:
     """Copies chunks from other chunk servers as ordered by the leader.
 
-    `run` is the main loop of each of the `COPY_WORKERS` threads; `run_once` is for tests.
+    `run` is the main loop of each of the `worker_count` threads; `run_once` is for tests.
     """
 
     def __init__(
@@ -61,10 +61,10 @@ class Replicator:
         key: ClusterKey,
         own_address: str,
         *,
-        is_serving_clients: Callable[[], bool] = lambda: False,
+        is_serving_clients: Callable[[int | None], bool] = lambda _device: False,
         decoded: CountersByLabel | None = None,
     ) -> None:
-        self.queue = CopyQueue(is_serving_clients)
+        self.queue = CopyQueue(lambda: [is_serving_clients(device) for device in store.working_devices()])
         self._is_serving_clients = is_serving_clients
         self._store = store
         self._peers = PeerConnections(key)
@@ -279,8 +279,8 @@ class Replicator:
                     self._yield_to_clients(job, begun_s)
 
     def _yield_to_clients(self, job: CopyJob, begun_s: float) -> None:
-        """Pause a non-urgent copy in proportion to its work since `begun_s`, if clients are active."""
-        if not job.is_urgent and self._is_serving_clients():
+        """Pause a non-urgent copy in proportion to its work since `begun_s`, if clients are using its disk."""
+        if not job.is_urgent and self._is_serving_clients(self._store.device_of(job.order.handle)):
             self._closing.wait(min(WAIT_S, YIELD_FACTOR * (SYSTEM_CLOCK.monotonic() - begun_s)))
 
     def _may_fetch(self, job: CopyJob, size: int, *, may_wait: bool) -> bool:
@@ -373,15 +373,23 @@ def _wrap_store_errors() -> Iterator[None]:
         raise _NotStoredError(error) from error
 
 
+WORKERS_MAX = 96  # concurrent copies of a server, however many disks it has
+URGENT_WORKERS = 4  # workers that non-urgent copies leave free
+# The following limits are per disk.
 COPY_WORKERS = 12  # concurrent copies; small copies mostly wait for an fsync, which they share
-ORDINARY_MAX = COPY_WORKERS - 4  # limit on non-urgent copies, which are rate-limited and must not block urgent ones
+ORDINARY_MAX = COPY_WORKERS - URGENT_WORKERS  # limit on non-urgent copies, which are rate-limited
 LARGE_SIZE = 1024 * 1024  # chunk size above which the transfer takes longer than the fsync
 LARGE_MAX = 4  # concurrent transfers of large chunks; more add disk seeks for little gain
 THROTTLED_MAX = 2  # limit on non-urgent copies while clients are active
 THROTTLED_LARGE_MAX = 1  # limit on large transfers for starting a non-urgent one while clients are active
 ORDINARY_LARGE_MAX = LARGE_MAX - 1  # the same limit while no clients are active
+
 LOW_WATER = 64  # with fewer queued orders, an early heartbeat asks the leader for more
 FAILURE_TEXT_MAX = 500  # maximum characters in a failure reason
+
+
+def worker_count(disk_count: int) -> int:
+    return min(WORKERS_MAX, COPY_WORKERS * disk_count)
 
 
 @dataclass(slots=True, eq=False)
@@ -414,9 +422,9 @@ class CopyStatus:
 class CopyQueue:
     """A queue of at most `COPIES_WAITING_MAX` re-replication orders from the leader, one per chunk. Thread-safe."""
 
-    def __init__(self, is_serving_clients: Callable[[], bool] = lambda: False) -> None:
-        """`is_serving_clients` returns whether non-urgent copies should currently yield to client I/O."""
-        self._is_serving_clients = is_serving_clients
+    def __init__(self, client_load: Callable[[], Sequence[bool]] = lambda: (False,)) -> None:
+        """`client_load` returns, for each working disk, whether non-urgent copies should yield to client I/O on it."""
+        self._client_load = client_load
         self._on_low: Callable[[], None] = lambda: None
         self._changed = threading.Condition()
         self._is_closed = False
@@ -432,7 +440,7 @@ class CopyQueue:
             for order in orders:
                 self._add(order)
             if self._waiting:
-                self._changed.notify_all()
+                self._changed.notify()
 
     def close(self) -> None:
         """Wake all workers, and stop `take` from blocking."""
@@ -504,19 +512,22 @@ class CopyQueue:
             if job is not None:
                 del self._waiting[job.order.handle]
                 self._running[job.order.handle] = job
+                if self._waiting:
+                    self._changed.notify()  # workers wake each other in turn, because each one scans the queue
             return job
 
     def _next(self) -> CopyJob | None:
         running = self._running.values()
-        is_throttled = self._is_serving_clients()
+        disks = self._client_load() or (False,)  # without a disk, copies still start, to report their failure
         large_count = sum(job.is_large and not job.is_fetched for job in running)
-        large_max = THROTTLED_LARGE_MAX if is_throttled else ORDINARY_LARGE_MAX
-        may_be_ordinary = sum(not job.is_urgent for job in running) < (THROTTLED_MAX if is_throttled else ORDINARY_MAX)
+        large_max = sum(THROTTLED_LARGE_MAX if is_throttled else ORDINARY_LARGE_MAX for is_throttled in disks)
+        ordinary_max = sum(THROTTLED_MAX if is_throttled else ORDINARY_MAX for is_throttled in disks)
+        may_be_ordinary = sum(not job.is_urgent for job in running) < min(ordinary_max, WORKERS_MAX - URGENT_WORKERS)
         found: CopyJob | None = None
         for handle, job in self._waiting.items():
             if handle in self._running:
                 continue  # a cancelled copy of the same chunk has not ended yet
-            if job.is_urgent and not (job.is_large and large_count >= LARGE_MAX):
+            if job.is_urgent and not (job.is_large and large_count >= LARGE_MAX * len(disks)):
                 return job
             if found is not None or job.is_urgent or not may_be_ordinary:
                 continue
@@ -529,7 +540,7 @@ class CopyQueue:
         with self._changed:
             job.is_fetched = True
             if job.is_large:
-                self._changed.notify_all()
+                self._changed.notify()
 
     def done(self, job: CopyJob, code: str = "", text: str = "") -> None:
         """Record that a chunk copy has finished. `code` is the error code, or empty on success."""
@@ -537,7 +548,7 @@ class CopyQueue:
             del self._running[job.order.handle]
             if code:
                 self._fail(job.order.handle, code, text)
-            self._changed.notify_all()
+            self._changed.notify()
             is_low = len(self._waiting) < LOW_WATER
         if is_low:
             self._on_low()

@@ -82,7 +82,7 @@ class LocalSocketService:
         finally:
             os.close(fd)
         self._meter.handed_over.add("replicas")
-        self._meter.record_client_request()
+        self._meter.record_client_request(request.handle)
 
 
 def _reopen_read_only(fd: int) -> int:

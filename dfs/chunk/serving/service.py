@@ -84,6 +84,7 @@ class ChunkService:
         masters' time, by which access tokens expire; without it, `clock` is used. Degraded reads need `locate_group`.
         """
         self._store = store
+        self._devices = {disk.path: disk.device for disk in tail_disks}
         self._name = name
         self._address = address
         self._clock = clock
@@ -95,7 +96,7 @@ class ChunkService:
         self._writes = Streams("chunk writes", STREAMS_MAX, BUFFER_SIZE)
         self._reads = Slots("chunk reads", READS_MAX)
         self._ranges = ByteBudget("ranges being read", RANGES_MEMORY_MAX)
-        self.meter = ChunkMeter()
+        self.meter = ChunkMeter(self._device_of)
         self.replicator = Replicator(
             store, key, address, is_serving_clients=self.meter.is_serving_clients, decoded=self.meter.decoded
         )
@@ -109,6 +110,12 @@ class ChunkService:
         self.drain: DiskDrain | None = None  # set by the daemon, which runs it
         self._stored_chunks = StoredChunks(store, self.tails)
         self._backups = BackupStore(store.server_id, tail_disks, self._holds)
+
+    def _device_of(self, handle: ChunkHandle) -> int | None:
+        device = self._store.device_of(handle)
+        if device is None and (tail := self.tails.path_of(handle)) is not None:
+            return self._devices.get(tail.parent.parent)
+        return device
 
     def _holds(self, wanted: ReplicaReport) -> bool:
         """Return whether this server has a replica. Length 0 stands for a tail, whether open or sealed."""
@@ -160,7 +167,7 @@ class ChunkService:
         elif isinstance(request, m.StoreChunk | m.StoreMany):
             self._store_small(channel, received, request)
         elif isinstance(request, TAIL_MESSAGES):
-            self.meter.record_client_request()
+            self.meter.record_client_request(request.handle)
             self._count_records(received, self.tails.answer(channel, received))
         else:
             self._answer(channel, received, None)
@@ -282,7 +289,7 @@ class ChunkService:
                     data = next(pieces, b"")
         self.meter.read(size, begun_s)
         self._count("read", size, request.token)
-        self.meter.record_client_request()
+        self.meter.record_client_request(request.handle)
         return True
 
     # --- reading ----------------------------------------------------------------------------------------
@@ -301,7 +308,7 @@ class ChunkService:
         self.meter.read(request.length, begun_s)
         if not request.is_copy:
             self._count("read", request.length, request.token)
-            self.meter.record_client_request()
+            self.meter.record_client_request(request.handle)
 
     def _send_blocks(
         self, channel: Channel, received: Received, opened: ReplicaReader, reply: m.Message, offset: int, length: int
@@ -348,7 +355,7 @@ class ChunkService:
                     self._send_ranges(channel, received, request, partial)
         self.meter.read(size, begun_s)
         self._count("read", size, request.token)
-        self.meter.record_client_request()
+        self.meter.record_client_request(request.handle)
 
     def _send_whole_blocks(self, channel: Channel, received: Received, request: m.ReadRanges) -> bool:
         """Send a single block-aligned range directly from the file. Return False for any other request."""
@@ -383,7 +390,7 @@ class ChunkService:
                     raise ChunkCorrupt(f"bytes at {offset} of chunk {id_text(request.handle)} are corrupt")
                 digests.append(m.range_digest(data))
         self.meter.read(size, begun_s)
-        self.meter.record_client_request()
+        self.meter.record_client_request(request.handle)
         return m.DigestRangesReply(reply.chunk_length, reply.chunk_crc, tuple(digests))
 
     def _suspect(self, handle: ChunkHandle, error: DiskFailed) -> None:
@@ -408,7 +415,7 @@ class ChunkService:
                 raise
             self._send(channel, received, m.ErrorReply.of(error))
             return upstream.skip_chunk(CONNECTION_IDLE_S)
-        self.meter.wrote(upstream.size, begun_s)
+        self.meter.wrote([request.handle], upstream.size, begun_s)
         if not request.chain:  # only the last server of the chain counts the write
             self._count("written", upstream.size, request.token)
         log.debug("chunk_written", handle=request.handle, peer=channel.address, servers=len(reply.servers))
@@ -445,7 +452,8 @@ class ChunkService:
                     reply = self._transfer.store(received, request, data)
         except DfsError as error:
             return m.ErrorReply.of(error)
-        self.meter.wrote(len(data), begun_s)
+        chunks = request.chunks if isinstance(request, m.StoreMany) else (request,)
+        self.meter.wrote([chunk.handle for chunk in chunks], len(data), begun_s)
         if isinstance(request, m.StoreChunk) and not (request.chain or request.is_duplicate):
             self._count("written", len(data), request.token)
         return reply

@@ -161,6 +161,12 @@ class ChunkStore(Protocol):
         from the disk rather than the page cache, and are not left in the cache.
         """
 
+    def device_of(self, handle: ChunkHandle) -> int | None:
+        """Return the device number of the disk that holds a replica or is receiving it, or None."""
+
+    def working_devices(self) -> set[int]:
+        """Return the device numbers of the disks that have not failed and are not draining. Does no I/O."""
+
     def disks(self) -> tuple[DiskReport, ...]: ...
 
     def space(self) -> Space:

@@ -93,7 +93,7 @@ class FileStore:
         self.clock = clock
         self._lock = threading.Lock()
         self._index: dict[ChunkHandle, Entry] = {}
-        self._busy: set[ChunkHandle] = set()  # being written
+        self._busy: dict[ChunkHandle, Disk] = {}  # being written
         self._removing: set[ChunkHandle] = set()  # being removed, or moved to another disk
         self._deleting: set[ChunkHandle] = set()  # the part of `_removing` that the leader has ordered
         self._stranded: set[ChunkHandle] = set()  # damaged, but still indexed because the quarantine had no space
@@ -327,7 +327,7 @@ class FileStore:
         with self._lock:
             if handle in self._index or handle in self._busy or handle in self._removing:
                 raise ChunkExists(f"chunk {id_text(handle)} already exists on this server; retry with a new handle")
-            self._busy.add(handle)
+            self._busy[handle] = disk
             disk.writers += 1
 
     def adopt(self, path: Path, footer: Footer, *, is_full: bool = False) -> bool:
@@ -391,7 +391,7 @@ class FileStore:
     def finish_writing(self, handle: ChunkHandle, disk: Disk) -> None:
         """Record that a replica write has been committed or discarded, releasing its chunk handle and disk."""
         with self._lock:
-            self._busy.discard(handle)
+            self._busy.pop(handle, None)
             disk.writers -= 1
 
     def add(self, replica: Replica, disk: Disk) -> None:
@@ -732,6 +732,13 @@ class FileStore:
     def data_disks(self) -> tuple[Disk, ...]:
         """All data directories, failed ones included."""
         return self._disks
+
+    def device_of(self, handle: ChunkHandle) -> int | None:
+        disk = self._busy.get(handle) if (entry := self._index.get(handle)) is None else entry[1]
+        return None if disk is None else disk.device
+
+    def working_devices(self) -> set[int]:
+        return {disk.device for disk in self._disks if not disk.has_failed and disk.drain is None}
 
     def usable_directories(self) -> list[Path]:
         """Return the data directories of the disks that are usable now."""

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from dfs.config import DiskRate
 from dfs.errors import Conflict, InvalidArgument, NotFound, Overloaded
 from dfs.formatting import shell_quote
 from dfs.ids import ServerId, id_text
@@ -27,6 +28,7 @@ from dfs.master.healing.status import balance_status, seconds, server_mode
 from dfs.master.healing.tasks import Removal
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.disks import working_disk_count
 from dfs.master.servers.view import NEVER_SEEN_S, ClusterView, Liveness
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED, SetBalance, SetServerMode
 from dfs.master.state.operations.declarations import request
@@ -94,7 +96,7 @@ class ServerAdministration:
         mode = server_mode(
             self._state, self.find(id_text(server.server_id)), survey, self._wall_ms(), self._copies_depend_on
         )
-        eta_s = seconds(size, self._config.repair_rate * len(left))
+        eta_s = seconds(size, self._total_rate("repair_rate", [member.server_id for member in left]))
         return m.DecommissionServerReply(server.name, mode, count, size, len(left), eta_s)
 
     def known_servers(self) -> ServerSet:
@@ -230,10 +232,13 @@ class ServerAdministration:
             PlannedMove(self._name(flow.source), self._name(flow.target), flow.size)
             for flow in flows[: m.MOVES_SHOWN_MAX]
         )
-        targets = len({flow.target for flow in flows})
-        eta_s = seconds(sum(flow.size for flow in flows), self._config.balance_rate * targets)
+        targets = {flow.target for flow in flows}
+        eta_s = seconds(sum(flow.size for flow in flows), self._total_rate("balance_rate", targets))
         status = balance_status(self._state, self._monitor)
         return m.BalanceServersReply(status, moves, eta_s)
+
+    def _total_rate(self, key: DiskRate, targets: Iterable[ServerId]) -> int:
+        return sum(self._config.server_rate(key, working_disk_count(self._view.get(it))) for it in targets)
 
     def _named(self, name: str) -> list[RegisteredServer]:
         return [

@@ -38,6 +38,7 @@ from dfs.master.servers.chunk_report import (
     check_handles,
 )
 from dfs.master.servers.delete_queue import ORDERS_WAITING_MAX, DeleteOrders
+from dfs.master.servers.disks import working_disk_count
 from dfs.master.servers.sessions import ServerSession, Sessions
 from dfs.master.servers.view import ClusterView
 from dfs.master.state.commands import ChangeReplicas, CommitTail, ForgetGarbage, PutHardware, PutServer, ReplicaChange
@@ -500,7 +501,8 @@ class Reports:
         """Return the copy requests for a server's next heartbeat reply, and their rate limit in bytes per second."""
         orders = self._healing.copies.of(server_id)
         is_low_priority = bool(orders) and not any(order.plan.work is Work.COPY for order in orders)
-        rate = self._config.balance_rate if is_low_priority else self._config.repair_rate
+        disk_count = working_disk_count(self._view.get(server_id))
+        rate = self._config.server_rate("balance_rate" if is_low_priority else "repair_rate", disk_count)
         due = []
         for plan in (order.plan for order in self._healing.copies.take_due(server_id)):
             damaged = self._view.damaged.servers_of(plan.handle)  # for the blocks that no listed replica has intact

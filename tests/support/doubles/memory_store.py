@@ -137,6 +137,12 @@ class MemoryStore:
             self.delete(handle)
         return is_good
 
+    def device_of(self, handle: ChunkHandle) -> int | None:
+        return 0 if handle in self._held or handle in self._being_written else None
+
+    def working_devices(self) -> set[int]:
+        return {0}
+
     def disks(self) -> tuple[DiskReport, ...]:
         with self._lock:
             free, count = self._capacity - self._used, len(self._held)

@@ -44,7 +44,8 @@ class DrainingServer:
     def run(self, passes: int = 3) -> DiskReport:
         """Run the drain, with enough time between its passes for tails to be moved."""
         for _ in range(passes):
-            self.drain.run_once(threading.Event())
+            for disk in self.store.data_disks:
+                self.drain.run_once(disk, threading.Event())
             self.clock.advance(SEAL_WAIT_S)
         return self.store.disks()[0]
 

@@ -100,7 +100,7 @@ def check_defaults(shown: dict[str, Row], defaults: dict[str, object]) -> None:
 
 
 def test_every_cluster_key_is_documented_with_its_default() -> None:
-    no_keys = ("source", "masters", "chunk_servers", "misread_folders", "warnings")
+    no_keys = ("source", "masters", "chunk_servers", "unset_rates", "misread_folders", "warnings")
     check_defaults(rows("`[cluster]`"), fields(ClusterConfig, *no_keys))
 
 

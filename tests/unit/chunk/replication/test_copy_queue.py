@@ -12,8 +12,10 @@ from dfs.chunk.replication.replicator import (
     ORDINARY_MAX,
     THROTTLED_LARGE_MAX,
     THROTTLED_MAX,
+    WORKERS_MAX,
     CopyJob,
     CopyQueue,
+    worker_count,
 )
 from dfs.ids import ChunkHandle
 from dfs.net.messages import COPIES_WAITING_MAX
@@ -172,7 +174,7 @@ def test_low_water_callback_fires_only_below_the_threshold() -> None:
 
 def test_client_load_limits_only_non_urgent_copies() -> None:
     serving = [True]
-    queue = CopyQueue(lambda: serving[0])
+    queue = CopyQueue(lambda: serving)
     queue.add(order(number, length=LARGE_SIZE + 1) for number in range(COPY_WORKERS))
     for _ in range(THROTTLED_LARGE_MAX):
         take(queue)
@@ -187,3 +189,25 @@ def test_client_load_limits_only_non_urgent_copies() -> None:
     assert queue.take() is None
     serving[0] = False
     assert not take(queue).is_urgent
+
+
+def running_count(queue: CopyQueue) -> int:
+    return len(list(iter(queue.take, None)))
+
+
+def test_each_disk_adds_to_the_limits_and_yields_only_to_its_own_clients() -> None:
+    for length, is_urgent, count in (
+        (1, False, THROTTLED_MAX + 2 * ORDINARY_MAX),
+        (LARGE_SIZE + 1, False, THROTTLED_LARGE_MAX + 2 * ORDINARY_LARGE_MAX),
+        (LARGE_SIZE + 1, True, 3 * LARGE_MAX),
+    ):
+        queue = CopyQueue(lambda: (True, False, False))
+        queue.add(order(number, length=length, urgent=is_urgent) for number in range(100))
+        assert running_count(queue) == count
+
+
+def test_urgent_copies_find_a_worker_with_any_number_of_disks() -> None:
+    for disk_count in (1, 6, 64):
+        queue = CopyQueue(lambda count=disk_count: [False] * count)
+        queue.add(map(order, range(200)))
+        assert 0 < running_count(queue) < worker_count(disk_count) <= WORKERS_MAX

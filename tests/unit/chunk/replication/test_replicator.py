@@ -363,14 +363,14 @@ def test_copy_reads_are_not_client_load_and_yield_to_clients(
             rests.append(timeout or 0.0)
             return self.is_set()
 
-    replicator = Replicator(store, KEY, OWN, is_serving_clients=lambda: True)
+    replicator = Replicator(store, KEY, OWN, is_serving_clients=lambda device: device == 0)
     replicator._closing = Closing()
     try:
         for urgent, count in ((True, 0), (False, 2)):  # no pause for urgent copies or after the last piece
             replicator.queue.add([order(handle, sources[0], data=data, urgent=urgent)])
             assert replicator.run_once() == 1
             assert len(rests) == count
-            assert not sources[0].service.meter.is_serving_clients(), "a copy is not client load"
+            assert not sources[0].service.meter.is_serving_clients(0), "a copy is not client load"
             store.delete(handle)
     finally:
         replicator.close()
@@ -379,4 +379,5 @@ def test_copy_reads_are_not_client_load_and_yield_to_clients(
         channel.send(ReadChunk(handle, token, 0, BLOCK_SIZE), Deadline.after(30))
         expect(channel.receive(Deadline.after(30)).message, ReadChunkReply)
         channel.skip_payload(BLOCK_SIZE, Deadline.after(30))
-        wait_until(sources[0].service.meter.is_serving_clients, WAIT_S, "the source serves a client")
+        wait_until(lambda: sources[0].service.meter.is_serving_clients(0), WAIT_S, "the source serves a client")
+        assert not sources[0].service.meter.is_serving_clients(1), "its other disks do not"

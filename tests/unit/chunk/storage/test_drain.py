@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import shutil
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -84,6 +86,17 @@ def test_replicas_that_do_not_fit_stay_and_are_offered_to_the_leader(
     for handle in large:
         server.store.delete(handle)
     assert (server.run().state, server.drain.evicting) == ("drained", ())
+
+
+def test_drain_of_one_disk_does_not_wait_for_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(DrainingServer(*(tmp_path / name for name in "abc"))) as server, ThreadPoolExecutor(2) as pool:
+        handles, sources = [put(server.store, bytes(5000)).handle for _ in range(6)], server.store.data_disks[:2]
+        both, move = threading.Barrier(2, timeout=60), server.store.move
+        monkeypatch.setattr(server.store, "move", lambda *arguments: (both.wait(), move(*arguments))[1])
+        for disk in sources:
+            disk.set_draining(True)
+        list(pool.map(lambda disk: server.drain.run_once(disk, threading.Event()), sources))
+        assert sorted(it.handle for it in stored_in(tmp_path / "c")) == sorted(handles)
 
 
 def test_draining_survives_a_restart_until_it_is_cancelled(server: DrainingServer, tmp_path: Path) -> None:

@@ -13,6 +13,8 @@ from dfs.net.messages import (
     BalanceServersReply,
     DecommissionServer,
     DecommissionServerReply,
+    Heartbeat,
+    HeartbeatReply,
     Locate,
     LocateReply,
     Message,
@@ -21,6 +23,7 @@ from dfs.net.messages import (
     SetMaintenance,
     SetMaintenanceReply,
 )
+from dfs.net.parts import DiskReport
 from tests.support.in_process.healing import Scene, run
 from tests.support.in_process.masters import MIB, FakeChunkServer
 
@@ -365,6 +368,18 @@ def test_balance_waits_while_chunks_need_repair() -> None:
         assert {order.plan.work.name for order in orders} == {"COPY"}
         rates = {(await server.work()).copy_rate_max for name, server in scene.servers.items() if name != "c1"}
         assert rates == {5}
+
+    run(test())
+
+
+@pytest.mark.parametrize(("unset", "rate"), [(frozenset(), 5), (frozenset({"repair_rate"}), 10)], ids=["set", "unset"])
+def test_default_repair_rate_applies_to_each_working_disk(unset: frozenset[str], rate: int) -> None:
+    async def test() -> None:
+        scene = await Scene.begin(1, repair_rate=5, unset_rates=unset)
+        server, states = scene.servers["c1"], ((1, "ok"), (2, "ok"), (2, "ok"), (3, "failed"), (4, "draining"))
+        disks = tuple(DiskReport("/data", MIB, MIB, 0, state, device=device) for device, state in states)
+        heartbeat = Heartbeat(server.server_id, server.incarnation, MIB, MIB, 0, 0, disks)
+        assert (await scene.trio.expect(HeartbeatReply, heartbeat)).copy_rate_max == rate
 
     run(test())
 
