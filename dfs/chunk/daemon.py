@@ -25,7 +25,7 @@ from dfs.chunk.storage.inventory import Inventory
 from dfs.chunk.storage.marks import MarkFiles
 from dfs.chunk.storage.progress import StoreProgress
 from dfs.chunk.storage.replica_index import SAVE_EVERY_S
-from dfs.chunk.storage.scrubber import PositionFiles, Scrubber
+from dfs.chunk.storage.server_scrub import ServerScrub
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails.service import TailReports
 from dfs.config import ChunkServerConfig, ClusterConfig
@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 DRAIN_S = 1.0  # grace period for in-flight requests at shutdown; writers retry on other servers
 THREAD_END_S = 1.0  # timeout for joining each background thread
 DESCRIPTORS_WANTED = 4 * CONNECTIONS_MAX + 1024  # a socket and a file per connection, plus the descriptor caches
+
+Task = tuple[str, Callable[[threading.Event], None]]  # the name and the main loop of a thread
 
 log = get_logger(__name__)
 
@@ -133,13 +135,7 @@ def serve(
         orders = DeletionOrders(store, store.delete_all)
         replicator = service.replicator
         watch = DiskMonitor(store.data_disks, on_return=request_restart)
-        scrubber = Scrubber(
-            store,
-            PositionFiles(store.usable_directories),
-            period_s=config.scrub_period_s,
-            rate=config.scrub_rate,
-            active_streams=lambda: service.active_streams,
-        )
+        scrub = ServerScrub(store, config, lambda: service.active_streams)
         leader = LeaderConnection(masters, key)
         heartbeats = Heartbeats(
             store=store,
@@ -151,7 +147,7 @@ def serve(
             interval_s=config.heartbeat_interval_s,
             active_streams=lambda: service.active_streams,
             disk_wait_ms=watch.wait_ms,
-            scrub=scrubber.status,
+            scrub=scrub.status,
             evicting=lambda: drain.evicting,
             traffic=service.meter.client_traffic,
             on_registered=start.end,
@@ -160,22 +156,18 @@ def serve(
         tail_reports = TailReports(service.tails, store.server_id, masters, key)
         stack.callback(tail_reports.close)
         copier_count = worker_count(len({disk.device for disk in store.data_disks if not disk.has_failed}))
-        tasks: list[tuple[str, Callable[[threading.Event], None]]] = [
+        tasks: list[Task] = [
             ("tail reports", tail_reports.run),
             ("heartbeats", heartbeats.run),
             ("orders", orders.run),
             ("marks", heartbeats.marks.run),
             ("master addresses", masters.run),
             ("compaction", store.compactor.run),
-            ("scrubber", scrubber.run),
+            *_disk_tasks(store, scrub, drain),
             ("disk watch", watch.run),
             ("address watch", watch_addresses),
             *((f"copier {number}", replicator.run) for number in range(1, copier_count + 1)),
         ]
-        for number, disk in enumerate(store.data_disks, start=1):
-            tasks.append((f"index {number}", functools.partial(_keep_index, store, disk)))
-            tasks.append((f"inventory {number}", Inventory(disk, store.forget_missing).run))
-            tasks.append((f"drain {number}", functools.partial(drain.run, disk)))
         if config.local_reads and (local := _open_local_socket(store.server_id)) is not None:
             stack.callback(local.close)
             limits = ServeLimits(drain_s=DRAIN_S)
@@ -220,6 +212,15 @@ def _open_store(config: ClusterConfig, server: ChunkServerConfig, progress: Stor
         store.close()
         raise
     return store
+
+
+def _disk_tasks(store: FileStore, scrub: ServerScrub, drain: DiskDrain) -> Iterator[Task]:
+    """Yield the threads that each working disk has to itself, so that it never waits for another disk."""
+    for number, (disk, scrubber) in enumerate(scrub.scrubbers.items(), start=1):
+        yield f"scrubber {number}", scrubber.run
+        yield f"index {number}", functools.partial(_keep_index, store, disk)
+        yield f"inventory {number}", Inventory(disk, store.forget_missing).run
+        yield f"drain {number}", functools.partial(drain.run, disk)
 
 
 def _keep_index(store: FileStore, disk: Disk, stop: threading.Event) -> None:

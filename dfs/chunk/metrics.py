@@ -127,3 +127,8 @@ def _heartbeat_families(heartbeat: Heartbeat) -> Iterator[Family]:
         "End time of the last scrub pass; 0 if none has finished.",
         scrub.last_lap_ms / 1000,
     )
+    yield gauge(
+        "dfs_chunk_scrub_overdue_seconds",
+        "Time for which a replica may have gone unverified, if that exceeds two scrub periods; otherwise 0.",
+        scrub.overdue_s,
+    )

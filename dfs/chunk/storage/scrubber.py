@@ -1,7 +1,8 @@
 """Background scrubbing: verify all replicas periodically, to find corruption while intact replicas still exist.
 
-A pass visits the replicas in handle order at the configured rate. The next pass starts one period after the start of
-the previous one. The scrubber yields while the server is busy. The design follows Swift's object auditor.
+Each disk has a scrubber. A pass visits the replicas in handle order, and the next pass starts one period after the
+start of the previous one. The scrubber yields while the server is busy, for as long as the pass keeps its schedule
+(dfs.chunk.storage.scrub_schedule). The design follows Swift's object auditor.
 """
 
 from __future__ import annotations
@@ -11,12 +12,14 @@ import threading
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
+from itertools import islice
 from pathlib import Path
 
 import msgspec
 
 from dfs.checksum import BLOCK_SIZE, combine_blocks, first_bad_block
-from dfs.chunk.storage.replicas import ChunkStore, Pace, ReplicaReader, checksums_of
+from dfs.chunk.storage.replicas import ChunkStore, Pace, Replica, ReplicaReader, checksums_of
+from dfs.chunk.storage.scrub_schedule import FILE_COST, PassSchedule, overdue_s
 from dfs.chunk.storage.writeback import drop_pages
 from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkNotFound, DfsError
@@ -26,9 +29,8 @@ from dfs.net.parts import ScrubStatus
 from dfs.system.files import Sync, replace_file
 from dfs.token_bucket import TokenBucket
 
-FILE_COST = 64 * 1024  # bytes charged against the rate for opening a replica, to account for seeks
-BUSY_STREAMS = 4  # the server counts as busy with this many active reads and writes
-BUSY_WAIT_MAX_S = 30.0  # maximum wait per replica on a busy server, so that a pass finishes under any load
+BUSY_STREAMS = 4  # the server counts as busy with this many active reads and writes per disk
+BUSY_WAIT_MAX_S = 30.0  # maximum wait per replica on a busy server
 SAVE_EVERY_S = 60.0  # interval for saving the position; at most this much work is repeated after a crash
 WAIT_S = 0.2  # interval for rechecking the load and the rate limit
 DUE_CHECK_S = 5.0  # interval for checking whether the next pass is due
@@ -36,22 +38,46 @@ DUE_CHECK_S = 5.0  # interval for checking whether the next pass is due
 log = get_logger(__name__)
 
 
+class SharedLimit:
+    """A `scrub_rate` that the operator has set, which the disks of a server share. Thread-safe."""
+
+    def __init__(self, rate: int) -> None:
+        self._lock = threading.Lock()
+        self._bucket = TokenBucket(rate)
+        self._costs: dict[Path, int] = {}
+
+    def take(self, size: int, now_s: float) -> float:
+        with self._lock:
+            return self._bucket.take(size, now_s)
+
+    def needed_s(self, disk: Path, cost: int) -> float:
+        """Record the bytes of a disk's pass, and return how long the passes of all disks take together."""
+        with self._lock:
+            self._costs[disk] = cost
+            return sum(self._costs.values()) / self._bucket.rate
+
+
 @dataclass(eq=False)
 class Scrubber:
-    """The scrubber of one chunk server. `run` is the thread's main loop; `run_once` finishes the current pass."""
+    """The scrubber of one disk. `run` is the thread's main loop; `run_once` finishes the current pass."""
 
     store: ChunkStore
     files: PositionFiles
     _: KW_ONLY
     period_s: float  # time between the starts of two passes; 0 disables scrubbing
-    rate: int  # bytes per second
+    disk: Path
+    handles: Callable[[], Sequence[ChunkHandle]]  # the replicas of the disk, in ascending order
+    rate_min: int  # bytes per second; a disk is read faster if the period requires it
+    limit: SharedLimit | None = None  # replaces the disk's own rate
     active_streams: Callable[[], int]
     clock: Clock = SYSTEM_CLOCK
     wait: Callable[[threading.Event, float], bool] = threading.Event.wait  # sleeps in the time of `clock`
 
     def __post_init__(self) -> None:
         self._stop = threading.Event()
-        self._bucket = TokenBucket(self.rate)
+        self._bucket = TokenBucket()
+        self._schedule = PassSchedule(0, 0, self.period_s)
+        self._done_cost = 0  # of this pass, including the current replica
         self._position = ScrubPosition()
         self._is_loaded = False
         self._saved_s = self.clock.monotonic()
@@ -61,12 +87,15 @@ class Scrubber:
 
     def status(self) -> ScrubStatus:
         """Return the scrub progress for a heartbeat. May be called from any thread."""
+        position = self._position
+        verified_since_ms = position.last_began_ms or position.lap_began_ms  # no replica is older than the first pass
         return ScrubStatus(
             self._verified_count,
             self._verified_size,
             self.store.changes.corrupt_count,
             self._progress,
-            self._position.last_ended_ms,
+            position.last_ended_ms,
+            overdue_s(verified_since_ms, self.clock.wall_ms(), self.period_s),
         )
 
     # --- the thread ---------------------------------------------------------------------------------------
@@ -74,7 +103,6 @@ class Scrubber:
     def run(self, stop: threading.Event) -> None:
         """Run scrub passes until `stop` is set."""
         if not self.period_s:
-            log.warning("scrubbing_off", reason="scrub_period = 0 s: corruption is detected only by reads")
             return
         self._stop = stop
         pause_s = 0.0
@@ -102,17 +130,19 @@ class Scrubber:
     def run_once(self) -> int:
         """Finish the current scrub pass or run a new one, and return the number of corrupt replicas found."""
         self._load()
-        position, bad_before = self._position, self.store.changes.corrupt_count
+        position = self._position
         if not position.lap_began_ms:
             position.lap_began_ms = max(1, self.clock.wall_ms())
             position.verified = ""
-        handles = self.store.handles()
+            self._save()  # so that restarts cannot hide a first pass that never ends
+        handles = self.handles()
         done = bisect_right(handles, ChunkHandle(bytes.fromhex(position.verified))) if position.verified else 0
-        self._warn_if_too_slow(handles)
-        log.info("scrub_began", replicas=len(handles), verified=done)
+        self._plan(handles, done)
+        log.info("scrub_began", disk=self.disk, replicas=len(handles), verified=done)
+        bad = 0
         for index in range(done, len(handles)):
             self._progress = index / len(handles)
-            self._verify(handles[index])
+            bad += self._verify(handles[index])
             position.verified = id_text(handles[index])
             if self.clock.monotonic() - self._saved_s >= SAVE_EVERY_S:
                 self._save()
@@ -120,58 +150,74 @@ class Scrubber:
         position.lap_began_ms = 0
         self._progress = 1.0
         self._save()
-        bad = self.store.changes.corrupt_count - bad_before
-        (log.warning if bad else log.info)("scrub_ended", replicas=len(handles), bad=bad)
+        (log.warning if bad else log.info)("scrub_ended", disk=self.disk, replicas=len(handles), bad=bad)
         return bad
 
-    def _warn_if_too_slow(self, handles: Sequence[ChunkHandle]) -> None:
-        held = filter(None, map(self.store.replica, handles))
-        needed_s = sum(replica.length + FILE_COST for replica in held) / self.rate
+    def _plan(self, handles: Sequence[ChunkHandle], done: int) -> None:
+        """Schedule a pass of which the first `done` replicas are verified."""
+        position, costs = self._position, map(_cost_of, map(self.store.replica, handles))
+        self._done_cost = sum(islice(costs, done))
+        due_ms = min(position.lap_began_ms, self.clock.wall_ms())
+        if position.last_began_ms:  # the server may have been down when the pass was due
+            due_ms = min(due_ms, position.last_began_ms + round(1000 * self.period_s))
+        self._schedule = PassSchedule(self._done_cost + sum(costs), due_ms, self.period_s)
+        needed_s = 0.0 if self.limit is None else self.limit.needed_s(self.disk, self._schedule.cost)
         if self.period_s and needed_s > self.period_s:
             log.warning(
                 "scrub_rate_too_low",
                 lap_takes_s=int(needed_s),
                 scrub_period_s=int(self.period_s),
-                action="raise scrub_rate or scrub_period in cluster.ini",
+                action="remove or raise scrub_rate, or raise scrub_period, in cluster.ini",
             )
 
     # --- one replica --------------------------------------------------------------------------------------
 
-    def _verify(self, handle: ChunkHandle) -> None:
+    def _verify(self, handle: ChunkHandle) -> bool:
+        """Verify a replica, and return whether it was found corrupt or missing."""
         self._busy_wait_left_s = BUSY_WAIT_MAX_S
         held = self.store.replica(handle)
         if held is None:
-            return  # deleted since the pass started
+            return False  # deleted since the pass started
+        self._done_cost += _cost_of(held)
         try:
             self._pace(FILE_COST)
-            if not self.store.verify(handle, self._pace):
+            if is_corrupt := not self.store.verify(handle, self._pace):
                 log.warning("scrub_found_damage", handle=handle)
         except ChunkNotFound as error:
-            if "vanished" in error.details:  # otherwise it was deleted concurrently
+            if has_vanished := "vanished" in error.details:  # otherwise it was deleted concurrently
                 log.warning("scrub_found_damage", handle=handle, reason=error.message)
-            return
+            return has_vanished
         except DfsError as error:  # the disk has failed, or too many files are open
             log.warning("replica_not_verified", handle=handle, code=error.code, reason=error.message)
-            return
+            return False
         except _StoppedError:
             raise
         except Exception:  # one replica must not block the rest of the pass
             log.exception("replica_not_verified", handle=handle)
-            return
+            return False
         self._verified_count += 1
         self._verified_size += held.length
+        return is_corrupt
 
     def _pace(self, size: int) -> None:
-        """Wait until the scrub rate limit allows reading `size` bytes; raise `_StoppedError` on shutdown."""
+        """Wait until the load and the rate allow reading `size` bytes; raise `_StoppedError` on shutdown."""
         pause_s = 0.0
         while True:
             if self.wait(self._stop, pause_s):
                 raise _StoppedError
-            if self._busy_wait_left_s > 0 and self.active_streams() >= BUSY_STREAMS:
+            may_yield = not self._schedule.is_behind(self._done_cost, self.clock.wall_ms())
+            if may_yield and self._busy_wait_left_s > 0 and self.active_streams() >= BUSY_STREAMS:
                 pause_s = WAIT_S
                 self._busy_wait_left_s -= WAIT_S
-            elif not (pause_s := min(self._bucket.take(size, self.clock.monotonic()), WAIT_S)):
+            elif not (pause_s := min(self._take(size), WAIT_S)):
                 return
+
+    def _take(self, size: int) -> float:
+        now_s = self.clock.monotonic()
+        if self.limit is not None:
+            return self.limit.take(size, now_s)
+        self._bucket.set_rate(max(self.rate_min, self._schedule.rate(self._done_cost, self.clock.wall_ms())), now_s)
+        return self._bucket.take(size, now_s)
 
     # --- the position -------------------------------------------------------------------------------------
 
@@ -185,6 +231,10 @@ class Scrubber:
         if self._is_loaded:
             self._position.saved_ms = self.clock.wall_ms()
             self.files.save(self._position)
+
+
+def _cost_of(replica: Replica | None) -> int:
+    return 0 if replica is None else replica.length + FILE_COST
 
 
 class _StoppedError(Exception):
@@ -209,7 +259,7 @@ _DECODER: msgspec.json.Decoder[ScrubPosition] = msgspec.json.Decoder(ScrubPositi
 
 
 class PositionFiles:
-    """Stores the scrub position in `scrub.json` in each healthy data directory, so that a restart resumes the pass.
+    """Stores the scrub position in `scrub.json` in the given directories, so that a restart resumes the pass.
 
     The newest readable file wins. The files are not fsynced; if all are lost, the pass starts over. Never raises.
     """

@@ -5,26 +5,42 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from dfs.checksum import BLOCK_SIZE
-from dfs.chunk.storage.scrubber import BUSY_STREAMS, BUSY_WAIT_MAX_S, FILE_COST, POSITION_FILE, PositionFiles, Scrubber
+from dfs.chunk.storage.scrub_schedule import CATCH_UP_FACTOR, FILE_COST, PASS_SHARE
+from dfs.chunk.storage.scrubber import (
+    BUSY_STREAMS,
+    BUSY_WAIT_MAX_S,
+    POSITION_FILE,
+    PositionFiles,
+    Scrubber,
+    SharedLimit,
+)
+from dfs.chunk.storage.server_scrub import ServerScrub
 from dfs.chunk.storage.store import FileStore
+from dfs.config import DEFAULT_CONFIG, ClusterConfig, parse_config
 from dfs.ids import ChunkHandle, ServerId
 from dfs.testing.clock import FakeClock
-from dfs.testing.replicas import DATA, content, flip, path_of, put, quarantined
+from dfs.testing.replicas import DATA, content, flip, path_of, put, quarantined, roomy
 from tests.support.doubles.memory_store import MemoryStore
 
 PERIOD_S = 1000.0
 RATE = 1024 * 1024
+CONFIG = replace(parse_config(DEFAULT_CONFIG.read_text("utf-8"), Path("/cluster.ini")), scrub_period_s=PERIOD_S)
 
 
 class Scrubbing:
     """A scrubber whose waits advance a fake clock."""
 
-    def __init__(self, store: FileStore | MemoryStore, directory: Path, period_s: float = PERIOD_S) -> None:
+    def __init__(
+        self, store: FileStore | MemoryStore, directory: Path, period_s: float = PERIOD_S, *, is_limited: bool = True
+    ) -> None:
+        self.is_limited = is_limited
         self.clock = FakeClock()
         self.busy_streams = 0
         self.scrubber = self.make(store, directory, period_s)
@@ -34,7 +50,10 @@ class Scrubbing:
             store,
             PositionFiles(lambda: [directory]),
             period_s=period_s,
-            rate=RATE,
+            disk=directory,
+            handles=store.handles,
+            rate_min=RATE,
+            limit=SharedLimit(RATE) if self.is_limited else None,
             active_streams=lambda: self.busy_streams,
             clock=self.clock,
             wait=self.wait,
@@ -237,13 +256,11 @@ def test_newest_position_wins_and_write_errors_are_ignored(memory: MemoryStore, 
     assert files.load() == position
 
 
-def test_disabled_scrubber_verifies_nothing_and_warns(
-    memory: MemoryStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    put(memory)
-    scrubbing = Scrubbing(memory, tmp_path, period_s=0.0)
-    scrubbing.scrubber.run(threading.Event())
-    assert scrubbing.scrubber.status().verified_count == 0
+def test_disabled_scrubber_verifies_nothing_and_warns(store: FileStore, caplog: pytest.LogCaptureFixture) -> None:
+    put(store)
+    scrub = ServerScrub(store, replace(CONFIG, scrub_period_s=0.0), lambda: 0)
+    scrub.scrubbers[store.data_disks[0]].run(threading.Event())
+    assert (scrub.status().verified_count, scrub.status().overdue_s) == (0, 0.0)
     assert "scrubbing_off" in [record.message for record in caplog.records]
 
 
@@ -263,3 +280,107 @@ def test_exception_on_one_replica_does_not_abort_the_pass(memory: MemoryStore, t
     assert verified == others
     assert scrubber.status().verified_count == 2
     assert scrubber.status().last_lap_ms != 0, "the pass finished"
+
+
+# --- the default rate, and several disks --------------------------------------------------------------------
+
+
+def pass_s(scrubbing: Scrubbing) -> float:
+    begun_s = scrubbing.clock.monotonic()
+    scrubbing.scrubber.run_once()
+    return scrubbing.clock.monotonic() - begun_s
+
+
+@pytest.mark.guarantee("Corruption is found without reads")
+@pytest.mark.parametrize("streams", [0, 100], ids=["idle", "busy"])
+@pytest.mark.parametrize(("count", "size"), [(30, RATE), (400, 10)], ids=["large", "small"])
+def test_default_rate_keeps_the_period(
+    memory: MemoryStore, tmp_path: Path, streams: int, count: int, size: int
+) -> None:
+    for _ in range(count):
+        put(memory, bytes(size))
+    scrubbing = Scrubbing(memory, tmp_path, period_s=10.0, is_limited=False)
+    scrubbing.busy_streams = streams
+    assert pass_s(scrubbing) == pytest.approx(PASS_SHARE * 10.0, abs=0.6)
+    assert scrubbing.scrubber.status().verified_count == count
+
+
+def test_default_rate_has_a_minimum(memory: MemoryStore, tmp_path: Path) -> None:
+    for _ in range(10):
+        put(memory, bytes(RATE))
+    assert pass_s(Scrubbing(memory, tmp_path, is_limited=False)) == pytest.approx(10.0, abs=1.0)
+
+
+def test_late_pass_catches_up_and_is_overdue_until_it_ends(memory: MemoryStore, tmp_path: Path) -> None:
+    for _ in range(30):
+        put(memory, bytes(RATE))
+    scrubbing = Scrubbing(memory, tmp_path, period_s=10.0, is_limited=False)
+    scrubbing.clock.advance(100.0)
+    assert scrubbing.scrubber.status().overdue_s == 0, "a new disk"
+    scrubbing.clock.advance(19.0 - pass_s(scrubbing))
+    assert scrubbing.scrubber.status().overdue_s == 0
+    scrubbing.clock.advance(11.0)
+    scrubbing.scrubber = scrubbing.make(memory, tmp_path, period_s=10.0)
+    assert scrubbing.scrubber.due_in_s() == 0.0
+    assert scrubbing.scrubber.status().overdue_s == pytest.approx(30.0, abs=0.1)
+    assert pass_s(scrubbing) == pytest.approx(PASS_SHARE * 10.0 / CATCH_UP_FACTOR, abs=0.3)
+    assert scrubbing.scrubber.status().overdue_s == 0
+
+
+def test_first_pass_that_takes_too_long_is_overdue(memory: MemoryStore, tmp_path: Path) -> None:
+    for _ in range(5):
+        put(memory, bytes(RATE))
+    scrubbing, seen = Scrubbing(memory, tmp_path, period_s=1.0), set[bool]()
+    scrubbing.scrubber.wait = lambda *it: seen.add(scrubbing.scrubber.status().overdue_s > 0) or scrubbing.wait(*it)
+    scrubbing.scrubber.run_once()
+    assert seen == {False, True}
+
+
+@pytest.fixture
+def two_disks(tmp_path: Path) -> Iterator[FileStore]:
+    """A store with four replicas of RATE bytes on each of two disks."""
+    paths = [tmp_path / "a", tmp_path / "b"]
+    with closing(FileStore(paths, "test", disk_reserve=0, fsync=False, probe=roomy, clock=FakeClock())) as opened:
+        for _ in range(8):
+            put(opened, bytes(RATE))
+        yield opened
+
+
+def server_scrub(store: FileStore, config: ClusterConfig = CONFIG) -> tuple[ServerScrub, list[Scrubber]]:
+    scrub = ServerScrub(store, config, lambda: 0)
+    for scrubber in scrub.scrubbers.values():
+        scrubber.wait = lambda _stop, seconds: bool(store.clock.advance(seconds))
+    return scrub, list(scrub.scrubbers.values())
+
+
+def test_server_is_as_overdue_as_its_worst_working_disk(two_disks: FileStore) -> None:
+    scrub, (first, second) = server_scrub(two_disks)
+    first.run_once()
+    assert (scrub.status().verified_count, scrub.status().lap_progress, scrub.status().last_lap_ms) == (4, 0.5, 0)
+    two_disks.clock.advance(3 * PERIOD_S)
+    second.run_once()
+    assert scrub.status().overdue_s == pytest.approx(3 * PERIOD_S, abs=5)
+    two_disks.data_disks[0].fail("it smokes")
+    assert (scrub.status().verified_count, scrub.status().overdue_s) == (8, 0)
+
+
+@pytest.mark.parametrize("is_set", [True, False])
+def test_only_a_configured_rate_is_shared_by_the_disks(two_disks: FileStore, is_set: bool) -> None:
+    config = replace(CONFIG, scrub_rate=RATE, unset_rates=frozenset(() if is_set else ("scrub_rate",)))
+    _, (first, second) = server_scrub(two_disks, config)
+    first.run_once()  # it ends in debt for its last read
+    begun_s = two_disks.clock.monotonic()
+    second.run_once()
+    assert two_disks.clock.monotonic() - begun_s == pytest.approx(4.25 if is_set else 3.25, abs=0.1)
+
+
+def test_each_disk_resumes_from_a_position_of_the_whole_server(two_disks: FileStore) -> None:
+    """Earlier releases store the same position on all disks."""
+    handles, now_ms = two_disks.handles(), two_disks.clock.wall_ms()
+    for disk in two_disks.data_disks:
+        text = f'{{"verified":"{handles[2].hex()}","lap_began_ms":{now_ms},"saved_ms":{now_ms}}}'
+        (disk.path / POSITION_FILE).write_text(text)
+    scrub, scrubbers = server_scrub(two_disks)
+    for scrubber in scrubbers:
+        scrubber.run_once()
+    assert scrub.status().verified_count == 5
