@@ -155,6 +155,7 @@ class ClusterConfig:
     replicas_min: int = 0  # replicas required for a write to succeed; 0 = two, or one in a single-server cluster
     chunk_size: int = 64 * MIB
     disk_reserve: int = 1 * GIB  # a data directory with less free space accepts no new chunks
+    disk_sleep: bool = False  # whether chunk servers leave idle data disks alone, so that they can spin down
     fsync: bool = True
     local_reads: bool = True  # whether a chunk server passes file descriptors to clients on its machine
     old_clients: bool = False  # whether masters accept feature level 1 clients after the upgrade
@@ -388,6 +389,7 @@ _CLUSTER_VALUES: dict[str, tuple[str, Callable[[str], object]]] = {  # key in th
     "replicas_min": ("replicas_min", _count(0, REPLICATION_MAX)),
     "chunk_size": ("chunk_size", _chunk_size),
     "disk_reserve": ("disk_reserve", parse_size),
+    "disk_sleep": ("disk_sleep", _boolean),
     "fsync": ("fsync", _boolean),
     "local_reads": ("local_reads", _boolean),
     "old_clients": ("old_clients", _boolean),

@@ -8,6 +8,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING
 
@@ -94,7 +95,7 @@ def serve(
 
     Return whether the process must restart because a missing disk has become available or its address has moved.
     """
-    must_restart = threading.Event()
+    must_restart, is_serving = threading.Event(), threading.Event()
 
     def request_restart() -> None:
         must_restart.set()
@@ -118,7 +119,8 @@ def serve(
         start.begin()
         store = stack.enter_context(contextlib.closing(_open_store(config, server, progress)))
         start.end_log()
-        masters = MasterAddresses([master.address for master in config.masters], store.usable_directories)
+        directories = functools.partial(_writable_directories, store, is_serving, stop)
+        masters = MasterAddresses([master.address for master in config.masters], directories)
         service = ChunkService(
             store=store,
             key=key,
@@ -151,7 +153,7 @@ def serve(
             evicting=lambda: drain.evicting,
             traffic=service.meter.client_traffic,
             on_registered=start.end,
-            marks=MarkFiles(store.usable_directories, fsync=config.fsync),
+            marks=MarkFiles(directories, fsync=config.fsync),
         )
         tail_reports = TailReports(service.tails, store.server_id, masters, key)
         stack.callback(tail_reports.close)
@@ -173,6 +175,7 @@ def serve(
             limits = ServeLimits(drain_s=DRAIN_S)
             tasks.append(("local socket", functools.partial(serve_forever, local, key, service.local.handle, limits)))
         threads = [threading.Thread(target=work, args=(stop,), name=f"dfs {name}", daemon=True) for name, work in tasks]
+        is_serving.set()
         for thread in threads:
             thread.start()
         if port is not None:
@@ -201,6 +204,7 @@ def _open_store(config: ClusterConfig, server: ChunkServerConfig, progress: Stor
         config.name,
         disk_reserve=config.disk_reserve,
         fsync=config.fsync,
+        disk_sleep=config.disk_sleep,
         probe=CachedSpaceProbe(),
         progress=progress,
     )
@@ -212,6 +216,11 @@ def _open_store(config: ClusterConfig, server: ChunkServerConfig, progress: Stor
         store.close()
         raise
     return store
+
+
+def _writable_directories(store: FileStore, is_serving: threading.Event, stop: threading.Event) -> list[Path]:
+    """Return the directories for the mark and the masters' addresses. Idle disks count only at startup and shutdown."""
+    return store.awake_directories() if is_serving.is_set() and not stop.is_set() else store.usable_directories()
 
 
 def _disk_tasks(store: FileStore, scrub: ServerScrub, drain: DiskDrain) -> Iterator[Task]:

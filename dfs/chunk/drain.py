@@ -109,7 +109,9 @@ class DiskDrain:
     def run_once(self, disk: Disk, stop: threading.Event) -> None:
         """Move whatever can be moved off a disk, if it is draining."""
         unplaced: list[ChunkHandle] = []
-        if (progress := disk.drain) is not None and disk.is_usable():
+        if (progress := disk.drain) is not None and not (progress.is_done and disk.is_idle) and disk.is_usable():
+            if not progress.is_done:
+                disk.record_use()
             self._drain(disk, progress, stop, unplaced)
         count = m.EVICTING_MAX // (1 + sum(bool(offer) for other, offer in self._offers.items() if other is not disk))
         offset = self._offsets[disk] if self._offsets[disk] < len(unplaced) else 0
@@ -334,6 +336,7 @@ def _pieces(fd: int) -> Iterator[tuple[int, int]]:
 
 
 def _on(target: Disk, write: Callable[[], object]) -> None:
+    target.record_use()
     try:
         write()
     except OSError as error:

@@ -22,9 +22,8 @@ class MasterAddresses:
 
     def __init__(self, configured: Sequence[str], directories: Callable[[], Iterable[Path]] = tuple) -> None:
         self._configured, self._directories = tuple(configured), directories
-        stored = [tuple(load_addresses(directory / ADDRESS_FILE)) for directory in directories()]
-        self._learned = tuple(dict.fromkeys(address for addresses in stored for address in addresses))
-        self._saved = self._learned if all(stored) else ()  # a new disk needs them too
+        self._saved = {directory: tuple(load_addresses(directory / ADDRESS_FILE)) for directory in directories()}
+        self._learned = tuple(dict.fromkeys(address for addresses in self._saved.values() for address in addresses))
 
     @property
     def all(self) -> tuple[str, ...]:
@@ -41,12 +40,11 @@ class MasterAddresses:
             log.info("masters_changed", addresses=",".join(self._learned or self._configured))
 
     def save(self) -> None:
-        """Write the addresses if they have changed. A failed disk is retried at the next call."""
+        """Write the addresses to the directories that lack them. A failed write is retried at the next call."""
         learned = self._learned
-        if learned != self._saved:
-            results = [save_addresses(directory / ADDRESS_FILE, learned) for directory in self._directories()]
-            if all(results):
-                self._saved = learned
+        for directory in self._directories() if learned else ():
+            if self._saved.get(directory) != learned and save_addresses(directory / ADDRESS_FILE, learned):
+                self._saved[directory] = learned
 
     def run(self, stop: threading.Event) -> None:
         """Save the addresses periodically, and once more when `stop` is set."""

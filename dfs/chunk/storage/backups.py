@@ -13,9 +13,10 @@ import contextlib
 import os
 import re
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from dfs.checksum import crc32c
 from dfs.chunk.storage.disk import Disk
@@ -69,6 +70,12 @@ def has_intact_copy(data_dir: Path, path: Path) -> bool:
     return False
 
 
+class _Listing(NamedTuple):
+    change_count: int  # of its disk, when the listing began
+    backups: list[m.BackupFile]
+    draft_size: int
+
+
 class BackupStore:
     """Answers the backup requests of one chunk server, after `Admission` has authorized them. Thread-safe."""
 
@@ -78,6 +85,10 @@ class BackupStore:
         self._lock = threading.Lock()  # guards the draft
         self._draft: tuple[m.BackupFile, Disk] | None = None
         self._is_verified = False
+        # The leader asks for the backups every few seconds. These are the answers for an idle disk.
+        self._listings: dict[Disk, _Listing] = {}
+        self._intact: dict[Disk, m.BackupFile] = {}
+        self._change_counts: Counter[Disk] = Counter()
 
     def answer(
         self, request: m.WriteBackup | m.PublishBackup | m.ListBackups | m.ReadBackup | m.DeleteBackup | m.FindChunks
@@ -109,14 +120,38 @@ class BackupStore:
         for disk in self._disks:
             if disk.is_usable():
                 with contextlib.suppress(DfsError), _translated(disk, "listing backups"):
-                    yield from [(backup, disk) for backup in backups_in(disk.path)]
+                    yield from [(backup, disk) for backup in self._listing(disk).backups]
+
+    def _listing(self, disk: Disk) -> _Listing:
+        """List a disk's backups, unless it is idle and they are known. May raise `OSError`."""
+        known, change_count = self._listings.get(disk), self._change_counts[disk]
+        if known is None or known.change_count != change_count or not disk.is_idle:
+            known = self._listings[disk] = _Listing(change_count, backups_in(disk.path), _draft_size(disk))
+        return known
+
+    def _is_intact(self, disk: Disk, backup: m.BackupFile) -> bool:
+        if disk.is_idle and self._intact.get(disk) == backup:
+            return True
+        self._intact.pop(disk, None)
+        with contextlib.suppress(OSError):  # an unreadable copy is a damaged copy
+            if is_intact(backup_path(disk.path, backup), backup):
+                self._intact[disk] = backup
+                return True
+        return False
+
+    @contextlib.contextmanager
+    def _changing(self, disk: Disk, operation: str) -> Iterator[None]:
+        disk.record_use()
+        try:
+            with _translated(disk, operation):
+                yield
+        finally:
+            self._change_counts[disk] += 1
 
     def _list(self, verify: m.BackupFile | None) -> m.ListBackupsReply:
         stored, is_verified = list(self._stored()), False
         for backup, disk in stored:
-            if backup == verify and not is_verified:
-                with contextlib.suppress(OSError):  # an unreadable copy is a damaged copy
-                    is_verified = is_intact(backup_path(disk.path, backup), backup)
+            is_verified = is_verified or (backup == verify and self._is_intact(disk, backup))
         backups = sorted({backup for backup, _ in stored}, key=lambda backup: -backup.taken_ms)
         return m.ListBackupsReply(self._server_id, tuple(backups[: m.BACKUPS_LISTED_MAX]), is_verified)
 
@@ -126,6 +161,7 @@ class BackupStore:
         disk = next((disk for found, disk in self._stored() if found == backup), None)
         if disk is None:
             raise NotFound(f"this chunk server has no backup {backup.id}")
+        disk.record_use()
         try:
             with opened_fd(backup_path(disk.path, backup), os.O_RDONLY | os.O_NOFOLLOW) as fd:
                 return os.pread(fd, m.BACKUP_PIECE_MAX, offset)
@@ -142,7 +178,7 @@ class BackupStore:
             raise Conflict(f"backup {backup.id} is not being written to this chunk server; start again at offset 0")
         disk, self._is_verified = self._draft[1], False
         path = disk.path / DIRECTORY / DRAFT
-        with _translated(disk, f"writing backup {backup.id}"):
+        with self._changing(disk, f"writing backup {backup.id}"):
             path.parent.mkdir(mode=0o700, exist_ok=True)
             with opened_fd(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW) as fd:
                 write_at(fd, data, offset)
@@ -156,7 +192,8 @@ class BackupStore:
 
     def _choose_disk(self, size: int) -> Disk:
         """Return a disk on which `size` bytes fit, preferring the one with a preallocated draft."""
-        drafts = {disk: _draft_size(disk) for disk in self._disks if disk.takes_data()}
+        known = {disk: it.draft_size for disk, it in dict(self._listings).items() if disk.is_idle}
+        drafts = {it: known[it] if it in known else _draft_size(it) for it in self._disks if it.takes_data()}
         if not drafts:
             raise DiskFailed("all disks of this chunk server have failed or are draining")
         for disk in sorted(drafts, key=lambda disk: (drafts[disk], disk.space().free), reverse=True):
@@ -171,7 +208,7 @@ class BackupStore:
                 return
             raise Conflict(f"backup {backup.id} was not completely written to this chunk server")
         disk, self._draft = self._draft[1], None
-        with _translated(disk, f"publishing backup {backup.id}"):
+        with self._changing(disk, f"publishing backup {backup.id}"):
             (disk.path / DIRECTORY / DRAFT).rename(backup_path(disk.path, backup))
             sync_directory(disk.path / DIRECTORY)
             sync_directory(disk.path)
@@ -183,7 +220,7 @@ class BackupStore:
         for disk in [disk for found, disk in stored if found == backup]:
             path, others = backup_path(disk.path, backup), [it.size for it, at in stored if at is disk and it != backup]
             is_draft_free = self._draft is None or self._draft[1] is not disk
-            with _translated(disk, f"deleting backup {backup.id}"):
+            with self._changing(disk, f"deleting backup {backup.id}"):
                 if others and is_draft_free and _draft_size(disk) < backup.size:
                     path.rename(path.with_name(DRAFT))  # on a full disk, another program could take freed space
                     sync_directory(path.parent)

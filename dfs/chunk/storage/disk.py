@@ -38,6 +38,7 @@ UNREADABLE_MAX = 16  # unreadable locations tolerated within UNREADABLE_S before
 UNREADABLE_S = 86400.0
 PROBE_SIZE = 4096  # bytes
 PROBE_FILE = "probe"  # in tmp/, which is emptied at startup
+IDLE_AFTER_S = 30.0  # without use; enough for the probes, the index, the mark and compaction to follow a write
 EMPTY_PASSES_MIN = 2  # before a disk counts as drained; a write may have chosen it just before the first one
 
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -108,6 +109,7 @@ class Disk:
         probe: SpaceProbe,
         clock: Clock,
         on_failed: Callable[[Disk], None],
+        may_sleep: bool = False,
     ) -> None:
         self.path = claimed.path
         self.temporary = claimed.path / "tmp"
@@ -127,6 +129,8 @@ class Disk:
         self._lock = threading.Lock()
         self._failure = claimed.failure
         self._full_until_s = 0.0
+        self._may_sleep = may_sleep
+        self._used_s = clock.monotonic()
         # Maps a chunk to a key for its disk location. Chunks that one bad sector can affect share a key.
         self.location_key: Callable[[ChunkHandle], Hashable] = lambda handle: handle
         self._unreadable_s: dict[Hashable, float] = {}  # time of the last read error, by location
@@ -137,6 +141,15 @@ class Disk:
     @property
     def has_failed(self) -> bool:
         return bool(self._failure)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the disk may be asleep. Periodic work must not access it then. Never true without `disk_sleep`."""
+        return self._may_sleep and self._clock.monotonic() - self._used_s > IDLE_AFTER_S
+
+    def record_use(self) -> None:
+        """Record that data is read, written or deleted. Work that `is_idle` suspends must not call this."""
+        self._used_s = self._clock.monotonic()
 
     def fail(self, reason: str) -> None:
         """Mark the disk failed until the server restarts."""
@@ -166,11 +179,14 @@ class Disk:
         A second EIO counts as a bad sector and raises `ChunkCorrupt`, unless the disk has exceeded UNREADABLE_MAX. All
         other errors propagate.
         """
+        self.record_use()
         try:
             return call()
         except OSError as error:
             if error.errno != errno.EIO or not self.can_write():
                 raise
+        finally:
+            self.record_use()  # a scrub of one replica can take longer than IDLE_AFTER_S
         try:
             return call()
         except OSError as error:
@@ -221,6 +237,7 @@ class Disk:
         """Durably start or stop draining the disk; raise `DfsError` if that cannot be recorded."""
         if is_draining == (self.drain is not None):
             return
+        self.record_use()
         marker = self.path / DRAINING_FILE
         try:
             if is_draining:
@@ -275,6 +292,7 @@ class Disk:
 
         Raise `DiskFailed` if the disk has failed.
         """
+        self.record_use()
         free = self.space(uses_reserve=uses_reserve).free
         if self._failure:
             raise DiskFailed(f"disk {self.path} is marked failed: {self._failure}")

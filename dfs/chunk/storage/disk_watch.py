@@ -1,8 +1,8 @@
 """Disk health monitoring: measures the latency of a small fsynced write, and rescans the quarantine.
 
-The probe is a real write in `tmp/`, so it also detects an idle disk that broke or was remounted read-only. The leader
-decides whether a disk is slow by comparing servers. The monitor also detects that a missing disk has been mounted; the
-server must restart to use it.
+The probe is a real write in `tmp/`, so it also detects an unused disk that broke or was remounted read-only, unless
+`disk_sleep` is set. The leader decides whether a disk is slow by comparing servers. The monitor also detects that a
+missing disk has been mounted; the server must restart to use it.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ class DiskMonitor:
         self._running: tuple[Disk, float] | None = None  # the disk being probed and the start time
         self._refusals: dict[Disk, str] = {}  # the last logged reason for rejecting a returned disk
         self._batches = 0
+        self._unscanned: set[Disk] = set()  # whose quarantine is due for a scan
 
     def wait_ms(self) -> int:
         """Return the latency of a test write and fsync on the slowest healthy disk, in milliseconds.
@@ -66,10 +67,13 @@ class DiskMonitor:
         return round(slowest_s * 1000)
 
     def run_once(self) -> None:
-        """Probe each healthy disk once, and periodically rescan its quarantine."""
+        """Probe each healthy disk that is not idle once, and periodically rescan its quarantine."""
         for disk, waits_s in self._waits_s.items():
             if disk.has_failed:
                 self._check_remounted(disk)
+                continue
+            if disk.is_idle:
+                waits_s.clear()
                 continue
             began_s = self._clock.monotonic()
             self._running = disk, began_s
@@ -84,8 +88,10 @@ class DiskMonitor:
                 self._running = None
             waits_s.append(self._clock.monotonic() - began_s)
         if self._batches % RESCAN_EVERY == 0:
-            for disk in self._waits_s:
-                disk.scan_quarantine()
+            self._unscanned.update(self._waits_s)
+        for disk in [disk for disk in self._unscanned if not disk.is_idle]:
+            self._unscanned.remove(disk)
+            disk.scan_quarantine()
         self._batches += 1
 
     def _check_remounted(self, disk: Disk) -> None:

@@ -27,7 +27,7 @@ class Inventory:
     def run_once(self) -> None:
         """List the disk if that is due."""
         disk, began_s = self._disk, self._clock.monotonic()
-        if not (disk.has_lost_file or began_s >= self._due_s):
+        if not (disk.has_lost_file or (began_s >= self._due_s and not disk.is_idle)):
             return
         disk.has_lost_file = False
         self._due_s = began_s + LIST_EVERY_S

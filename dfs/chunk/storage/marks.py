@@ -31,23 +31,23 @@ class MarkFiles:
     def __init__(self, directories: Callable[[], Iterable[Path]] = tuple, *, fsync: bool = True) -> None:
         """Load the newest mark from `directories`."""
         self._directories, self._fsync = directories, fsync
-        marks = [_load(directory / MARK_FILE) for directory in directories()]
-        self.mark: HistoryMark | None = max(filter(None, marks), key=lambda mark: mark.time_ms, default=None)
-        # A new disk needs the mark too, because the other disks may be drained and removed.
-        self._saved = self.mark if all(mark == self.mark for mark in marks) else None
+        # By directory: a new or idle disk needs the mark too, because the others may be drained and removed.
+        self._saved = {directory: _load(directory / MARK_FILE) for directory in directories()}
+        marks = filter(None, self._saved.values())
+        self.mark: HistoryMark | None = max(marks, key=lambda mark: mark.time_ms, default=None)
 
     def save(self) -> None:
-        """Write the mark if it has changed. Never raises."""
+        """Write the mark to the directories that lack it. Never raises."""
         mark = self.mark
-        if mark == self._saved:
-            return
         for directory in self._directories():
+            if self._saved.get(directory) == mark:
+                continue
             try:
                 with opened_fd(directory / MARK_FILE, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW) as fd:
                     write_at(fd, msgspec.json.encode(mark).ljust(FILE_SIZE), 0)
                     if self._fsync:
                         os.fdatasync(fd)
-                self._saved = mark
+                self._saved[directory] = mark
             except OSError as error:  # other code detects a full or broken disk
                 log.debug("mark_not_saved", folder=directory, reason=error)
 

@@ -70,6 +70,7 @@ class Scrubber:
     rate_min: int  # bytes per second; a disk is read faster if the period requires it
     limit: SharedLimit | None = None  # replaces the disk's own rate
     active_streams: Callable[[], int]
+    is_idle: Callable[[], bool] = lambda: False  # an idle disk has no new position to save, unless it is empty
     clock: Clock = SYSTEM_CLOCK
     wait: Callable[[threading.Event, float], bool] = threading.Event.wait  # sleeps in the time of `clock`
 
@@ -228,7 +229,7 @@ class Scrubber:
 
     def _save(self) -> None:
         self._saved_s = self.clock.monotonic()
-        if self._is_loaded:
+        if self._is_loaded and not self.is_idle():
             self._position.saved_ms = self.clock.wall_ms()
             self.files.save(self._position)
 

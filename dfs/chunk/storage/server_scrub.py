@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.scrubber import PositionFiles, Scrubber, SharedLimit
 from dfs.chunk.storage.store import FileStore
-from dfs.config import ClusterConfig
+from dfs.config import MIB, ClusterConfig
 from dfs.log import get_logger
 from dfs.net.parts import ScrubStatus
+
+SLEEP_RATE_MIN = 100 * MIB  # bytes per second and disk with `disk_sleep`, so that a pass ends early
 
 log = get_logger(__name__)
 
@@ -23,16 +24,14 @@ class ServerScrub:
         limit = None if "scrub_rate" in config.unset_rates else SharedLimit(config.scrub_rate)
 
         def scrubber(disk: Disk) -> Scrubber:
-            def directories() -> list[Path]:
-                return [disk.path] if disk.is_usable() else []
-
             return Scrubber(
                 store,
-                PositionFiles(directories),
+                PositionFiles(lambda: [disk.path] if disk.is_usable() else []),
+                is_idle=lambda: disk.is_idle,
                 disk=disk.path,
                 handles=lambda: sorted(replica.handle for replica in store.replicas_on(disk)),
                 period_s=config.scrub_period_s,
-                rate_min=config.scrub_rate,
+                rate_min=SLEEP_RATE_MIN if config.disk_sleep else config.scrub_rate,
                 limit=limit,
                 active_streams=lambda: active_streams() // max(1, len(store.working_devices())),
                 clock=store.clock,

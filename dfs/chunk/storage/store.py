@@ -70,6 +70,7 @@ class FileStore:
         *,
         disk_reserve: int,
         fsync: bool = True,
+        disk_sleep: bool = False,
         probe: SpaceProbe = measure_space,
         clock: Clock = SYSTEM_CLOCK,
         fd_cache_max: int = FD_CACHE_MAX,
@@ -100,7 +101,8 @@ class FileStore:
         self._choice: DiskChoice[Disk] = DiskChoice()
         self._open: DescriptorCache[OpenReplica] = DescriptorCache(fd_cache_max)
         self._disks = tuple(
-            Disk(found, reserve=disk_reserve, probe=probe, clock=clock, on_failed=self._drop_disk) for found in claimed
+            Disk(found, reserve=disk_reserve, probe=probe, clock=clock, on_failed=self._drop_disk, may_sleep=disk_sleep)
+            for found in claimed
         )
         for disk in self._disks:
             disk.damaged.on_change = self._report_damage
@@ -130,6 +132,7 @@ class FileStore:
             raise DiskFailed("no data directory is usable: " + "; ".join(disk.report().reason for disk in self._disks))
         for disk in working:
             self.save_index(disk)
+            disk.record_use()  # its first probes follow
         log.info("store_opened", server=self.server_id, replicas=len(self._index), disks=len(working))
 
     def _load_files(self, disk: Disk, progress: LoadProgress) -> list[Replica]:
@@ -192,6 +195,8 @@ class FileStore:
 
     def open(self, handle: ChunkHandle) -> OpenReplica | OpenRecord:
         if (kept := self._open.get(handle)) is not None:
+            if (entry := self._index.get(handle)) is not None:
+                entry[1].record_use()
             return kept
         try:
             return self._open_indexed(handle)
@@ -504,6 +509,7 @@ class FileStore:
         for disk in self._disks:
             try:
                 if disk.damaged.paths(handle) and disk.is_usable():
+                    disk.record_use()
                     disk.damaged.remove(handle)
                     log.info("damaged_replica_deleted", handle=handle, disk=disk.path)
             except OSError as error:
@@ -599,6 +605,7 @@ class FileStore:
     def _remove_file(self, replica: Replica, disk: Disk) -> None:
         self._open.evict(replica.handle)
         path = disk.chunk_path(replica.handle)
+        disk.record_use()
         try:
             path.unlink(missing_ok=True)
         except OSError as error:
@@ -743,6 +750,10 @@ class FileStore:
     def usable_directories(self) -> list[Path]:
         """Return the data directories of the disks that are usable now."""
         return [disk.path for disk in self._disks if disk.is_usable()]
+
+    def awake_directories(self) -> list[Path]:
+        """Return the usable data directories, except those of idle disks."""
+        return [disk.path for disk in self._disks if not disk.is_idle and disk.is_usable()]
 
     def disks(self) -> tuple[DiskReport, ...]:
         for disk in self._disks:

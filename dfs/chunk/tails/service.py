@@ -482,6 +482,7 @@ class TailService:
         if tail is not None:
             tail.fence()
         if path is not None:
+            self._directories.disk_of(path).record_use()
             self._directories.remove(handle)
             log.info("tail_dropped", handle=handle)
 
@@ -611,8 +612,8 @@ class TailDirectories:
         raise errors.DiskFailed("no disk of this server can store record append chunks; retry on another server")
 
     def remove(self, handle: ChunkHandle) -> None:
-        """Delete the files of a tail on every disk. The marker goes first, or a crash would leak it."""
-        for directory in self._directories:
+        """Delete the files of a tail on all but idle disks. The marker goes first, or a crash would leak it."""
+        for directory in (it for it in self._directories if not self._disks[it].is_idle):
             with contextlib.suppress(OSError):  # the next startup finds and reports it again
                 for path in tail_files(directory, handle):
                     path.unlink(missing_ok=True)

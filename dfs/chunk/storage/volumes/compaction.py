@@ -43,7 +43,8 @@ class Compactor:
 
     def run_once(self) -> int:
         """Compact all volume files that qualify, and return the number of bytes reclaimed."""
-        return sum(self._compact_disk(volumes) for volumes in self._volume_sets if not volumes.disk.has_failed)
+        awake = (volumes for volumes in self._volume_sets if not (volumes.disk.has_failed or volumes.disk.is_idle))
+        return sum(map(self._compact_disk, awake))
 
     def _compact_disk(self, volumes: VolumeSet) -> int:
         freed = 0
