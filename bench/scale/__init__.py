@@ -13,6 +13,7 @@ BENCHMARKS: Final = {
     "chunk_server_scale": "a chunk server's start-up time and memory with many replicas",
     "erasure": "space, master memory and read speed with erasure coding",
     "extents": "CPU time of commands on a file with many extents",
+    "hard_disks": "a chunk server's cold start and large puts on emulated hard disks",
     "idle_mounts": "the speed of one writer with and without many idle mounts",
     "linear": "a master's CPU time per item with few and with many files",
     "many_files": "storing millions of small files in a real cluster, and restarting it",

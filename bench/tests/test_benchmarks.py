@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from bench.groups import cluster_in
-from bench.harness import moosefs
+from bench.harness import hard_disk, moosefs
 from bench.harness.aims import AIMS, MOUNTED
 from bench.harness.clients import ONCE, Limit, Step, run_clients
 from bench.harness.figures import Report
@@ -230,6 +230,17 @@ def test_mirror_benchmark_times_and_checks_both_tools(tmp_path: Path) -> None:
     output = subprocess.check_output([sys.executable, "-m", "bench", "scale", "mirror", *options], cwd=ROOT, text=True)
     for figure in ("first_pull_s", "small_first_speedup", "median_speedup", "target_leader_bytes_per_file"):
         assert f'"{figure}"' in output
+    assert list(tmp_path.glob("dfs-*")) == []
+
+
+@pytest.mark.skipif(not hard_disk.is_available(), reason="emulated disks need root, FUSE and loop devices")
+@pytest.mark.timeout(300)
+def test_hard_disk_benchmark_times_both_sides(tmp_path: Path) -> None:
+    options = str(ROOT), "--disks=1", "--replicas=10", "--rounds=1", f"--put-size={MIB}"
+    command, environ = [sys.executable, "-m", "bench", "scale", "hard_disks"], {**os.environ, "TMPDIR": str(tmp_path)}
+    output = subprocess.check_output([*command, *options], cwd=ROOT, env=environ, text=True)
+    for figure in ("start after kill -9: ", "4 concurrent puts, baseline", "4 concurrent puts, this checkout"):
+        assert figure in output
     assert list(tmp_path.glob("dfs-*")) == []
 
 
