@@ -236,9 +236,8 @@ class FileStore:
         try:
             opened = disk.read(handle, lambda: volumes.open(handle) if is_record else self._open_file(path, entry))
         except FileNotFoundError:
-            if not self._forget_vanished(handle, entry):
+            if not self._forget_vanished(handle, entry, path):
                 raise ChunkNotFound(f"the replica of chunk {id_text(handle)} is being removed") from None
-            log.error("replica_vanished", path=path)
             disk.has_lost_file = True
             disk.check_mounted()
             raise ChunkNotFound(
@@ -656,29 +655,27 @@ class FileStore:
 
     def forget_missing(self, disk: Disk) -> None:
         """List a disk's directories, and report every replica whose file or volume has vanished."""
-        volumes, count = self._volumes[disk], 0
+        volumes = self._volumes[disk]
         unlisted = {entry[0].handle: entry for entry in self._entries_on(disk) if not volumes.holds(entry[0].handle)}
 
         def forget_record(handle: ChunkHandle) -> None:
-            nonlocal count
             if (entry := self._index.get(handle)) is not None and entry[1] is disk:
-                count += self._forget_vanished(handle, entry)
+                self._forget_vanished(handle, entry, volumes.directory)
 
         try:
             for handle in disk.list_files() if disk.is_usable() else ():
                 unlisted.pop(handle, None)
             for handle, entry in unlisted.items():
+                path = disk.chunk_path(handle)
                 # The mount is checked last: the files of an unmounted disk are unreachable, not absent.
-                if not (disk.has_failed or path_exists(disk.chunk_path(handle))) and disk.is_usable():
-                    count += self._forget_vanished(handle, entry)
+                if not (disk.has_failed or path_exists(path)) and disk.is_usable():
+                    self._forget_vanished(handle, entry, path)
             if not disk.has_failed:
                 volumes.forget_missing(forget_record)
         except OSError as error:
             log.warning("disk_not_listed", disk=disk.path, reason=disk.handle_error(error, "listing replicas").message)
-        if count:
-            log.error("replicas_vanished", disk=disk.path, count=count)
 
-    def _forget_vanished(self, handle: ChunkHandle, entry: Entry) -> bool:
+    def _forget_vanished(self, handle: ChunkHandle, entry: Entry, path: Path) -> bool:
         """Drop a replica whose file is missing, and report it as corrupt. Return False if this server removed it."""
         with self._lock:
             if self._index.get(handle) is not entry or handle in self._removing:
@@ -687,6 +684,7 @@ class FileStore:
             self._drop_entry(handle)
             self._volumes[entry[1]].forget(handle)
         self._open.evict(handle)
+        log.error("replica_vanished", path=path, handle=handle)
         return True
 
     def _drop_entry(self, handle: ChunkHandle) -> None:
