@@ -187,7 +187,7 @@ class ChunkMeter:
         self.reads.observe(time.perf_counter() - begun_s)
         self.bytes.add("out", size)
 
-    def wrote(self, handles: Iterable[ChunkHandle], size: int, begun_s: float) -> None:
+    def wrote(self, size: int, begun_s: float, handles: Iterable[ChunkHandle] = ()) -> None:
         """Record a chunk write that this server and all downstream servers completed."""
         self.writes.observe(time.perf_counter() - begun_s)
         self.bytes.add("in", size)

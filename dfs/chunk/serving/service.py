@@ -415,7 +415,7 @@ class ChunkService:
                 raise
             self._send(channel, received, m.ErrorReply.of(error))
             return upstream.skip_chunk(CONNECTION_IDLE_S)
-        self.meter.wrote([request.handle], upstream.size, begun_s)
+        self.meter.wrote(upstream.size, begun_s, [request.handle])
         if not request.chain:  # only the last server of the chain counts the write
             self._count("written", upstream.size, request.token)
         log.debug("chunk_written", handle=request.handle, peer=channel.address, servers=len(reply.servers))
@@ -453,7 +453,7 @@ class ChunkService:
         except DfsError as error:
             return m.ErrorReply.of(error)
         chunks = request.chunks if isinstance(request, m.StoreMany) else (request,)
-        self.meter.wrote([chunk.handle for chunk in chunks], len(data), begun_s)
+        self.meter.wrote(len(data), begun_s, [chunk.handle for chunk in chunks])
         if isinstance(request, m.StoreChunk) and not (request.chain or request.is_duplicate):
             self._count("written", len(data), request.token)
         return reply
