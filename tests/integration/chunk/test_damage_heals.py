@@ -24,6 +24,7 @@ WAIT_S = 90.0
 FLIPPED, TRUNCATED, DELETED = 20, 5, 5
 SERVERS = ("c1", "c2", "c3", "c4")
 FOUND = re.compile(r" (?:replica_quarantined|replica_vanished) .*?\bpath=\S*/([0-9a-f]{32})")
+VANISHED = re.compile(r" replica_vanished .*?\bhandle=([0-9a-f]{32})")
 SCRUBBED = re.compile(r" scrub_found_damage .*?\bhandle=([0-9a-f]{32})")
 SETTINGS = {"scrub_period": "6 s", "scrub_rate": "64 MiB", "garbage_grace": "1 s"}
 
@@ -120,12 +121,11 @@ def test_damaged_replicas_are_replaced_and_never_served(cluster: ClusterUnderTes
 
 
 def check_detection(logs: str, damaged: set[str], read: set[str]) -> None:
-    """Assert that each damaged replica was detected exactly once, by a reader or by the scrubber."""
+    """Assert that each damaged replica was detected exactly once, by a reader, the scrubber or a listing."""
     found, by_scrubber = FOUND.findall(logs), set(SCRUBBED.findall(logs))
     assert (len(found), set(found)) == (FLIPPED + TRUNCATED + DELETED, damaged)
-    by_readers = damaged - by_scrubber
-    assert damaged - read <= by_scrubber, "the scrubber must find the unread replicas"
-    assert by_readers <= read
+    by_readers = damaged - by_scrubber - set(VANISHED.findall(logs))
+    assert by_readers <= read, "the scrubber must find the unread replicas that still have a file"
     print(f"{len(damaged)} damaged replicas: readers found {len(by_readers)}, the scrubber {len(by_scrubber)}")  # noqa: T201
 
 
