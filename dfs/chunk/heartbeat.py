@@ -364,6 +364,7 @@ ORDERS_WAITING_MAX = 10_000  # further orders are dropped; the leader resends un
 IDLE_WAIT_S = 60.0  # interval for checking `stop` while the queue is empty; `wake` interrupts the wait
 DELETION_BATCH_MAX = 1000  # deletions that share an fsync
 
+IsOrdered = Callable[[ChunkHandle], bool]
 OnError = Callable[[ChunkHandle, errors.DfsError], None]
 
 
@@ -371,14 +372,14 @@ class DeletionOrders:
     """A deduplicated queue of replicas to delete, filled by any thread and drained by one."""
 
     def __init__(
-        self, store: ChunkStore, delete_all: Callable[[Iterable[ChunkHandle], OnError], int] | None = None
+        self, store: ChunkStore, delete_all: Callable[[Iterable[ChunkHandle], IsOrdered, OnError], int] | None = None
     ) -> None:
         """`delete_all` is the store's way to let deletions share an fsync, if it has one."""
         self._store = store
         self._delete_all = delete_all or self._delete_singly
         self._waiting: dict[ChunkHandle, Callable[[], bool]] = {}
         self._damaged: Sequence[tuple[m.DeleteDamaged, Callable[[], bool]]] = ()
-        self._checked: ChunkHandle | None = None  # its order has left the queue, but can still be cancelled
+        self._checked: set[ChunkHandle] = set()  # their orders have left the queue, but can still be cancelled
         self._changed = threading.Condition()
 
     def add(self, handles: Iterable[ChunkHandle], is_safe: Callable[[], bool] = lambda: True) -> None:
@@ -408,20 +409,21 @@ class DeletionOrders:
         with self._changed:
             for handle in handles:
                 self._waiting.pop(handle, None)
-                if handle == self._checked:
-                    self._checked = None
+                self._checked.discard(handle)
 
     def clear(self) -> None:
         """Drop all pending deletions. A new leader orders its own after a full replica report."""
         with self._changed:
             self._waiting.clear()
-            self._damaged, self._checked = (), None
+            self._damaged = ()
+            self._checked.clear()
 
     def run_once(self) -> int:
         """Execute the pending deletions, and return the number of replicas removed."""
         count = 0
         while self._waiting:
-            count += self._delete_all(self._checked_batch(), _log_not_deleted)
+            self._checked.clear()
+            count += self._delete_all(self._checked_batch(), self._checked.__contains__, _log_not_deleted)
         if count:
             log.info("replicas_deleted", count=count)
         self._delete_damaged()
@@ -433,14 +435,15 @@ class DeletionOrders:
             with self._changed:
                 if not self._waiting:
                     return
-                handle = self._checked = next(iter(self._waiting))
+                handle = next(iter(self._waiting))
+                self._checked.add(handle)
                 is_safe = self._waiting.pop(handle)
             # `is_safe` may take so long that the leader relies on this replica again, and deletes its keeper.
-            if not (is_safe() and self._checked == handle):
+            if not (is_safe() and handle in self._checked):
                 return  # the next checks may time out too, and the deletions so far must not wait for them
             yield handle
 
-    def _delete_singly(self, handles: Iterable[ChunkHandle], on_error: OnError) -> int:
+    def _delete_singly(self, handles: Iterable[ChunkHandle], _is_ordered: IsOrdered, on_error: OnError) -> int:
         count = 0
         for handle in handles:
             try:
@@ -455,9 +458,10 @@ class DeletionOrders:
                 if not self._damaged or self._waiting:
                     return
                 (order, is_safe), self._damaged = self._damaged[0], self._damaged[1:]
-                self._checked = order.handle
+                self._checked.clear()
+                self._checked.add(order.handle)
             try:
-                if is_safe() and self._checked == order.handle:
+                if is_safe() and order.handle in self._checked:
                     self._store.delete_damaged(order.handle, is_replaced=order.is_replaced)
             except errors.DfsError as error:
                 _log_not_deleted(order.handle, error)

@@ -15,8 +15,9 @@ import os
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from dfs.checksum import BLOCK_SIZE, Buffer, first_bad_block
@@ -54,6 +55,7 @@ from dfs.system.files import opened_fd, sync_directory
 
 WRITEBACK_SIZE = 8 * 1024 * 1024  # start writeback after this many bytes, to keep the final fsync short
 MOVE_PIECE_SIZE = 16 * BLOCK_SIZE  # bytes read at a time when a replica moves to another disk
+DELETION_WAIT_S = 1.0  # for more deletions to share an fsync; the checks that allowed the first must stay recent
 
 Entry = tuple[Replica, Disk]
 
@@ -518,34 +520,36 @@ class FileStore:
     def delete(self, handle: ChunkHandle) -> bool:
         return not self._refuses_deletion(handle) and self._delete(handle)
 
-    def delete_all(self, handles: Iterable[ChunkHandle], on_error: Callable[[ChunkHandle, DfsError], None]) -> int:
+    def delete_all(
+        self,
+        handles: Iterable[ChunkHandle],
+        is_ordered: Callable[[ChunkHandle], bool],
+        on_error: Callable[[ChunkHandle, DfsError], None],
+    ) -> int:
         """Delete replicas like `delete`, with one fsync per disk for the small ones. Return how many were deleted.
 
-        Each deletion begins before the next handle is taken from `handles`. From then on `verify` fails for that
-        replica, so no other server relies on it while its tombstone waits.
+        Each deletion begins before the next handle is taken from `handles`, and none is taken after DELETION_WAIT_S.
+        While a small replica waits for its tombstone, `verify` fails for it, so that no other server relies on it. It
+        is kept if `is_ordered` is false by then.
         """
         count, records = 0, defaultdict[VolumeSet, list[ChunkHandle]](list)
+        end_s = self.clock.monotonic() + DELETION_WAIT_S
         try:
             for handle in handles:
-                if self._refuses_deletion(handle) or (begun := self._begin_deletion(handle)) is None:
-                    continue
-                entry, volumes = begun
-                if volumes is not None:
-                    records[volumes].append(handle)
-                    continue
-                try:
-                    self._delete_file(entry)
-                    count += 1
-                except DfsError as error:
-                    on_error(handle, error)
+                if not self._refuses_deletion(handle) and (begun := self._begin_deletion(handle)) is not None:
+                    entry, volumes = begun
+                    if volumes is None:
+                        count += _attempt(partial(self._delete_file, entry), [handle], on_error)
+                    else:
+                        records[volumes].append(handle)
+                if self.clock.monotonic() >= end_s:
+                    break
         finally:
-            for volumes, begun_handles in records.items():
-                try:
-                    self._delete_records(volumes, begun_handles)
-                    count += len(begun_handles)
-                except DfsError as error:
-                    for handle in begun_handles:
-                        on_error(handle, error)
+            for volumes, waiting in records.items():
+                cancelled = {handle for handle in waiting if not is_ordered(handle)}
+                self._end_deletions(cancelled)
+                ordered = [handle for handle in waiting if handle not in cancelled]
+                count += _attempt(partial(self._delete_records, volumes, ordered), ordered, on_error)
         return count
 
     def _refuses_deletion(self, handle: ChunkHandle) -> bool:
@@ -596,7 +600,7 @@ class FileStore:
         finally:
             self._end_deletions(handles)
 
-    def _end_deletions(self, handles: Sequence[ChunkHandle]) -> None:
+    def _end_deletions(self, handles: Collection[ChunkHandle]) -> None:
         with self._lock:
             self._removing.difference_update(handles)
             self._deleting.difference_update(handles)
@@ -780,6 +784,19 @@ class FileStore:
                 stack.callback(disk.release)
                 if disk.is_usable():
                     stack.callback(disk.index.save)
+
+
+def _attempt(
+    delete: Callable[[], None], handles: Sequence[ChunkHandle], on_error: Callable[[ChunkHandle, DfsError], None]
+) -> int:
+    """Run the deletion of `handles`, and return how many it has deleted."""
+    try:
+        delete()
+    except DfsError as error:
+        for handle in handles:
+            on_error(handle, error)
+        return 0
+    return len(handles)
 
 
 class FileReplicaWriter:

@@ -11,14 +11,16 @@ from unittest import mock
 import pytest
 
 from dfs.chunk.heartbeat import DeletionOrders
-from dfs.chunk.storage.store import FileStore
+from dfs.chunk.storage.store import DELETION_WAIT_S, FileStore
 from dfs.errors import ChunkNotFound
+from dfs.testing.clock import FakeClock
 from dfs.testing.replicas import put, small_volumes
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[FileStore]:
     with small_volumes(tmp_path, fsync=True, volume_size=10**6, volume_chunk_max=100) as opened:
+        opened.clock = FakeClock()
         yield opened
 
 
@@ -60,6 +62,30 @@ def test_replica_that_waits_for_its_tombstone_is_no_keeper(store: FileStore, ord
     orders.add([first])
     orders.add([second], check_meanwhile)
     assert orders.run_once() == 2
+
+
+@pytest.mark.guarantee("Needed replicas are never removed")
+@pytest.mark.parametrize("is_new_leader", [False, True])
+def test_deletion_can_be_cancelled_while_it_waits_for_the_batch(
+    store: FileStore, orders: DeletionOrders, is_new_leader: bool
+) -> None:
+    first, second = (put(store, b"small").handle for _ in range(2))
+    orders.add([first])
+    orders.add([second], lambda: (orders.clear() if is_new_leader else orders.cancel([first])) is None)
+    assert orders.run_once() == (0 if is_new_leader else 1)
+    assert store.verify(first)
+
+
+def test_slow_checks_end_a_batch(store: FileStore, orders: DeletionOrders) -> None:
+    held_counts = []
+
+    def check_slowly() -> bool:
+        held_counts.append(len(store.handles()))
+        store.clock.advance(DELETION_WAIT_S / 2)
+        return True
+
+    orders.add([put(store, b"small").handle for _ in range(4)], check_slowly)
+    assert (orders.run_once(), held_counts) == (4, [4, 4, 2, 2])
 
 
 def test_failed_batch_keeps_its_replicas_and_can_be_repeated(store: FileStore, orders: DeletionOrders) -> None:
