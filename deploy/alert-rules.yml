@@ -225,7 +225,7 @@ groups:
           summary: "{{ or $labels.dfs_cluster $labels.job }}: Disk {{ $labels.disk }} of {{ $labels.instance }} has failed"
           action: "See 'One disk' in dfs help recovery"
       - alert: DfsScrubOverdue
-        expr: dfs_scrub_overdue_seconds > 0
+        expr: dfs_chunk_scrub_overdue_seconds > 0
         for: 1h
         labels: {severity: ticket}
         annotations:

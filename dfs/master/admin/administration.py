@@ -28,8 +28,7 @@ from dfs.master.healing.status import balance_status, seconds, server_mode
 from dfs.master.healing.tasks import Removal
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.servers.disks import working_disk_count
-from dfs.master.servers.view import NEVER_SEEN_S, ClusterView, Liveness
+from dfs.master.servers.view import NEVER_SEEN_S, ClusterView, Liveness, working_disk_count
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED, SetBalance, SetServerMode
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY

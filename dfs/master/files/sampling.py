@@ -13,7 +13,7 @@ from dfs.config import ClusterConfig
 from dfs.ids import ServerId
 from dfs.master.healing.placement import Candidate, DomainIndex, plan_chains
 from dfs.master.raft_state import MasterState
-from dfs.master.servers.view import ClusterView, ServerView, why_ineligible
+from dfs.master.servers.view import ClusterView, ServerView, why_ineligible, working_disk_count
 from dfs.protection import Location
 
 SAMPLES_MAX = 3  # tried per chunk before the caller examines all servers
@@ -84,5 +84,5 @@ def candidate_of(seen: ServerView, location: Location) -> Candidate:
     """Return an eligible server as a candidate for new chunks."""
     space = seen.free, seen.promised_size, seen.active_streams + seen.promised_count
     return Candidate(
-        seen.server_id, location.domain, *space, location.machine, location.disk, disk_count=seen.usable_disk_count
+        seen.server_id, location.domain, *space, location.machine, location.disk, disk_count=working_disk_count(seen)
     )

@@ -38,9 +38,8 @@ from dfs.master.servers.chunk_report import (
     check_handles,
 )
 from dfs.master.servers.delete_queue import ORDERS_WAITING_MAX, DeleteOrders
-from dfs.master.servers.disks import working_disk_count
 from dfs.master.servers.sessions import ServerSession, Sessions
-from dfs.master.servers.view import ClusterView
+from dfs.master.servers.view import ClusterView, working_disk_count
 from dfs.master.state.commands import ChangeReplicas, CommitTail, ForgetGarbage, PutHardware, PutServer, ReplicaChange
 from dfs.master.state.operations.declarations import new_chunks_of, request
 from dfs.master.state.operations.rights import NODE_ONLY

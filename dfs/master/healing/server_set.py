@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from dfs.ids import ServerId
 from dfs.master.deletion.garbage import headroom
 from dfs.master.healing.placement import Candidate, DomainIndex
-from dfs.master.servers.view import ClusterView, Liveness, ServerView, room_of, why_ineligible
+from dfs.master.servers.view import ClusterView, Liveness, ServerView, room_of, why_ineligible, working_disk_count
 from dfs.master.state.cluster.server_registry import ServerRegistry
 from dfs.master.state.views import RegisteredServer
 
@@ -153,7 +153,7 @@ def make_server_set(
                 has_codec=not view.codec_error(server.server_id),
                 machine=location.machine,
                 disk=location.disk,
-                disk_count=1 if seen is None else seen.usable_disk_count,
+                disk_count=working_disk_count(seen),
             )
         )
     return ServerSet(members)

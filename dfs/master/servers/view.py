@@ -145,11 +145,6 @@ class ServerView:
     probes: ProbeHistory = field(default_factory=ProbeHistory)
     boot_id: str = ""
 
-    @property
-    def usable_disk_count(self) -> int:
-        """The number of disks that accept new replicas, but at least 1."""
-        return max(1, sum([disk.state == "ok" for disk in self.disks]))
-
 
 @dataclass(frozen=True, slots=True)
 class Transition:
@@ -390,6 +385,15 @@ def why_ineligible(server: RegisteredServer, view: ClusterView, now_s: float, wa
         states = ", ".join(f"{disk.path} {disk.state}" for disk in seen.disks) or "no disks"
         return f"is full: its emptiest disk has {room_of(seen)} bytes free, a chunk may need {size} ({states})"
     return ""
+
+
+def working_disk_count(seen: ServerView | None) -> int:
+    """Return the number of disks that take new replicas, at least 1.
+
+    Data directories on one file system are one disk. So are all those of an older server, which reports no devices and
+    does not copy per disk.
+    """
+    return 1 if seen is None else max(1, len({disk.device for disk in seen.disks if disk.state == "ok"}))
 
 
 def room_of(seen: ServerView) -> int:

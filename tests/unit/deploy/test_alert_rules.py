@@ -70,7 +70,7 @@ def healthy(scale):
         'c1 dfs_chunk_disk_state{disk="/d",state="failed"}': 0,
         "c1 dfs_chunk_quarantined_replicas_total": 5,
         "c1 dfs_chunk_heartbeat_age_seconds": 1,
-        "c1 dfs_scrub_overdue_seconds": 0,
+        "c1 dfs_chunk_scrub_overdue_seconds": 0,
         "s3 dfs_s3_expiry_last_pass_timestamp_seconds": rising(STEP_S),
     }
 
@@ -107,7 +107,7 @@ FAULTS = {
     "DfsChunkServerUnreachable": {finding("server_unreachable"): 1},
     "DfsChunkServerDropsLargePackets": {finding("server_drops_large_packets"): 1},
     "DfsDiskFailed": {'c1 dfs_chunk_disk_state{disk="/d",state="failed"}': 1},
-    "DfsScrubOverdue": {"c1 dfs_scrub_overdue_seconds": 2_000_000},
+    "DfsScrubOverdue": {"c1 dfs_chunk_scrub_overdue_seconds": 2_000_000},
     "DfsNearlyFull": {"m1 dfs_free_bytes": 5},
     "DfsHeartbeatStuck": {"c1 dfs_chunk_heartbeat_age_seconds": 60},
     "DfsErasureGroupsMisplaced": {"m1 dfs_erasure_misplaced_groups": 1},
