@@ -276,7 +276,7 @@ class MemoryClient(MemoryPacking):
         """Clamp a time as a cluster below feature level 4 does."""
         return kept_time_ns(max(0, time_ns))
 
-    def set_replication(self, path: str, replication: int, *, recursive: bool = False, retained: bool = False) -> int:
+    def set_replication(self, path: str, replication: int, *, recursive: bool = False, retained: bool = False) -> int:  # noqa: ARG002
         """`retained` has no effect, because this client keeps no replicas."""
         path = paths.normalise(path)
         with self._lock:
