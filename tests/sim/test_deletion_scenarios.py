@@ -799,7 +799,7 @@ async def trim_with_hanging_keeper(cluster):
     return handle, surplus, keeper
 
 
-@detects(DeletionOrders.run_once, "is_safe() and", "(is_safe() or True) and")
+@detects(DeletionOrders._checked_batch, "is_safe() and", "(is_safe() or True) and")
 @simulated("ab")
 async def test_a_replica_stays_while_its_keeper_does_not_answer(cluster):
     handle, surplus, _ = await trim_with_hanging_keeper(cluster)
@@ -807,7 +807,7 @@ async def test_a_replica_stays_while_its_keeper_does_not_answer(cluster):
     assert handle in surplus.replicas
 
 
-@detects(DeletionOrders.run_once, " and self._checked == handle", "")
+@detects(DeletionOrders._checked_batch, " and handle in self._checked", "")
 @simulated("ab")
 async def test_a_new_leader_cancels_a_deletion_that_waits_for_its_keeper(cluster):
     _, _, keeper = await trim_with_hanging_keeper(cluster)
