@@ -4,25 +4,29 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Mapping
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX
+
+EARLY_WRITES_MAX: Final = 4  # writes that a disk may take before it has earned them
 
 DiskT = TypeVar("DiskT", bound=Hashable)
 
 
 class DiskChoice(Generic[DiskT]):
-    """A smooth weighted round robin over the disks of a server. Not thread-safe.
+    """A weighted round robin over the disks of a server, which prefers the least busy one. Not thread-safe.
 
-    A disk's weight is its free space per writer. The disks therefore approach full together, each gets a share of the
-    writes, and a disk that is busy or slow gets a smaller one.
+    A disk earns writes in proportion to its free space per writer. The disks therefore approach full together, each
+    gets a share of the writes, and one that is slow gets a smaller share. A disk with fewer writers than the others may
+    take its writes early, so that it does not stand idle.
     """
 
     def __init__(self) -> None:
         self._credits: dict[DiskT, float] = defaultdict(float)  # the writes that each disk is owed
 
-    def choose(self, free_per_writer: Mapping[DiskT, float]) -> DiskT | None:
-        """Return a disk, or None if all are full. The mapping counts the new writer too."""
+    def choose(self, free: Mapping[DiskT, int], writers: Mapping[DiskT, int]) -> DiskT | None:
+        """Return a disk, given the free bytes and the active writers of each, or None if all are full."""
+        free_per_writer = {disk: size / (writers[disk] + 1) for disk, size in free.items()}
         weights = {disk: free for disk, free in free_per_writer.items() if free >= CHUNK_SIZE_MAX}
         if not weights:  # the replica's size is unknown, so it goes where it most likely fits
             best = max(free_per_writer, key=free_per_writer.__getitem__, default=None)
@@ -30,6 +34,7 @@ class DiskChoice(Generic[DiskT]):
         total = sum(weights.values())
         for disk, weight in weights.items():
             self._credits[disk] += weight / total
-        chosen = max(weights, key=self._credits.__getitem__)
+        due = [disk for disk in weights if self._credits[disk] > -EARLY_WRITES_MAX] or list(weights)
+        chosen = min(due, key=lambda disk: (writers[disk], -self._credits[disk]))
         self._credits[chosen] -= 1
         return chosen

@@ -384,9 +384,9 @@ class FileStore:
         """Return the disk for a new replica; raise `DiskFull` or `DiskFailed`."""
         # A failed disk reports no space.
         disks = [disk for disk in self._disks if disk.drain is None]
-        scores = {disk: disk.space(uses_reserve=uses_reserve).free / (disk.writers + 1) for disk in disks}
+        free = {disk: disk.space(uses_reserve=uses_reserve).free for disk in disks}
         with self._lock:
-            best = self._choice.choose(scores)
+            best = self._choice.choose(free, {disk: disk.writers for disk in disks})
         if best is not None:
             return best
         reasons = "; ".join(f"{report.path}: {report.reason}" for report in self.disks())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import Counter
 from contextlib import closing
 from pathlib import Path
@@ -25,24 +26,42 @@ def test_new_disk_beside_full_ones_does_not_get_all_concurrent_writes(tmp_path: 
         for _ in range(8):
             store.create(new_chunk_handle())
         new, *others = (disk.writers for disk in store.data_disks)
-        assert (new, max(others)) == (3, 1)
+        assert (new, min(others)) == (2, 1)
 
 
 def test_small_disk_gets_its_share() -> None:
     choice = DiskChoice[str]()
-    assert Counter(choice.choose({"ssd": TB, "hdd": 19 * TB}) for _ in range(100)) == {"ssd": 5, "hdd": 95}
+    assert Counter(choice.choose({"ssd": TB, "hdd": 19 * TB}, Counter()) for _ in range(100)) == {"ssd": 5, "hdd": 95}
 
 
 def test_disks_approach_full_together() -> None:
     choice, free = DiskChoice[str](), {"small": 100 * GIB, "used": 300 * GIB, "new": 1000 * GIB}
     before = dict(free)
     while sum(free.values()) > sum(before.values()) / 10:
-        free[str(choice.choose(free))] -= 256 * MIB
+        free[str(choice.choose(free, Counter()))] -= 256 * MIB
     assert all(0.09 < free[name] / before[name] < 0.11 for name in free)
 
 
 def test_disk_on_which_a_chunk_may_not_fit_is_the_last_resort() -> None:
     choice = DiskChoice[str]()
-    assert {choice.choose({"a": 200 * MIB, "b": 300 * MIB}) for _ in range(10)} == {"b"}
-    assert {choice.choose({"a": 200 * MIB, "b": 100 * MIB}) for _ in range(10)} == {"a"}
-    assert choice.choose({"a": 0}) is choice.choose({}) is None
+    assert {choice.choose({"a": 200 * MIB, "b": 300 * MIB}, Counter()) for _ in range(10)} == {"b"}
+    assert {choice.choose({"a": 200 * MIB, "b": 100 * MIB}, Counter()) for _ in range(10)} == {"a"}
+    assert choice.choose({"a": 0}, Counter()) is choice.choose({}, Counter()) is None
+
+
+def test_equal_disks_rarely_stand_idle_while_another_has_two_writers() -> None:
+    choice, rng, writing = DiskChoice[str](), random.Random(1), list[str]()
+    uneven_count = 0
+    for _ in range(300):
+        writing.append(str(choice.choose(dict.fromkeys("abc", TB), Counter(writing))))
+        if len(writing) == 3:
+            uneven_count += len(set(writing)) < 3
+            writing.pop(rng.randrange(3))
+    assert uneven_count < 30
+
+
+def test_constant_load_does_not_fill_a_small_disk_first() -> None:
+    choice, writing = DiskChoice[str](), list[str]()
+    for _ in range(1000):
+        writing.append(str(choice.choose({"ssd": TB, "hdd": 99 * TB}, Counter(writing[-3:]))))
+    assert 10 <= writing.count("ssd") <= 50
