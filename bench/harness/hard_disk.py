@@ -97,7 +97,8 @@ class HardDisk:
             body = _reply(image, code, request[_HEADER_SIZE:])
             time.sleep(max(0.0, free_s - time.monotonic()))
             error = -errno.ENOSYS if body is None else 0
-            os.writev(fd, [struct.pack("<IiQ", 16 + len(body or b""), error, unique), body or b""])
+            with contextlib.suppress(FileNotFoundError):  # the unmount has aborted the request
+                os.writev(fd, [struct.pack("<IiQ", 16 + len(body or b""), error, unique), body or b""])
 
 
 def _reply(image: int, code: int, request: memoryview) -> bytes | None:

@@ -118,14 +118,19 @@ def fill(server: Server, count: int, size: int) -> None:
             os.pwrite(file.fileno(), encode_footer(handle, size, crc, checksums), size)
 
 
-def put_files(server: Server, count: int, size: int) -> float:
-    """Put files concurrently, and return the MiB per second."""
+def put_files(server: Server, count: int, size: int) -> tuple[float, float]:
+    """Put files concurrently. Return the MiB per second, and per second of work of the busiest disk.
+
+    The second figure is the limit that the disks set, and hardly depends on other load on the machine.
+    """
     data = os.urandom(size)
     with DfsClient.connect(server.config) as client, ThreadPoolExecutor(count) as pool:
         client.put(data[:MIB], f"/{os.urandom(8).hex()}")  # waits until the server takes writes
-        began_s = time.monotonic()
+        began_s, before_s = time.monotonic(), [disk.busy_s for disk in server.disks]
         list(pool.map(lambda _: client.put(data, f"/{os.urandom(8).hex()}"), range(count)))
-        return count * size / MIB / (time.monotonic() - began_s)
+        lasted_s = time.monotonic() - began_s
+    busy_s = max(disk.busy_s - was_s for disk, was_s in zip(server.disks, before_s, strict=True))
+    return count * size / MIB / lasted_s, count * size / MIB / (busy_s or lasted_s)
 
 
 def measure_starts(server: Server, baseline: Path) -> None:
@@ -150,15 +155,16 @@ def measure_starts(server: Server, baseline: Path) -> None:
 
 
 def measure_puts(server: Server, baseline: Path, rounds: int, size: int) -> None:
-    rates: dict[tuple[int, str], list[float]] = {}
+    rates: dict[tuple[int, str], list[tuple[float, float]]] = {}
     for number in range(rounds):
         for side, checkout in (("baseline", baseline), ("this checkout", ROOT))[:: 1 if number % 2 else -1]:
             with server.mounted(), server.chunk_server(checkout):
                 for count in (1, 4):
                     rates.setdefault((count, side), []).append(put_files(server, count, size))
     for (count, side), found in sorted(rates.items()):
-        spread = f"{min(found):.0f} to {max(found):.0f}"
-        print(f"{count} concurrent puts, {side:14}{statistics.median(found):6.0f} MiB/s ({spread})")
+        columns = zip(*found, strict=True)
+        real, limit = (f"{statistics.median(it):.0f} ({min(it):.0f} to {max(it):.0f})" for it in columns)
+        print(f"{count} concurrent puts, {side:14} MiB/s: {real}; by the busiest disk: {limit}")
 
 
 @contextlib.contextmanager
