@@ -101,6 +101,7 @@ class FileStore:
         self._deleting: set[ChunkHandle] = set()  # the part of `_removing` that the leader has ordered
         self._stranded: set[ChunkHandle] = set()  # damaged, but still indexed because the quarantine had no space
         self._choice: DiskChoice[Disk] = DiskChoice()
+        self._choice_lock = threading.Lock()
         self._open: DescriptorCache[OpenReplica] = DescriptorCache(fd_cache_max)
         self._disks = tuple(
             Disk(found, reserve=disk_reserve, probe=probe, clock=clock, on_failed=self._drop_disk, may_sleep=disk_sleep)
@@ -304,10 +305,11 @@ class FileStore:
     # --- writing ----------------------------------------------------------------------------------------
 
     def create(self, handle: ChunkHandle, *, uses_reserve: bool = False) -> FileReplicaWriter:
-        disk = self._choose_disk(uses_reserve=uses_reserve)
-        if handle in self._stranded:
-            self.quarantine(handle, "it was found corrupt while the disk was full")
-        self._begin_writing(handle, disk)
+        with self._choice_lock:  # so that the next choice counts this writer
+            disk = self._choose_disk(uses_reserve=uses_reserve)
+            if handle in self._stranded:
+                self.quarantine(handle, "it was found corrupt while the disk was full")
+            self._begin_writing(handle, disk)
         writer = FileReplicaWriter(self, disk, self._volumes[disk], handle)
         writer.uses_reserve = uses_reserve
         if not self.volume_chunk_max:
@@ -385,8 +387,7 @@ class FileStore:
         # A failed disk reports no space.
         disks = [disk for disk in self._disks if disk.drain is None]
         free = {disk: disk.space(uses_reserve=uses_reserve).free for disk in disks}
-        with self._lock:
-            best = self._choice.choose(free, {disk: disk.writers for disk in disks})
+        best = self._choice.choose(free, {disk: disk.writers for disk in disks})
         if best is not None:
             return best
         reasons = "; ".join(f"{report.path}: {report.reason}" for report in self.disks())
