@@ -21,10 +21,10 @@ from dfs.protection import Occupancy
 
 SOURCE_COPIES_MAX = 2 * COPIES_WAITING_MAX  # outstanding copies per source server
 CLUSTER_COPIES_MAX = 4096  # outstanding copies in the cluster; bounds the leader's memory use
-TARGET_SIZE_MAX = 1 << 30  # outstanding bytes per target, so that urgent copies find a short queue
-LOW_PRIORITY_COPIES_MIN = 8  # outstanding balancing and spreading copies per target that are allowed regardless of size
+TARGET_SIZE_MAX = 1 << 30  # outstanding bytes per disk of a target, so that urgent copies find a short queue
+LOW_PRIORITY_COPIES_MIN = 8  # outstanding balancing and spreading copies per disk of a target, regardless of size
 LOW_PRIORITY_COPIES_MAX = 256  # upper limit on their number, however small they are
-LOW_PRIORITY_SIZE_MAX = 64 << 20  # limit on their bytes beyond GENTLE_COPIES_MIN: a few seconds at `balance_rate`
+LOW_PRIORITY_SIZE_MAX = 64 << 20  # their bytes per disk beyond that minimum: a few seconds at `balance_rate`
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,12 +187,12 @@ def _considered(
 
 def _has_capacity(server: ServerSnapshot, candidate: CopyCandidate, load: CopyLoad, *, is_urgent: bool) -> bool:
     count, size = load.incoming[server.server_id], load.incoming_size[server.server_id]
-    length = candidate.chunk.length
+    length, disks = candidate.chunk.length, server.disk_count
     if server.room - size < length:
         return False
-    is_low_priority = count < LOW_PRIORITY_COPIES_MIN or (
-        count < LOW_PRIORITY_COPIES_MAX and size + length <= LOW_PRIORITY_SIZE_MAX
+    is_low_priority = count < LOW_PRIORITY_COPIES_MIN * disks or (
+        count < LOW_PRIORITY_COPIES_MAX and size + length <= LOW_PRIORITY_SIZE_MAX * disks
     )
     if (candidate.work is not Work.COPY and not is_low_priority) or count >= COPIES_WAITING_MAX:
         return False
-    return is_urgent or not count or size + length <= TARGET_SIZE_MAX
+    return is_urgent or not count or size + length <= TARGET_SIZE_MAX * disks

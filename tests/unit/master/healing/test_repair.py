@@ -372,3 +372,15 @@ def test_repair_weighs_a_server_by_the_free_space_of_all_its_disks() -> None:
     server_set, rand = ServerSet([member(1), *targets]), Random(1).random
     plans = [plan_repairs([candidate(n, view(1, goal=2))], server_set, CopyLoad(), rand)[0][0] for n in range(700)]
     assert 80 < sum(it.target == server_id(2) for it in plans) < 120
+
+
+def test_limits_on_outstanding_bytes_grow_with_the_disks_of_the_target() -> None:
+    target = replace(member(3, domain="b", room=100 * GIB), disk_count=2)
+    servers = ServerSet([member(1, domain="a"), member(2, domain="a"), target])
+    for goal, work, length, count in (
+        (3, Work.COPY, TARGET_SIZE_MAX // 4, 8),
+        (2, Work.SPREAD, LOW_PRIORITY_SIZE_MAX // 20, 40),
+        (2, Work.SPREAD, LOW_PRIORITY_SIZE_MAX, 2 * LOW_PRIORITY_COPIES_MIN),
+    ):
+        candidates = [candidate(number, view(1, 2, goal=goal, length=length), work) for number in range(200)]
+        assert len(plan(candidates, servers)) == count
