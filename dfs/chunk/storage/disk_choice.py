@@ -17,8 +17,8 @@ class DiskChoice(Generic[DiskT]):
     """A weighted round robin over the disks of a server, which prefers the least busy one. Not thread-safe.
 
     A disk earns writes in proportion to its free space per writer. The disks therefore approach full together, each
-    gets a share of the writes, and one that is slow gets a smaller share. A disk with fewer writers than the others may
-    take its writes early, so that it does not stand idle.
+    gets a share of the writes, and one that is slow gets a smaller share. The disk with the fewest writers, and then
+    the most free space, may take its writes early, so that a burst keeps all disks equally busy.
     """
 
     def __init__(self) -> None:
@@ -35,6 +35,6 @@ class DiskChoice(Generic[DiskT]):
         for disk, weight in weights.items():
             self._credits[disk] += weight / total
         due = [disk for disk in weights if self._credits[disk] > -EARLY_WRITES_MAX] or list(weights)
-        chosen = min(due, key=lambda disk: (writers[disk], -self._credits[disk]))
+        chosen = min(due, key=lambda disk: (writers[disk], -free[disk]))
         self._credits[chosen] -= 1
         return chosen

@@ -31,7 +31,8 @@ def test_new_disk_beside_full_ones_does_not_get_all_concurrent_writes(tmp_path: 
 
 def test_small_disk_gets_its_share() -> None:
     choice = DiskChoice[str]()
-    assert Counter(choice.choose({"ssd": TB, "hdd": 19 * TB}, Counter()) for _ in range(100)) == {"ssd": 5, "hdd": 95}
+    counts = Counter(choice.choose({"ssd": TB, "hdd": 19 * TB}, Counter()) for _ in range(2000))
+    assert 95 <= counts["ssd"] <= 100
 
 
 def test_disks_approach_full_together() -> None:
