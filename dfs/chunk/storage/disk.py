@@ -39,6 +39,7 @@ UNREADABLE_S = 86400.0
 PROBE_SIZE = 4096  # bytes
 PROBE_FILE = "probe"  # in tmp/, which is emptied at startup
 IDLE_AFTER_S = 30.0  # without use; enough for the probes, the index, the mark and compaction to follow a write
+STALLED_AFTER_S = 5.0  # without a finished write; new writes then prefer the other disks
 EMPTY_PASSES_MIN = 2  # before a disk counts as drained; a write may have chosen it just before the first one
 
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -117,6 +118,7 @@ class Disk:
         self.chunks = claimed.path / "chunks"
         self.index = ReplicaIndex(claimed.path / INDEX_FILE, draft=self.temporary / INDEX_FILE)
         self.writers = 0  # replicas being written; maintained by the store
+        self.advanced_s = 0.0  # when a write last ended, or began on the idle disk; maintained by the store
         self.chunk_count = 0  # maintained by the store
         self.has_lost_file = False  # a replica has vanished since the last listing
         self.was_unmounted = claimed.is_unmounted  # the disk appeared to be unmounted at startup
@@ -146,6 +148,11 @@ class Disk:
     def is_idle(self) -> bool:
         """Whether the disk may be asleep. Periodic work must not access it then. Never true without `disk_sleep`."""
         return self._may_sleep and self._clock.monotonic() - self._used_s > IDLE_AFTER_S
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the disk has writers, none of which has finished for a while. It may hang."""
+        return self.writers > 0 and self._clock.monotonic() - self.advanced_s > STALLED_AFTER_S
 
     def record_use(self) -> None:
         """Record that data is read, written or deleted. Work that `is_idle` suspends must not call this."""
@@ -347,13 +354,17 @@ class Disk:
             prefix = directory.name
             yield from filter(None, (handle_of_file(name, prefix) for name in names_in(directory)))
 
+    def make_directories(self) -> None:
+        """Durably create the subdirectories that are missing. The disk must be mounted. May raise `OSError`."""
+        for directory in (self.temporary, self.damaged.directory, self.chunks, *self.chunk_directories()):
+            directory.mkdir(mode=0o700, exist_ok=True)
+        sync_directory(self.chunks)
+        sync_directory(self.path)
+
     def prepare(self) -> None:
         """Create the subdirectories and remove incomplete replicas from `tmp/`. An error marks the disk failed."""
         try:
-            for directory in (self.temporary, self.damaged.directory, self.chunks, *self.chunk_directories()):
-                directory.mkdir(mode=0o700, exist_ok=True)
-            sync_directory(self.chunks)
-            sync_directory(self.path)
+            self.make_directories()
             self.damaged.scan()
             for entry in os.scandir(self.temporary):
                 if entry.is_dir(follow_symlinks=False):

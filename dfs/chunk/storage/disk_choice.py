@@ -35,6 +35,6 @@ class DiskChoice(Generic[DiskT]):
         for disk, weight in weights.items():
             self._credits[disk] += weight / total
         due = [disk for disk in weights if self._credits[disk] > -EARLY_WRITES_MAX] or list(weights)
-        chosen = min(due, key=lambda disk: (writers[disk], -free[disk]))
+        chosen = min(due, key=lambda disk: (writers[disk], -free[disk], -self._credits[disk]))
         self._credits[chosen] -= 1
         return chosen

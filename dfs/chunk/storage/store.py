@@ -25,7 +25,7 @@ from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenRep
 from dfs.chunk.storage.disk import Disk, measure_space, read_open_footer
 from dfs.chunk.storage.disk_choice import DiskChoice
 from dfs.chunk.storage.identity import claim
-from dfs.chunk.storage.layout import Footer, encode_footer, file_size
+from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, Footer, encode_footer, file_size
 from dfs.chunk.storage.progress import DUPLICATES_SHARE, RECORDS_SHARE, LoadProgress, StoreProgress
 from dfs.chunk.storage.replicas import (
     BlockSequence,
@@ -336,6 +336,8 @@ class FileStore:
             if handle in self._index or handle in self._busy or handle in self._removing:
                 raise ChunkExists(f"chunk {id_text(handle)} already exists on this server; retry with a new handle")
             self._busy[handle] = disk
+            if not disk.writers:
+                disk.advanced_s = self.clock.monotonic()
             disk.writers += 1
 
     def adopt(self, path: Path, footer: Footer, *, is_full: bool = False) -> bool:
@@ -387,7 +389,8 @@ class FileStore:
         # A failed disk reports no space.
         disks = [disk for disk in self._disks if disk.drain is None]
         free = {disk: disk.space(uses_reserve=uses_reserve).free for disk in disks}
-        best = self._choice.choose(free, {disk: disk.writers for disk in disks})
+        flowing = {disk: size for disk, size in free.items() if size >= CHUNK_SIZE_MAX and not disk.is_stalled}
+        best = self._choice.choose(flowing or free, {disk: disk.writers for disk in disks})
         if best is not None:
             return best
         reasons = "; ".join(f"{report.path}: {report.reason}" for report in self.disks())
@@ -399,7 +402,7 @@ class FileStore:
         """Record that a replica write has been committed or discarded, releasing its chunk handle and disk."""
         with self._lock:
             self._busy.pop(handle, None)
-            disk.writers -= 1
+            disk.writers, disk.advanced_s = disk.writers - 1, self.clock.monotonic()
 
     def add(self, replica: Replica, disk: Disk) -> None:
         """Add a durable replica to the index; raise `DiskFailed` if its disk has failed in the meantime."""
@@ -670,6 +673,8 @@ class FileStore:
         try:
             for handle in disk.list_files() if disk.is_usable() else ():
                 unlisted.pop(handle, None)
+            if unlisted and disk.is_usable():  # the repair needs the directories, which may have vanished too
+                disk.make_directories()
             for handle, entry in unlisted.items():
                 path = disk.chunk_path(handle)
                 # The mount is checked last: the files of an unmounted disk are unreachable, not absent.

@@ -7,11 +7,14 @@ from collections import Counter
 from contextlib import closing
 from pathlib import Path
 
+from dfs.chunk.storage.disk import STALLED_AFTER_S
 from dfs.chunk.storage.disk_choice import DiskChoice
 from dfs.chunk.storage.replicas import Space
 from dfs.chunk.storage.store import FileStore
 from dfs.config import GIB, MIB
 from dfs.ids import new_chunk_handle
+from dfs.testing.clock import FakeClock
+from dfs.testing.replicas import put
 
 TB = 10**12
 
@@ -66,3 +69,13 @@ def test_constant_load_does_not_fill_a_small_disk_first() -> None:
     for _ in range(1000):
         writing.append(str(choice.choose({"ssd": TB, "hdd": 99 * TB}, Counter(writing[-3:]))))
     assert 10 <= writing.count("ssd") <= 50
+
+
+def test_disk_whose_writes_do_not_end_gets_no_more(tmp_path: Path) -> None:
+    paths, clock = [tmp_path / name for name in "ab"], FakeClock()
+    with closing(FileStore(paths, "test", disk_reserve=0, probe=lambda _: Space(TB, TB), clock=clock)) as store:
+        store.create(new_chunk_handle())
+        clock.advance(STALLED_AFTER_S + 1)
+        for _ in range(100):
+            put(store, b"data")
+        assert sorted(disk.chunk_count for disk in store.data_disks) == [0, 100]

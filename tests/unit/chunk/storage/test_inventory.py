@@ -143,3 +143,16 @@ def test_unmounted_disk_fails_instead_of_losing_replicas(
     during_listing(monkeypatch, lambda: (disk.rename(tmp_path / "unmounted"), disk.mkdir()), lambda: None)
     store.forget_missing(store.data_disks[0])
     assert (store.disks()[0].state, store.changes.corrupt_count, list(disk.iterdir())) == ("failed", 0, [])
+
+
+@pytest.mark.parametrize(("data", "directory"), [(SMALL, "volumes"), (LARGE, "chunks")], ids=["volumes", "files"])
+def test_replicas_can_be_repaired_after_their_directory_vanished(
+    store: FileStore, disk: Path, data: bytes, directory: str
+) -> None:
+    handles = stored(store, data, 3)
+    shutil.rmtree(disk / directory)
+    store.forget_missing(store.data_disks[0])
+    assert reported_lost(store) == set(handles)
+    for handle in handles:
+        put(store, data, handle)
+    assert ([content(store, it) for it in handles], store.disks()[0].state) == ([data] * 3, "ok")
