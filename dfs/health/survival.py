@@ -63,13 +63,11 @@ def survival(seen: Observation) -> Survival:
     chunks, metadata = cluster.protection, metadata_losses(seen)
     if cluster.space.missing or (chunks.server_losses or 0) < 0:
         return Survival("", metadata and metadata.masters)
-    machines = None
-    if metadata is not None:
-        held = (
-            DOMAINS_PROMISED * (not chunks.is_one_machine) if chunks.machine_losses is None else chunks.machine_losses
-        )
-        machines = min(metadata.machines, held)
-    subject = "data with redundancy" if chunks.single_copy_count or cluster.replication == 1 else "all data"
+    has_singles = bool(chunks.single_copy_count) or cluster.replication == 1
+    if (held := chunks.machine_losses) is None:
+        held = 0 if has_singles or chunks.is_one_machine else DOMAINS_PROMISED
+    machines = None if metadata is None else min(metadata.machines, held)
+    subject = "data with redundancy" if has_singles else "all data"
     if chunks.server_losses == 0:
         text = f"{subject} survives no further loss"
     elif chunks.server_losses is not None:
@@ -100,12 +98,14 @@ def _losses(chunks: ProtectionStatus, metadata: MetadataLosses | None) -> tuple[
         fatal.append("the one machine that has all copies")
     elif chunks.rack_losses == 0:
         fatal.append(f"a {chunks.domain_kind}")
-    elif metadata is not None and not metadata.machines:
+    elif metadata is None:
+        return survived, fatal
+    elif not metadata.machines:
         fatal.append("the machine with most masters" if metadata.masters else "its machine")
     elif chunks.server_losses is None or chunks.domain_kind == "machine":
         survived.append("1 machine")
     else:
-        survived += ["1 rack"] if metadata is None or metadata.racks else ["1 machine", "1 rack without masters"]
+        survived += ["1 rack"] if metadata.racks else ["1 machine", "1 rack without masters"]
     return survived, fatal
 
 

@@ -302,8 +302,8 @@ async def test_no_group_is_dissolved_while_a_replica_is_silent(cluster):
 @simulated("aabbcc")
 async def test_no_member_leaves_with_all_its_replicas_in_one_domain(cluster):
     group = await convert(cluster, "2+1", replication=2)
-    domain = homes_of(cluster, group)[0].domain
-    full = [server for server in cluster.servers if server.domain != domain]
+    rack = homes_of(cluster, group)[0].rack
+    full = [server for server in cluster.servers if server.rack != rack]
     for server in full:
         server.capacity = server.used or 1
     await cluster.step(2)
@@ -469,7 +469,7 @@ async def test_a_drain_must_leave_enough_servers_for_a_policy(cluster):
 async def test_a_drain_must_leave_enough_domains_for_a_group(cluster):
     await convert(cluster)
     await cluster.change(m.UnsetErasure, "/cold")
-    with pytest.raises(Conflict, match="loss of a domain"):
+    with pytest.raises(Conflict, match="loss of a failure domain"):
         await cluster.ask(m.DecommissionServer("c5"))
     await cluster.ask(m.DecommissionServer("c1"))
 

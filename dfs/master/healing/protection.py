@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from functools import reduce
@@ -61,15 +60,15 @@ def protection_status(
 def _disk_losses(parts: StateParts, live: Collection[ServerId]) -> Iterator[int]:
     """Yield the disk losses that the data with redundancy survives; nothing if no servers share a disk."""
     layout = parts.servers.layout
-    if len({it.disk for it in layout.of(live)}) == len(live):
+    disks = {it.server_id: it.disk for it in layout.of(live)}
+    if len(set(disks.values())) == len(disks):
         return
 
     def places(servers: Iterable[ServerId]) -> list[Location]:
         return layout.of(it for it in servers if it in live)
 
-    for row in itertools.chain.from_iterable(parts.chunks.sets_to_heal()):
-        if row.goal > 1:
-            yield disk_losses([places(row.servers)], 0)
+    for rows in parts.chunks.sets_to_heal():  # nearly every chunk of a large cluster is a set, so this loop is inlined
+        yield from {len({*map(disks.get, row.servers), None}) - 2 for row in rows if row.goal > 1}
     for shape in parts.chunks.groups.shapes():
         if shape.ids and any(slot.replication for slot in shape.slots):
             yield disk_losses([places(slot.servers) for slot in shape.slots], shape.code.parity_count)

@@ -225,7 +225,6 @@ class ClusterView:
         if other is not None and other.address == address and other.server_id != server_id:
             other.is_replaced = True
         self._by_address[address] = server_id
-        self.starts.end(address)
         old = self._servers.get(server_id)
         if old is not None and old.incarnation == incarnation and old.address == address:
             old.last_seen_s = now_s
@@ -241,6 +240,7 @@ class ClusterView:
         server = self.known(heartbeat.server_id, heartbeat.incarnation)
         if server is None:
             return False
+        self.starts.end(server.address)  # not only at the registration, which the last report may follow
         server.latency.record(heartbeat.disk_wait_ms, now_s, self._interval_s)
         server.last_seen_s = now_s
         server.capacity, server.free = heartbeat.capacity, heartbeat.free

@@ -69,3 +69,11 @@ def test_a_cluster_without_redundant_chunks_still_says_what_it_survives():
 
 def test_nothing_is_promised_while_data_is_unreadable():
     assert survival(observed(ProtectionStatus(-1, -1), "xyz")) == ("", 1, None)
+
+
+def test_no_machine_is_promised_without_a_working_quorum():
+    assert survival(observed(MACHINES, "xyz", down=2)) == ("all data survives the loss of 2 servers", None, None)
+
+
+def test_single_copies_survive_no_machine():
+    assert survival(observed(ProtectionStatus(), "xyz", replication=1)).machine_losses == 0
