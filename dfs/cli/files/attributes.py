@@ -72,7 +72,7 @@ def _parse_time(text: str) -> int:
 @click.argument("replication", type=click.IntRange(1, REPLICATION_MAX))
 @click.argument("paths", nargs=-1, required=True, type=REMOTE)
 @click.option("-R", "-r", "--recursive", is_flag=True, help="Apply to all files under a directory.")
-@click.option("--retained", is_flag=True, help="Also raise the factor in snapshots and deleted files.")
+@click.option("--retained", is_flag=True, help="Only raise factors, also in snapshots and deleted files.")
 @click.option("-w", "--wait", "waits", is_flag=True, help="Wait until the replicas have been created.")
 @json_option
 @pass_cli
@@ -85,8 +85,8 @@ def setrep_command(
     factor of its files. A file with the erasure code K+M stays coded up to a replication factor of M+1.
 
     With the cluster secret, --retained also raises lower factors in the snapshots of the directories under PATHS, and
-    in files that were deleted there. PATHS may be in a snapshot. These factors cannot be lowered again. --wait then
-    includes the snapshots, and for / also the deleted files.
+    in files that were deleted there; these cannot be lowered again. Live files with a higher factor keep it. --wait
+    then includes the snapshots, and for / also the deleted files. PATHS may be in a snapshot.
     """
     failures = cli.failures()
     changed: list[dict[str, Any]] = []
@@ -96,7 +96,8 @@ def setrep_command(
             count = cli.client.set_replication(operand.path, replication, recursive=recursive, retained=retained)
             changed.append({"path": operand.path, "replication": replication, "file_count": count})
             if not as_json:
-                output.message(f"{operand.shown}: {output.count_text(count, 'file')} set to replication {replication}")
+                factor = f"{replication} or higher" if retained else replication
+                output.message(f"{operand.shown}: {output.count_text(count, 'file')} set to replication {factor}")
     for one in changed if waits else ():
         with failures.catch():
             _wait_for_replicas(cli, str(one["path"]), retained=retained)

@@ -57,16 +57,23 @@ class TreeCalls(Caller):
                     raise AccessDenied(f"{what} the cluster secret, not an access key")
                 raise Unsupported(f"{what} feature level {LEVEL_RETAINED_REPLICAS}; run `dfs admin finish-upgrade`")
             return self._set_live_replication(path, replication, recursive=recursive)
-        if is_in_snapshot:
-            status = self._ask(m.Stat(path), m.StatReply).status
-            if status.kind is Kind.DIRECTORY and not recursive:
-                raise IsADirectory(f"{paths.shown(path)} is a directory; setrep -R changes all files below it")
-            file_count = status.file_count if status.kind is Kind.DIRECTORY else 1
-        else:  # first, so that a file that is deleted or snapshotted meanwhile is not missed
-            file_count = self._set_live_replication(path, replication, recursive=recursive)
-        with contextlib.suppress(Unsupported):  # a cluster without any file reports the level that it is about to have
-            self._in_steps(lambda call, after: m.RaiseRetainedStep(call, path, replication, after))
-        return file_count
+        status = self._ask(m.Stat(path), m.StatReply).status
+        if status.kind is Kind.DIRECTORY and not recursive:
+            raise IsADirectory(f"{paths.shown(path)} is a directory; setrep -R changes all files below it")
+        if not is_in_snapshot:  # first, so that a file that is deleted or snapshotted meanwhile is not missed
+            self._raise_live_replication(path, status, replication)
+        self._in_steps(lambda call, after: m.RaiseRetainedStep(call, path, replication, after))
+        return status.file_count if status.kind is Kind.DIRECTORY else 1
+
+    def _raise_live_replication(self, path: str, status: FileStatus, replication: int) -> None:
+        if status.kind is Kind.DIRECTORY:
+            self._in_steps(
+                lambda call, after: m.SetReplicationStep(
+                    call, path, replication, status.inode, after, is_raise_only=True
+                )
+            )
+        elif status.replication < replication:
+            self._set_live_replication(path, replication, recursive=False)
 
     def _set_live_replication(self, path: str, replication: int, *, recursive: bool) -> int:
         try:

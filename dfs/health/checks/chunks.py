@@ -168,9 +168,9 @@ def single_copy_remedy(status: GetClusterStatusReply) -> str:
     """Return how to add replicas to all data whose replication factor is 1."""
     is_kept = status.space.snapshot_count or status.space.trash_count
     if not (is_kept or status.level >= LEVEL_RETAINED_REPLICAS):
-        return f"unless that is intended, run `dfs setrep -R {status.replication} /`"
+        return f"unless that is intended, run `dfs setrep -R {status.replication} PATH`"
     first = "`dfs admin finish-upgrade`, then " if status.level < LEVEL_RETAINED_REPLICAS else ""
-    command = f"`dfs setrep -R --retained {status.replication} /`"
+    command = f"`dfs setrep -R {status.replication} --retained /`"
     return f"unless that is intended, run {first}{command}, which also covers snapshots and the trash"
 
 

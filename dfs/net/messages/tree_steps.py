@@ -30,6 +30,7 @@ class SetReplicationStep(Mutation, frozen=True, array_like=True):
     replication: int
     inode: int
     after: str = ""
+    is_raise_only: bool = False  # files with a higher goal keep it; requires feature level 6
 
 
 @message(0x075A)

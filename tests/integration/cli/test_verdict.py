@@ -84,7 +84,10 @@ def test_printed_remedy_covers_snapshots_and_the_trash(admin):
     dfs("setrep", "-R", "3", "/")
     assert admin.cluster_status().protection.single_copy_count == 2, "an irreversible change needs the option"
     (remedy,) = re.findall("`dfs (setrep.*?)`", unwrapped(dfs("status").decode()))
+    admin.put_many({"/data/low": b"", "/data/high": b""}, replication=1)
+    admin.set_replication("/data/high", 4)
     dfs(*remedy.split())
+    assert [admin.stat(f"/data/{name}").replication for name in ("low", "high")] == [3, 4]
     status = admin.cluster_status()
     assert (status.protection.single_copy_count, status.space.under_replicated) == (0, 2)
     result = dfs._run(("fsck", "/"))
@@ -107,7 +110,7 @@ def test_remedy_begins_with_the_upgrade_below_level_6(tmp_path):
         admin.make_directory("/data")
         keep_single_copies(admin)
         admin.set_replication("/", 3, recursive=True)
-        assert "`dfs admin finish-upgrade`, then `dfs setrep -R --retained 3 /`" in unwrapped(
+        assert "`dfs admin finish-upgrade`, then `dfs setrep -R 3 --retained /`" in unwrapped(
             Dfs(admin)("status").decode()
         )
         with pytest.raises(Unsupported, match="finish-upgrade"):
@@ -155,3 +158,8 @@ def test_the_parts_of_df_add_up_to_the_used_space(cluster, admin):
     assert (
         sum(df[name] for name in (*parts, "quarantined_size", "reserved_size", "other_size")) == df["used"] == 3 << 20
     )
+
+
+def test_retained_factors_can_be_raised_in_a_cluster_that_never_had_a_file(tmp_path):
+    with MemoryCluster(tmp_path) as cluster, cluster.client() as admin:
+        assert admin.set_replication("/", 3, recursive=True, retained=True) == 0

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from typing import Final
 
 from dfs.errors import AlreadyExists, DfsError, InvalidArgument, NotADirectory
-from dfs.feature_level import LEVEL_TREE_STEPS
+from dfs.feature_level import LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 from dfs.inheritance import Inheritance
 from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands
 from dfs.master.state.handlers.tree_commands import require_expected
-from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow, no_follow
 from dfs.master.state.operations.rights import APPEND, LIST, READ, WRITE, Need, Rights, on_path
 from dfs.master.state.parts import StateParts
@@ -78,7 +78,7 @@ def _copy_entry(parts: StateParts, path: str, node: Node, parent: Inheritance) -
 
 @mutation(
     m.SetReplicationStep,
-    since=LEVEL_TREE_STEPS,
+    since=Since(LEVEL_TREE_STEPS, refuses={"is_raise_only": LEVEL_RETAINED_REPLICAS}),
     paths={"path": follow()},
     rights=on_path(WRITE),
     seals=True,
@@ -97,6 +97,8 @@ def set_replication_step(parts: StateParts, command: m.SetReplicationStep) -> m.
 
     def change(relative: str, node: Node) -> None:
         if isinstance(node, File) and node.replication != command.replication:
+            if command.is_raise_only and node.replication > command.replication:
+                return
             one = m.SetReplication(command.call, join(command.path, relative), command.replication)
             content_commands.set_replication(parts, one)
 
