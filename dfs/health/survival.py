@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from dfs.config import host_of
+from dfs.feature_level import LEVEL_MACHINES
 from dfs.formatting import count_text
 from dfs.health.checks.masters import is_voting
 from dfs.health.observation import Observation
@@ -75,8 +76,9 @@ def survival(seen: Observation) -> Survival:
     elif metadata is None:
         text = ""
     else:
-        single = "each chunk has one copy; " if cluster.replication == 1 else ""
-        text = single + _sentence("the metadata", *_losses(chunks, metadata))
+        text = "each chunk has one copy; " * has_singles + _sentence("the metadata", *_losses(chunks, metadata))
+    if cluster.level < LEVEL_MACHINES and held and text:  # the masters know neither kernels nor disks yet
+        text, machines = f"{text} (servers that share a machine may go unnoticed until the upgrade is finished)", None
     return Survival(text, metadata and metadata.masters, machines)
 
 

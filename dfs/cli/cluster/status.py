@@ -197,7 +197,7 @@ def healing_lines(healing: HealingStatus, *, has_groups: bool = False) -> Iterat
     if healing.deferred_count:
         yield (
             f"repair: {count_text(healing.deferred_count, 'chunk waits', 'chunks wait')} for an unresponsive server"
-            " to return (repair_after, or the end of its maintenance)"
+            " to return (repair_after, or the end of its start or maintenance)"
         )
     if healing.surplus_count or healing.misplaced_count:
         yield (

@@ -99,7 +99,7 @@ def seconds(size: int, rate: int) -> float:
 
 def _why_blocked(monitor: ReplicationMonitor) -> str:
     """Return a message that explains why no server can accept a new replica."""
-    server_set, reasons = monitor.server_set(), []
+    server_set, chunk_size, reasons = monitor.server_set(), monitor.config.chunk_size, []
     for member in server_set:
         if member.availability is Availability.LEAVING:
             reasons.append(f"{member.name} is being drained")
@@ -107,7 +107,9 @@ def _why_blocked(monitor: ReplicationMonitor) -> str:
             reasons.append(f"{member.name} is unavailable")
         elif not member.room:
             reasons.append(f"{member.name} accepts no chunks (late, full, or no heartbeat yet)")
-    able = len(server_set.eligible_servers)
+        elif member.room < chunk_size:
+            reasons.append(f"{member.name} is full")
+    able = sum(member.room >= chunk_size for member in server_set.eligible_servers)
     text = f"{able} chunk server{'' if able == 1 else 's'} can accept replicas, but each already holds these chunks"
     if monitor.groups is not None and monitor.groups.totals.blocked_count:
         return "; ".join([f"{text} or another member of their erasure group", *(reasons[:8] or ["add a server"])])

@@ -226,9 +226,11 @@ class Survey:
             return None
         self.waiting_size += row.size * assessment.missing_count
         self.single_size += row.size if assessment.is_urgent else 0
-        if all(server.server_id in row.servers for server in self.server_set.eligible_servers):
+        rooms = (it.room for it in self.server_set.eligible_servers if it.server_id not in row.servers)
+        if not any(room * row.count >= row.size for room in rooms):  # no server has room for a chunk of average size
             self.blocked_count += row.count
-            return None
+            if all(server.server_id in row.servers for server in self.server_set.eligible_servers):
+                return None
         return Bucket(Work.COPY, (live, 0 if assessment.is_at_risk else 1))
 
     def _move(self, row: ReplicaSet, assessment: Assessment) -> Bucket | None:

@@ -14,7 +14,7 @@ ONE_DISK = ProtectionStatus(2, 1, is_one_machine=True, disk_losses=0)
 ONE_MACHINE = "the one machine that has all copies"
 
 
-def observed(protection, hosts, *, kernels="", down=0, replication=3):
+def observed(protection, hosts, *, kernels="", down=0, replication=3, level=6):
     """The masters are on `hosts`. Machines x and y are in one rack, z and w in their own, and v has no chunk server."""
     members = [m.MasterMember(f"m{n}", f"{host}:{n}", "") for n, host in enumerate(hosts, 1)]
     masters = [
@@ -25,7 +25,9 @@ def observed(protection, hosts, *, kernels="", down=0, replication=3):
         ServerStatus(ServerInfo(host.encode(), host, f"{host}:9", "", True), "alive", 0, 0, 0, 0, (), domain=domain)
         for host, domain in zip("xyzw", "aabc", strict=True)
     )
-    cluster = m.GetClusterStatusReply(servers, SpaceStatus(*[0] * 12), replication, 1, protection=protection)
+    cluster = m.GetClusterStatusReply(
+        servers, SpaceStatus(*[0] * 12), replication, 1, level=level, protection=protection
+    )
     return Observation(masters=masters, members=m.MemberList(0, tuple(members)), cluster=cluster)
 
 
@@ -77,3 +79,8 @@ def test_no_machine_is_promised_without_a_working_quorum():
 
 def test_single_copies_survive_no_machine():
     assert survival(observed(ProtectionStatus(), "xyz", replication=1)).machine_losses == 0
+
+
+def test_a_machine_is_not_promised_before_the_masters_know_the_kernels():
+    found = survival(observed(MACHINES, "xyz", level=5))
+    assert (found.text.endswith("until the upgrade is finished)"), found.machine_losses) == (True, None)

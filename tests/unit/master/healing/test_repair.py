@@ -384,3 +384,10 @@ def test_limits_on_outstanding_bytes_grow_with_the_disks_of_the_target() -> None
     ):
         candidates = [candidate(number, view(1, 2, goal=goal, length=length), work) for number in range(200)]
         assert len(plan(candidates, servers)) == count
+
+
+def test_repair_is_blocked_if_the_other_servers_have_less_room_than_a_chunk() -> None:
+    for room, blocked_count in (999, 5), (1000, 0):
+        survey = Survey(ServerSet([member(1), member(2, room=room)]))
+        survey.take(ReplicaSet((server_id(1),), 2, 5, 5000))
+        assert (survey.blocked_count, survey.is_repairing) == (blocked_count, True)
