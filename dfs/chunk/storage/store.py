@@ -24,7 +24,7 @@ from dfs.checksum import BLOCK_SIZE, Buffer, first_bad_block
 from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica, path_exists
 from dfs.chunk.storage.disk import Disk, measure_space, read_open_footer
 from dfs.chunk.storage.disk_choice import DiskChoice
-from dfs.chunk.storage.identity import claim
+from dfs.chunk.storage.identity import IDENTITY_FILE, claim
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, Footer, encode_footer, file_size
 from dfs.chunk.storage.progress import DUPLICATES_SHARE, RECORDS_SHARE, LoadProgress, StoreProgress
 from dfs.chunk.storage.replicas import (
@@ -673,8 +673,10 @@ class FileStore:
         try:
             for handle in disk.list_files() if disk.is_usable() else ():
                 unlisted.pop(handle, None)
-            if unlisted and disk.is_usable():  # the repair needs the directories, which may have vanished too
+            # The repair needs the directories. Without its identity file, the disk must fail at the next write instead.
+            if disk.is_usable() and path_exists(disk.path / IDENTITY_FILE):
                 disk.make_directories()
+                volumes.make_directory()
             for handle, entry in unlisted.items():
                 path = disk.chunk_path(handle)
                 # The mount is checked last: the files of an unmounted disk are unreachable, not absent.

@@ -165,13 +165,14 @@ class VolumeSet:
             self.disk.fail(f"reading the volumes in {self.directory} failed: {error.strerror or error}")
             return []
 
-    def _make_directory(self) -> None:
+    def make_directory(self) -> None:
+        """Durably create `volumes/` if it is missing. May raise `OSError`."""
         if not path_exists(self.directory):
             self.directory.mkdir(mode=0o700)
             sync_directory(self.directory.parent)
 
     def _load(self, progress: LoadProgress) -> list[Replica]:
-        self._make_directory()
+        self.make_directory()
         scans: list[tuple[Volume, ScannedVolume]] = []
         found = self._clean_directory()
         if self._fsync:
@@ -634,7 +635,7 @@ class VolumeSet:
     def forget_missing(self, on_lost: Callable[[ChunkHandle], None]) -> None:
         """Forget the volumes whose files have vanished, and call `on_lost` for each replica. May raise `OSError`.
 
-        No record is written, so a file that is put back is loaded at the next startup.
+        Nothing is written, so a file that is put back is loaded at the next startup.
         """
         with self._lock:
             known = list(self._volumes.values())
@@ -645,7 +646,6 @@ class VolumeSet:
             gone = {volume for volume in unlisted if not path_exists(volume.path)}
             if not self.disk.is_usable():
                 return
-            self._make_directory()
             if self._active is not None and self._active[0] in gone:
                 self._close_active()
             with self._lock:

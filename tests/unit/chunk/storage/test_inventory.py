@@ -12,7 +12,7 @@ import pytest
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.inventory import LIST_EVERY_S, LIST_SHARE_MAX, Inventory
 from dfs.chunk.storage.store import FileStore
-from dfs.errors import ChunkNotFound
+from dfs.errors import ChunkNotFound, DiskFailed
 from dfs.ids import ChunkHandle
 from dfs.testing.clock import FakeClock
 from dfs.testing.replicas import content, path_of, put, roomy, small_volumes, volumes_of
@@ -156,3 +156,14 @@ def test_replicas_can_be_repaired_after_their_directory_vanished(
     for handle in handles:
         put(store, data, handle)
     assert ([content(store, it) for it in handles], store.disks()[0].state) == ([data] * 3, "ok")
+
+
+def test_wiped_disk_takes_no_new_replicas(store: FileStore, disk: Path) -> None:
+    handles = stored(store, LARGE, 3)
+    for path in disk.iterdir():
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    store.forget_missing(store.data_disks[0])
+    assert reported_lost(store) == set(handles)
+    with pytest.raises(DiskFailed):
+        put(store, LARGE)
+    assert not list(disk.iterdir()), "the next start must find an empty directory"
