@@ -38,6 +38,7 @@ from dfs.testing.replicas import path_of, put
 ROOT: Final = Path(__file__).parent.parent.parent
 DISK_SIZE: Final = 64 * GIB
 WAIT_S: Final = 3600.0
+SETTLE_S: Final = 6.0  # ext4 prefetches its block bitmaps at a random time in the first 5 s after a mount
 CONFIG: Final = """
 [cluster]
 name = bench
@@ -159,6 +160,7 @@ def measure_puts(server: Server, baseline: Path, rounds: int, size: int) -> None
     for number in range(rounds):
         for side, checkout in (("baseline", baseline), ("this checkout", ROOT))[:: 1 if number % 2 else -1]:
             with server.mounted(), server.chunk_server(checkout):
+                time.sleep(SETTLE_S)
                 for count in (1, 4):
                     rates.setdefault((count, side), []).append(put_files(server, count, size))
     for (count, side), found in sorted(rates.items()):
