@@ -13,6 +13,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -181,6 +182,10 @@ def test_multi_host_upgrade_from_any_release_and_rollback_fail_no_call(earlier: 
         check_upgrade_and_rollback(cluster, earlier, pause_s=0.0)
 
 
+def has_run_for_some_marks(client: DfsClient, name: str) -> bool:
+    return any(it.name == name and it.status and it.status.uptime_s > 3 for it in client.admin.masters())
+
+
 def check_upgrade_and_rollback(cluster: Upgrade, earlier: Path, *, pause_s: float) -> None:
     cluster.start_writer("old", earlier, pause_s)
     cluster.start_writer("new", ROOT, pause_s)
@@ -198,6 +203,9 @@ def check_upgrade_and_rollback(cluster: Upgrade, earlier: Path, *, pause_s: floa
         for number, name in enumerate(reversed(order)):
             cluster.replace(name, earlier)
             if number == len(SERVERS):
+                # A master that leads before it has seen a history mark waits for the chunk servers. Released clients
+                # do not retry a put that meets this wait while they avoid a restarted server.
+                wait_until(partial(has_run_for_some_marks, client, name), WAIT_S, f"{name} has a history mark")
                 client.admin.transfer_leadership(name)
     assert cluster.end_writers() == {}
 

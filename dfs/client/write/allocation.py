@@ -26,7 +26,7 @@ from dfs.client.rpc.connections import ForkGuard
 from dfs.client.rpc.masters import Masters
 from dfs.client.write.chunks import WriteTarget
 from dfs.clock import Deadline, boot_s
-from dfs.errors import Conflict, DeadlineExceeded, DfsError, NotEnoughServers, ProtocolError
+from dfs.errors import Conflict, DeadlineExceeded, DfsError, NotEnoughServers, Overloaded, ProtocolError
 from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.net import messages as m
@@ -137,7 +137,7 @@ class ChunkReserve:
         reply: m.AllocateReply | None = None
         for excluded in dict.fromkeys(tuple(servers[: m.EXCLUDE_MAX]) for servers in exclusions if servers):
             request = replace(wanted, exclude=excluded)
-            with contextlib.suppress(NotEnoughServers):
+            with contextlib.suppress(NotEnoughServers, Overloaded):  # the last call waits for busy or starting masters
                 reply = self.masters.call(request, m.AllocateReply, deadline, is_patient=False)
                 break
         if reply is None:

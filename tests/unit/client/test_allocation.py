@@ -15,7 +15,7 @@ from dfs.client.rpc.connections import ChannelPool, exchange
 from dfs.client.rpc.masters import Masters
 from dfs.client.write.allocation import Allocator, ChunkReserve
 from dfs.clock import Deadline
-from dfs.errors import LimitExceeded, NoQuorum, NotEnoughServers
+from dfs.errors import LimitExceeded, NoQuorum, NotEnoughServers, Overloaded
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.blocking.channel import Channel, Received
 from dfs.net.messages import Allocate, AllocateReply, ErrorReply, Message, Ping
@@ -86,6 +86,17 @@ def test_server_that_failed_this_chunk_is_reused_last(excluded_max: int, tries: 
     allocator.take([failed_now.server_id])
     now, before = failed_now.server_id, failed_before.server_id
     assert masters.asked == [(now, before), (now,), ()][:tries]
+
+
+def test_allocation_that_avoids_a_server_waits_for_starting_masters() -> None:
+    class StartingMasters(FewServers):
+        def call(self, *arguments, is_patient: bool = True) -> Message:
+            if not is_patient:
+                raise Overloaded("the masters have restarted")
+            return super().call(*arguments)
+
+    allocator = Allocator(ChunkReserve(cast(Masters, StartingMasters(3)), ServerHealth()), 3, TIMEOUT_S)
+    assert allocator.take([server(8).server_id]).handle == b"h" * 16
 
 
 def test_waiting_threads_share_allocation_deadline_and_error() -> None:
