@@ -5,6 +5,7 @@ dfs.protection measures them.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -40,7 +41,7 @@ def reported_layout(status: GetClusterStatusReply) -> Layout:
         it.info.server_id: Location(it.info.server_id, it.domain or it.info.rack, it.machine) for it in status.servers
     }
     staying = [found[it.info.server_id].domain for it in status.servers if it.mode not in ("draining", "drained")]
-    return Layout(found, [staying.count(domain) for domain in set(staying)], status.protection.topology)
+    return Layout(found, [*Counter(staying).values()], status.protection.topology)
 
 
 def metadata_losses(seen: Observation) -> MetadataLosses | None:

@@ -72,6 +72,7 @@ from dfs.master.state.tree.trash import TRASH, TRASH_CHARGES, TRASH_EXCESSES, Re
 from dfs.master.state.tree.unlinked import RETAINED_FILES, UNLINKED, UnlinkedList
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import ROOT, SNAPSHOTS_MARK, shown, split
+from dfs.protection import staying_servers
 
 EventTs = TypeVarTuple("EventTs")
 
@@ -251,8 +252,7 @@ class StateParts:
 
     @property
     def staying_server_count(self) -> int:
-        """The servers that are not being drained. A server with new disks is briefly registered twice."""
-        return len({server.address for server in self.servers.values() if not server.is_leaving})
+        return len(staying_servers(self.servers.values()))
 
     @property
     def replication_max(self) -> int:

@@ -12,7 +12,6 @@ from dfs.master.state.cluster.topology import domain_limit, why_unplaceable
 from dfs.master.state.legacy.racks import layout_by_labels, why_labels_are_unsafe
 from dfs.master.state.parts import StateParts
 from dfs.master.state.views import ChunkView, Group
-from dfs.protection import staying_servers
 
 
 def why_code_is_refused(parts: StateParts, code: Code) -> str:
@@ -54,7 +53,7 @@ def may_trim(parts: StateParts, chunk: ChunkView, server_id: ServerId) -> bool:
 
 def replicas_to_leave(parts: StateParts, chunk: ChunkView) -> int:
     """Return how many replicas a member needs before it may leave its group."""
-    return min(chunk.replication, max(1, len(staying_servers(parts.servers.all())))) if chunk.replication else 0
+    return min(chunk.replication, max(1, parts.staying_server_count)) if chunk.replication else 0
 
 
 def code_to_keep(parts: StateParts, handles: Iterable[ChunkHandle]) -> Code | None:
