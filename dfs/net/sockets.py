@@ -6,11 +6,9 @@ After a reboot, a daemon may start before the network. `LateAddresses` checks wh
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import ipaddress
 import socket
-import struct
 import time
 from collections.abc import Sequence
 from functools import lru_cache
@@ -21,6 +19,7 @@ from dfs.config import split_address
 from dfs.errors import ConfigError, ConnectionFailed, DeadlineExceeded, DfsError, ProtocolError
 from dfs.log import get_logger
 from dfs.net.resolver import NAMES, ResolvedAddress, is_name
+from dfs.system.sockets import peer_process, request_cubic, set_keepalive
 
 KEEPALIVE_IDLE_S = 60  # idle time before TCP keepalive probes, which detect a peer that lost power
 KEEPALIVE_INTERVAL_S = 15
@@ -35,7 +34,6 @@ WARN_INTERVAL_S: Final = 60.0  # the interval between log warnings about it
 MOVED_EVERY_S: Final = 5.0  # the interval between checks whether a host name resolves differently
 STABLE_CHECKS: Final = 6  # consecutive checks that must agree before a daemon leaves an address that still works
 
-_CREDENTIALS = struct.Struct("@iII")  # struct ucred of SO_PEERCRED: PID, UID, GID
 # Bind errors that may be transient: the address is not configured yet, or another process still uses it.
 _TRANSIENT_ERRORS: Final = frozenset({errno.EADDRNOTAVAIL, errno.EADDRINUSE, errno.ENETDOWN, errno.ENODEV})
 
@@ -62,17 +60,9 @@ def tune(sock: socket.socket, *, is_bulk: bool) -> None:
     would disable the kernel's autotuning.
     """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (
-        ("TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE", KEEPALIVE_IDLE_S),  # Linux, macOS
-        ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL_S),
-        ("TCP_KEEPCNT", KEEPALIVE_PROBES),
-    ):
-        with contextlib.suppress(OSError, AttributeError):  # none of these is needed for correctness
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+    set_keepalive(sock, KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES)
     if is_bulk:
-        with contextlib.suppress(OSError, AttributeError):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
+        request_cubic(sock)
 
 
 def split_bind_address(address: str) -> tuple[str, int]:
@@ -168,8 +158,7 @@ def endpoint_text(name: object) -> str:
 
 def peer_text(sock: socket.socket) -> str:
     """Describe the peer of an accepted connection for messages; raise `OSError` if it has disconnected."""
-    if sock.family == socket.AF_UNIX:
-        pid = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))[0]
+    if (pid := peer_process(sock)) is not None:
         return f"process {pid} on this machine"
     return address_text(sock.getpeername())
 

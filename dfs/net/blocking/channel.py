@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import select
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple, Self, TypeVar
@@ -17,7 +16,7 @@ from typing import Final, NamedTuple, Self, TypeVar
 from dfs.checksum import Buffer
 from dfs.clock import NOW, Deadline
 from dfs.errors import ConnectionFailed, DfsError, InternalError, ProtocolError
-from dfs.net.blocking.stream import MSG_MORE, SocketStream
+from dfs.net.blocking.stream import KERNEL_WAIT_MAX_S, SocketStream
 from dfs.net.frames import PREFIX_SIZE, FrameHead, decode_prefix, encode_frame, whole_frame
 from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
 from dfs.net.messages.transport import GetTransportStatus
@@ -26,6 +25,7 @@ from dfs.net.security.caller import NODE, Caller
 from dfs.net.security.handshake import Handshake, admission
 from dfs.net.security.hello_formats import HelloKind
 from dfs.net.security.port import BUSY, EVICTED, Eviction, Peer, Port
+from dfs.system.sockets import MSG_MORE, wait_ready
 
 SKIP_PIECE_SIZE = 64 * 1024  # bytes discarded per read
 CLOSE_REASON_TIMEOUT_S = 1.0  # for sending the reason why a connection is closed
@@ -364,17 +364,14 @@ class Channel:
 
 def first_readable(channels: Sequence[Channel], deadline: Deadline) -> Channel | None:
     """Return the first connection with data or EOF, or None at the deadline."""
-    poller = select.poll()
-    for channel in channels:
-        if (number := channel.fileno()) < 0:  # closed by another thread, which counts as EOF
-            return channel
-        poller.register(number, select.POLLIN)
     while True:  # a readable socket may hold only part of a TLS record, and an unreadable one may have buffered data
         for channel in channels:
             if channel.wait_readable(NOW):
                 return channel
-        if deadline.has_passed or not poller.poll(math.ceil(deadline.remaining_s() * 1000)):
+        if deadline.has_passed:
             return None
+        with contextlib.suppress(OSError, ValueError):  # closed by another thread, which counts as EOF
+            wait_ready([channel.fileno() for channel in channels], min(deadline.remaining_s(), KERNEL_WAIT_MAX_S))
 
 
 # --- the handshake --------------------------------------------------------------------------------------------

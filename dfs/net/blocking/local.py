@@ -12,8 +12,6 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-import struct
-from typing import Final
 
 from dfs.clock import Deadline
 from dfs.errors import ConfigError, ConnectionFailed, ProtocolError
@@ -24,9 +22,7 @@ from dfs.net.blocking.stream import SocketStream
 from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import BACKLOG, connect_error
 from dfs.system.boot import boot_id
-
-_DESCRIPTOR = struct.Struct("@i")
-_ROOM: Final = socket.CMSG_LEN(_DESCRIPTOR.size)  # ancillary space for one descriptor; the kernel closes any others
+from dfs.system.sockets import receive_with_descriptors, unix_socket
 
 
 def local_address(server_id: ServerId) -> str:
@@ -56,10 +52,9 @@ class LocalStream(SocketStream):
         return f"{super().endpoint(is_ours=is_ours)} on boot {boot_id()}"
 
     def _receive_some(self, buffer: memoryview, flags: int = 0) -> int:
-        count, extras, _, _ = self._socket.recvmsg_into([buffer], _ROOM, flags | socket.MSG_CMSG_CLOEXEC)
-        for level, kind, data in extras:
-            if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
-                self._keep([fd for (fd,) in _DESCRIPTOR.iter_unpack(data[: len(data) - len(data) % 4])])
+        count, fds = receive_with_descriptors(self._socket, buffer, flags)
+        if fds:
+            self._keep(fds)
         return count
 
     def _keep(self, came: list[int]) -> None:
@@ -97,7 +92,7 @@ class LocalListener(Listener):
     @classmethod
     def open(cls, server_id: ServerId) -> LocalListener:
         """Listen on a chunk server's Unix socket for local reads; raise `ConfigError` on failure."""
-        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        sock = unix_socket()
         try:
             sock.bind(_name(server_id))
             sock.listen(BACKLOG)
@@ -122,7 +117,7 @@ class LocalChannel(Channel):
     @staticmethod
     def _enter(server_id: ServerId, deadline: Deadline) -> LocalStream:
         address = _shown(server_id)
-        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        sock = unix_socket()
         try:
             sock.settimeout(deadline.check(f"connecting to {address}"))
             sock.connect(_name(server_id))

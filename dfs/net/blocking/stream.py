@@ -10,9 +10,7 @@ import contextlib
 import errno
 import math
 import os
-import select
 import socket
-import struct
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -35,6 +33,17 @@ from dfs.net.sockets import (
     tls_handshake_error,
     tune,
 )
+from dfs.system.sockets import (
+    MSG_DONTWAIT,
+    MSG_MORE,
+    MSG_WAITALL,
+    RECEIVE_TIMEOUT,
+    SEND_TIMEOUT,
+    descriptor_extras,
+    limit_waits,
+    timed,
+    wait_ready,
+)
 
 if TYPE_CHECKING:
     from dfs.net.blocking.tls_socket import TlsSocket
@@ -45,12 +54,7 @@ KERNEL_WAIT_SHARE: Final = 8  # keep the current timeout while the wanted wait i
 READ_AHEAD_SIZE: Final = 16 * 1024  # bytes: a prefix and its header arrive in one receive
 SEND_FILE_PIECE_MAX: Final = 1 << 30  # bytes in one sendfile, below the 2 GiB where systems disagree
 SMALL_SIZE: Final = 64 * 1024  # up to this size, allocating a buffer is cheaper than using the pool
-MSG_MORE: Final[int] = getattr(socket, "MSG_MORE", 0)  # more data follows immediately, so do not send a small packet
-_MSG_WAITALL: Final[int] = getattr(socket, "MSG_WAITALL", 0)
-_MSG_DONTWAIT: Final[int] = socket.MSG_DONTWAIT
-_DESCRIPTOR = struct.Struct("@i")
 _NO_WAITS: Final = (math.inf, 0.0)  # an empty range: no timeout has been set yet
-_TIMEVAL = struct.Struct("@ll")  # of setsockopt: seconds, microseconds
 _FILE_ERRORS = frozenset({errno.EIO, errno.EINVAL, errno.ESTALE, errno.EOVERFLOW})
 _NO_SEND_FILE = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})  # fall back to read and send
 _READ_PIECE_SIZE: Final = 256 * 1024  # bytes read and sent at a time with TLS, or without sendfile
@@ -67,16 +71,15 @@ class SocketStream:
     is_local = False  # whether this is a Unix socket, which has no TLS
 
     def __init__(self, sock: socket.socket, address: str) -> None:
-        sock.settimeout(None)  # use SO_RCVTIMEO and SO_SNDTIMEO instead
         self.address = address
         self.is_broken = False
         self.is_closed = False
         self.is_encrypted = False
         self._has_ended = False  # a read-ahead reached EOF or an error; do not call the kernel again
         self._end_error: OSError | ValueError | None = None  # that error, if any
-        self._socket = sock
+        self._socket = timed(sock)
         # For each socket option, the range of waits that its current timeout serves. The lower bound is the timeout.
-        self._waits_s = {socket.SO_RCVTIMEO: _NO_WAITS, socket.SO_SNDTIMEO: _NO_WAITS}
+        self._waits_s = {RECEIVE_TIMEOUT: _NO_WAITS, SEND_TIMEOUT: _NO_WAITS}
         self._buffer = memoryview(bytearray(READ_AHEAD_SIZE))
         self._start = 0  # unread bytes are _buffer[_start:_end]
         self._end = 0
@@ -149,6 +152,7 @@ class SocketStream:
             if self.is_closed:
                 raise self._lost(None)
             self._socket, self.is_encrypted = TlsSocket(self._socket, session), True
+            self._waits_s = dict.fromkeys(self._waits_s, _NO_WAITS)
         return session.binding
 
     @property
@@ -163,7 +167,7 @@ class SocketStream:
         view: Buffer = data
         left = len(data)
         while left:
-            self._arm(socket.SO_SNDTIMEO, deadline, "sending to")
+            self._arm(SEND_TIMEOUT, deadline, "sending to")
             try:
                 sent = self._socket.send(view, flags)
             except BlockingIOError:
@@ -185,13 +189,13 @@ class SocketStream:
 
     def send_descriptor(self, data: bytes, fd: int, deadline: Deadline) -> None:
         """Send `data` over a Unix socket, with the file descriptor `fd` attached to its first byte."""
-        sent = self._send_once((data,), ((socket.SOL_SOCKET, socket.SCM_RIGHTS, _DESCRIPTOR.pack(fd)),), deadline)
+        sent = self._send_once((data,), descriptor_extras(fd), deadline)
         self.send(data[sent:], deadline)
 
     def _send_once(self, pieces: Sequence[Buffer], extras: Sequence[tuple[int, int, bytes]], deadline: Deadline) -> int:
         """Send a prefix of `pieces` with the ancillary data `extras`, and return its length, which is at least 1."""
         while True:
-            self._arm(socket.SO_SNDTIMEO, deadline, "sending to")
+            self._arm(SEND_TIMEOUT, deadline, "sending to")
             try:
                 if sent := self._socket.sendmsg(pieces, extras):
                     return sent
@@ -224,7 +228,7 @@ class SocketStream:
                 try:
                     sent = os.sendfile(self._socket.fileno(), fd, offset, min(end - offset, SEND_FILE_PIECE_MAX))
                 except BlockingIOError:
-                    if not self._wait(select.POLLOUT, deadline):
+                    if not self._wait_writable(deadline):
                         self._check(deadline, "sending to")
                     continue
                 except (OSError, ValueError) as error:
@@ -275,12 +279,12 @@ class SocketStream:
         This is the fast path for `send` followed by `wait_readable`. The result is empty at EOF, or if nothing arrives
         before the socket timeout, which is at most `wait_s`.
         """
-        shortest_s, longest_s = self._waits_s[socket.SO_RCVTIMEO]
+        shortest_s, longest_s = self._waits_s[RECEIVE_TIMEOUT]
         if not shortest_s <= wait_s <= longest_s:
-            self._limit_waits(socket.SO_RCVTIMEO, wait_s)
+            self._limit_waits(RECEIVE_TIMEOUT, wait_s)
         self._start = self._end = 0
         try:
-            sent = self._socket.send(request, _MSG_DONTWAIT)
+            sent = self._socket.send(request, MSG_DONTWAIT)
         except BlockingIOError:
             sent = 0
         except (OSError, ValueError) as error:
@@ -309,7 +313,7 @@ class SocketStream:
             self._start += got
         while got < size:
             rest = buffer[got:] if got else buffer
-            got += self._receive(partial(self._receive_some, rest, _MSG_WAITALL), deadline, is_flowing=True)
+            got += self._receive(partial(self._receive_some, rest, MSG_WAITALL), deadline, is_flowing=True)
 
     def receive(self, size: int, deadline: Deadline) -> bytes:
         """Return the next `size` bytes. A single receive usually suffices, and avoids zeroing a buffer first."""
@@ -317,7 +321,7 @@ class SocketStream:
         left = size - len(pieces[0])
         self._start += len(pieces[0])
         while left:
-            pieces.append(self._receive(partial(self._socket.recv, left, _MSG_WAITALL), deadline, is_flowing=True))
+            pieces.append(self._receive(partial(self._socket.recv, left, MSG_WAITALL), deadline, is_flowing=True))
             left -= len(pieces[-1])
         return pieces[-1] if len(pieces[-1]) == size else b"".join(pieces)
 
@@ -331,9 +335,9 @@ class SocketStream:
             raise self._lost(self._end_error)
         while True:
             wait_s = deadline.at_s - time.monotonic()
-            shortest_s, longest_s = self._waits_s[socket.SO_RCVTIMEO]
+            shortest_s, longest_s = self._waits_s[RECEIVE_TIMEOUT]
             if wait_s < shortest_s or (wait_s > longest_s and not is_flowing):
-                self._arm(socket.SO_RCVTIMEO, deadline, "waiting for")
+                self._arm(RECEIVE_TIMEOUT, deadline, "waiting for")
             try:
                 got = ask()
             except BlockingIOError:
@@ -363,12 +367,12 @@ class SocketStream:
         self._start = self._end = 0
         while True:
             wait_s = deadline.at_s - time.monotonic()
-            flags = 0 if wait_s > 0 else _MSG_DONTWAIT
+            flags = 0 if wait_s > 0 else MSG_DONTWAIT
             try:
                 if not flags:
-                    shortest_s, longest_s = self._waits_s[socket.SO_RCVTIMEO]
+                    shortest_s, longest_s = self._waits_s[RECEIVE_TIMEOUT]
                     if not shortest_s <= wait_s <= longest_s:
-                        self._limit_waits(socket.SO_RCVTIMEO, wait_s)
+                        self._limit_waits(RECEIVE_TIMEOUT, wait_s)
                 self._end = self._receive_some(self._buffer, flags)
             except BlockingIOError:
                 if flags:
@@ -421,19 +425,17 @@ class SocketStream:
         # Round down to a power of two, so that later calls with the same deadline rarely need another setsockopt.
         wait_s = min(max(math.ldexp(0.5, math.frexp(wait_s)[1]), KERNEL_WAIT_MIN_S), KERNEL_WAIT_MAX_S)
         try:
-            self._socket.setsockopt(socket.SOL_SOCKET, option, _TIMEVAL.pack(int(wait_s), int(wait_s % 1 * 1_000_000)))
+            limit_waits(self._socket, option, wait_s)
         except OSError as error:
             raise self._lost(error) from None
         longest_s = wait_s * KERNEL_WAIT_SHARE
         self._waits_s[option] = wait_s, math.inf if longest_s >= KERNEL_WAIT_MAX_S else longest_s
 
-    def _wait(self, event: int, deadline: Deadline) -> bool:
-        poller = select.poll()
+    def _wait_writable(self, deadline: Deadline) -> bool:
         try:
-            poller.register(self._socket, event)
+            return wait_ready([self._socket.fileno()], deadline.remaining_s(), is_sending=True)
         except (OSError, ValueError) as error:  # closed by another thread
             raise self._lost(error) from None
-        return bool(poller.poll(math.ceil(deadline.remaining_s() * 1000)))
 
     def _set_blocking(self, is_blocking: bool) -> None:
         try:

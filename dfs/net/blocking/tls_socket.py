@@ -11,15 +11,14 @@ from typing import Any, Final
 
 from dfs.checksum import Buffer
 from dfs.net.security.tls import RECORD_SIZE, RETIRE_SIZE, TlsSession
+from dfs.system.sockets import MSG_DONTWAIT, MSG_MORE, TimedSocket
 
 PIECE_SIZE: Final = 16 * RECORD_SIZE  # bytes encrypted or received at a time; bounds each connection's TLS buffers
 
-_MSG_MORE: Final[int] = getattr(socket, "MSG_MORE", 0)
-_MSG_DONTWAIT: Final = int(socket.MSG_DONTWAIT)
-_send, _recv = socket.socket.send, socket.socket.recv
+_send, _recv = TimedSocket.send, TimedSocket.recv
 
 
-class TlsSocket(socket.socket):
+class TlsSocket(TimedSocket):
     """A connected socket with an established TLS session. Only the methods defined here may transfer data.
 
     Each makes at most one system call, and raises `BlockingIOError` if that did not complete a record. After that error
@@ -46,7 +45,7 @@ class TlsSocket(socket.socket):
             size = min(len(data), PIECE_SIZE)
             records = self._session.encrypt(data if size == len(data) else memoryview(data)[:size])
             self._unsent, self._unsent_size = records, size
-        sent = _send(self, records, flags if size == len(data) else flags | _MSG_MORE)
+        sent = _send(self, records, flags if size == len(data) else flags | MSG_MORE)
         if sent < len(records):
             self._unsent = memoryview(records)[sent:]
             raise BlockingIOError
@@ -57,13 +56,13 @@ class TlsSocket(socket.socket):
         """Send a prefix of a frame's head and payload."""
         head, body = pieces
         first = body[: max(PIECE_SIZE - len(head), 0)]
-        return self.send(b"".join((head, first)), _MSG_MORE if len(first) < len(body) else 0)
+        return self.send(b"".join((head, first)), MSG_MORE if len(first) < len(body) else 0)
 
     def recv_into(self, buffer: memoryview, _size: int = 0, flags: int = 0) -> int:  # type: ignore[override]
         session = self._session
         if got := session.read_into(buffer):
             return got
-        records = _recv(self, PIECE_SIZE if len(buffer) > RECORD_SIZE else 2 * RECORD_SIZE, flags & _MSG_DONTWAIT)
+        records = _recv(self, PIECE_SIZE if len(buffer) > RECORD_SIZE else 2 * RECORD_SIZE, flags & MSG_DONTWAIT)
         if not records:
             return 0
         self._received_size += session.feed(records)
