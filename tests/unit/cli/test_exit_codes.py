@@ -484,6 +484,9 @@ def test_destructive_commands_are_never_suggested(run: Run) -> None:
 def test_commands_of_other_tools_get_a_hint(run: Run) -> None:
     for typed, wanted in (
         ("download", "`dfs get"),
+        ("restart", "`dfs down NODE && dfs up NODE`"),
+        ("logs", "`run_dir`"),
+        ("dir", "`dfs ls`"),
         ("upload", "`dfs put"),
         ("distcp", "`dfs sync`"),
         ("getfacl", "chmod"),
