@@ -6,7 +6,6 @@ threads, and identically seeded clients must not back off in lockstep.
 
 from __future__ import annotations
 
-import os
 import random
 import time
 from typing import Protocol
@@ -14,6 +13,8 @@ from typing import Protocol
 import msgspec
 
 from dfs.errors import DeadlineExceeded
+from dfs.system.host import after_fork
+from dfs.system.host import boot_s as boot_s  # noqa: PLC0414 - exported
 
 
 class Clock(Protocol):
@@ -34,14 +35,6 @@ class SystemClock:
 
 
 SYSTEM_CLOCK = SystemClock()
-
-
-def boot_s() -> float:
-    """Return the seconds since boot, including time spent in suspend if the system supports that.
-
-    Use this for leases that another machine times: `time.monotonic` stops during suspend, and the wall clock can jump.
-    """
-    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
 
 
 class Deadline(msgspec.Struct, frozen=True, gc=False):
@@ -76,7 +69,7 @@ class Deadline(msgspec.Struct, frozen=True, gc=False):
 NOW = Deadline(0.0)  # an expired deadline, for polling without blocking
 
 _generator = random.Random()  # noqa: S311 - not used for secrets
-os.register_at_fork(after_in_child=_generator.seed)  # otherwise parent and child would produce the same sequence
+after_fork(_generator.seed)  # otherwise parent and child would produce the same sequence
 
 
 def random_fraction() -> float:

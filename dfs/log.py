@@ -22,7 +22,9 @@ from typing import Final
 
 from dfs.errors import ConfigError
 from dfs.ids import ID_SIZE
-from dfs.log_output import LineQueue, RotatedFile, write_all
+from dfs.log_output import LineQueue, RotatedFile
+from dfs.system.descriptors import write_all
+from dfs.system.host import after_fork
 
 VALUE_SIZE_MAX = 1000  # longer values are truncated
 FILE_SIZE_MAX = 16 * 1024 * 1024  # bytes of a log file before it is rotated
@@ -142,7 +144,7 @@ class _QueuedHandler(logging.Handler):
         super().__init__()
         self.setFormatter(formatter)
         self._queue = LineQueue(write, lambda count: self._own_line("log_lines_dropped", count=count))
-        os.register_at_fork(after_in_child=self._queue.reset)
+        after_fork(self._queue.reset)
 
     def handle(self, record: logging.LogRecord) -> bool:
         """Unlike the base class, take no lock, so that one thread's wait delays no other."""

@@ -7,13 +7,8 @@ Lines that cannot be written or queued are dropped, and a later line has their n
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import math
 import os
-import select
-import signal
-import stat
-import sys
 import threading
 import time
 from collections import deque
@@ -22,6 +17,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from dfs.system.descriptors import PIPE_BUF, open_file, write_all
+from dfs.system.signals import all_blocked
+
 QUEUED_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes
 STALL_S: Final = 0.25  # the longest wait for one line; while a write has taken longer, nobody waits
 WAIT_SHARE: Final = 0.05  # of the time, which callers may spend waiting
@@ -29,21 +27,6 @@ WAIT_BURST_S: Final = 1.0
 LINGER_S: Final = 0.05  # for which the thread collects lines that nobody waits for
 FLUSH_S: Final = 2.0
 REPORT_EVERY_S: Final = 10.0  # between the counts of dropped lines, while the queue never empties
-
-
-def write_all(fd: int, data: bytes) -> None:
-    """Write to a descriptor, which another process may have made non-blocking.
-
-    On Linux, `pwrite` also appends. Unlike `write`, it does not lock the file position while the disk hangs, which
-    would keep a new process with the same stderr from starting.
-    """
-    appends = sys.platform == "linux" and fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
-    appends = appends and stat.S_ISREG(os.fstat(fd).st_mode)
-    while data:
-        try:
-            data = data[os.pwrite(fd, data, 0) if appends else os.write(fd, data) :]
-        except BlockingIOError:
-            select.select([], [fd], [])
 
 
 def rotate(path: Path, count: int) -> None:
@@ -62,7 +45,7 @@ class RotatedFile:
         self._fd = self._open()
 
     def _open(self) -> int:
-        return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        return open_file(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
 
     def write(self, data: bytes) -> None:
         if (status := os.fstat(self._fd)).st_size and status.st_size + len(data) > self._size_max:
@@ -118,23 +101,21 @@ class LineQueue:
 
     def _start(self) -> None:
         """Start the thread with all signals blocked, because some daemons block them to wait for them."""
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         self._is_running = True
         try:
-            threading.Thread(target=self._run, name="dfs-log", daemon=True).start()
+            with all_blocked():
+                threading.Thread(target=self._run, name="dfs-log", daemon=True).start()
         except RuntimeError:  # out of threads, or the interpreter is exiting; this line may say why
             self._is_running = False
             with contextlib.suppress(OSError):
                 while self._lines:
                     self._write(self._take()[0])
             self._done = self._added - len(self._lines)
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def _take(self) -> tuple[bytes, int]:
         lines = [self._lines.popleft()]
         size = len(lines[0])
-        while self._lines and size + len(self._lines[0]) <= select.PIPE_BUF:
+        while self._lines and size + len(self._lines[0]) <= PIPE_BUF:
             lines.append(self._lines.popleft())
             size += len(lines[-1])
         self._size -= size

@@ -35,7 +35,7 @@ from dfs.formatting import count_text, shell_quote
 from dfs.ids import ChunkHandle
 from dfs.log import get_logger
 from dfs.net import messages as m
-from dfs.system.file_handle import write_at
+from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd, sync_directory
 from dfs.token_bucket import TokenBucket
 

@@ -2,47 +2,29 @@
 
 from __future__ import annotations
 
-import grp
-import pwd
 from functools import lru_cache
 
 import click
 
+from dfs.system import users
+
 NAMES_MAX = 4096  # cache size; lookups in a directory service can be slow
+
+user_name = lru_cache(maxsize=NAMES_MAX)(users.user_name)
+group_name = lru_cache(maxsize=NAMES_MAX)(users.group_name)
 
 
 def user_number(text: str) -> tuple[int, int | None]:
     """Return the uid and login gid of a user; the gid is None if `text` is a numeric ID."""
-    try:
-        found = pwd.getpwnam(text)
-    except KeyError:
-        if not text.isdecimal():
-            raise click.BadParameter(f"unknown user {text!r} on this machine; use a numeric ID") from None
-        return int(text), None
-    return found.pw_uid, found.pw_gid
+    return users.find_user(text) or (_number("user", text), None)
 
 
 def group_number(text: str) -> int:
-    try:
-        return grp.getgrnam(text).gr_gid
-    except KeyError:
-        if not text.isdecimal():
-            raise click.BadParameter(f"unknown group {text!r} on this machine; use a numeric ID") from None
-        return int(text)
+    gid = users.find_group(text)
+    return _number("group", text) if gid is None else gid
 
 
-@lru_cache(maxsize=NAMES_MAX)
-def user_name(uid: int) -> str:
-    """Return the user name for `uid`, or the number if this machine has no such user."""
-    try:
-        return pwd.getpwuid(uid).pw_name
-    except (KeyError, OverflowError):
-        return str(uid)
-
-
-@lru_cache(maxsize=NAMES_MAX)
-def group_name(gid: int) -> str:
-    try:
-        return grp.getgrgid(gid).gr_name
-    except (KeyError, OverflowError):
-        return str(gid)
+def _number(kind: str, text: str) -> int:
+    if not text.isdecimal():
+        raise click.BadParameter(f"unknown {kind} {text!r} on this machine; use a numeric ID")
+    return int(text)

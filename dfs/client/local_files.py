@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 from dfs.errors import AlreadyExists, Conflict, DfsError, IsADirectory, LocalFileError, NotADirectory, NotFound
-from dfs.system.file_handle import write_at
+from dfs.system.descriptors import write_at
 from dfs.system.files import PUBLIC_MODE
 
 if TYPE_CHECKING:

@@ -31,8 +31,8 @@ from dfs.http.limits import LimitedProtocol, Limits
 from dfs.http.messages import ApplicationFactory
 from dfs.http.proxies import Network
 from dfs.net.sockets import MOVED_EVERY_S, ListenAddress, address_text, listening_socket, resolve_listen_address
+from dfs.startup.descriptor_limit import raise_descriptor_limit
 from dfs.system import allocator, signals
-from dfs.system.descriptor_limit import raise_descriptor_limit
 
 SHUTDOWN_S: Final = 20  # for requests in progress to finish after SIGTERM
 RESTART_PAUSE_S: Final = 1.0  # before a worker that died is replaced

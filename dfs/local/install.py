@@ -30,7 +30,7 @@ from dfs.local import install_plan as plans
 from dfs.local.install_plan import USER, Entry, Installation, Machine, Node, Put, Run, Service
 from dfs.net.security.secret_file import parse_secrets
 from dfs.net.sockets import is_own_address
-from dfs.system.data_mounts import NEW_DISK_FILE
+from dfs.startup.data_mounts import NEW_DISK_FILE
 from dfs.system.files import Sync, publish_file
 
 COMMAND_TIMEOUT_S: Final = 180.0  # `systemctl start` waits for network-online.target, for up to two minutes

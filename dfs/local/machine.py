@@ -22,7 +22,7 @@ from dfs.health.checks.machine import DirectoryFacts, MachineFacts
 from dfs.local import sync_probe
 from dfs.local.cluster import LocalCluster
 from dfs.net.sockets import NAME_WAIT_S, is_own_address, loopback_address_of
-from dfs.system.data_mounts import find_unmounted
+from dfs.startup.data_mounts import find_unmounted
 
 SYNC_WAIT_S = 10.0  # for a measurement, after which the disk counts as hanging
 _PROC = Path("/proc")

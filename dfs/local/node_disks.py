@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dfs.chunk.storage import identity
 from dfs.config import ClusterConfig, MasterConfig
-from dfs.system.data_mounts import find_unmounted, refuse_unmounted
+from dfs.startup.data_mounts import find_unmounted, refuse_unmounted
 
 
 def refuse_missing_disks(config: ClusterConfig, names: Iterable[str]) -> None:

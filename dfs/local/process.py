@@ -3,7 +3,7 @@
 A `ProcessIdentity` combines the pid with the process start time and the boot ID. Signals are sent through a pidfd
 that is opened before the identity is verified, so they cannot reach another process that reuses the pid.
 
-`m1.pid` contains only the pid, for `kill $(cat m1.pid)`; `m1.identity` contains the full identity. If a /tmp cleaner
+`m1.pid` contains only the pid, for `kill $(cat m1.pid)`; `m1.mark` contains the full identity. If a /tmp cleaner
 removes both files, the process is found again by the log path in its environment, `m1.log` in the same directory.
 """
 

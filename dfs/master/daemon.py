@@ -28,8 +28,8 @@ from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.raft.log import RaftLog
 from dfs.raft.replicated_log import ReplicatedLog
-from dfs.system.data_mounts import find_unmounted, refuse_unmounted, remember_mounts
-from dfs.system.descriptor_limit import raise_descriptor_limit
+from dfs.startup.data_mounts import find_unmounted, refuse_unmounted, remember_mounts
+from dfs.startup.descriptor_limit import raise_descriptor_limit
 from dfs.system.restart import restart_in_place
 
 if TYPE_CHECKING:

@@ -29,7 +29,7 @@ from dfs.net.sockets import is_own_address
 from dfs.raft.checksums import load_exclusion
 from dfs.recovery.copies import CopyKind, MetadataCopy
 from dfs.recovery.inventory import MAY_BE_LOADING, Inventory, MasterCondition, Presence
-from dfs.system.data_mounts import find_unmounted
+from dfs.startup.data_mounts import find_unmounted
 
 STATUS_TIMEOUT_S: Final = 5.0
 SUMMARY_TIMEOUT_S: Final = 1800.0  # a master without a leader loads its whole state

@@ -37,7 +37,7 @@ from dfs.serve.layout import (
     is_standalone,
     with_addresses,
 )
-from dfs.system.data_mounts import (
+from dfs.startup.data_mounts import (
     NEW_DISK_FILE,
     STAMP_FILE,
     find_unmounted,

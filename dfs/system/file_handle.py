@@ -1,4 +1,4 @@
-"""File handles (name_to_handle_at), which distinguish a file from a copy of it, and a pwrite loop.
+"""File handles (name_to_handle_at), which distinguish a file from a copy of it.
 
 A handle contains the inode number and generation, so it differs even if a copy reuses the inode number of a deleted
 original. It survives renames, reboots and remounts. It does not detect a copied block device or a file overwritten in
@@ -12,9 +12,6 @@ import fcntl
 import os
 import struct
 from pathlib import Path
-from typing import Final
-
-from dfs.checksum import Buffer
 
 _AT_FDCWD = -100
 _SIZE_MAX = 128  # MAX_HANDLE_SZ
@@ -56,16 +53,3 @@ def _ext4_handle(path: Path) -> bytes:
             os.close(fd)
     except OSError:
         return b""
-
-
-# The size of one write. A file system with large folios allocates one folio per write if it can, and a larger folio is
-# less likely to reuse recently freed memory. With writes of 256 KiB or more, half of a new GiB came from memory that
-# the hypervisor had reclaimed, at six times the CPU time (Linux 6.18, ext4). Smaller writes only add system calls.
-PIECE_SIZE: Final = 128 * 1024
-
-
-def write_at(fd: int, data: Buffer, offset: int) -> None:
-    """Write all of `data` at `offset`. If this raises `OSError`, part of the data may have been written."""
-    view, size, written = memoryview(data), len(data), 0
-    while written < size:
-        written += os.pwrite(fd, view[written : written + PIECE_SIZE], offset + written)

@@ -9,9 +9,12 @@ from __future__ import annotations
 import contextlib
 import enum
 import os
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
+
+from dfs.system import descriptors
 
 PRIVATE_MODE: Final = 0o600
 PUBLIC_MODE: Final = 0o666  # subject to the umask
@@ -34,7 +37,7 @@ class Sync(enum.Enum):
 @contextlib.contextmanager
 def opened_fd(path: Path, flags: int, mode: int = PRIVATE_MODE) -> Iterator[int]:
     """Open a file descriptor for the duration of a `with` block. A new file gets `mode`."""
-    fd = os.open(path, flags | os.O_CLOEXEC, mode)
+    fd = (descriptors.open_file if sys.platform == "win32" else os.open)(path, flags, mode)
     try:
         yield fd
     finally:
@@ -42,9 +45,10 @@ def opened_fd(path: Path, flags: int, mode: int = PRIVATE_MODE) -> Iterator[int]
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the entries of a directory durable."""
-    with opened_fd(directory, os.O_RDONLY | os.O_DIRECTORY) as fd:
-        os.fsync(fd)
+    """Make the entries of a directory durable. Windows cannot open a directory; NTFS journals its entries."""
+    if sys.platform != "win32":
+        with opened_fd(directory, os.O_RDONLY | os.O_DIRECTORY) as fd:
+            os.fsync(fd)
 
 
 def sync_files(directory: Path) -> None:
@@ -74,10 +78,10 @@ def replace_file(path: Path, data: bytes, sync: Sync, *, mode: int = PUBLIC_MODE
     """
     draft = draft or path.parent / f"{path.name}.tmp"
     with opened_fd(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode) as fd:
-        _write_all(fd, data)
+        descriptors.write_at(fd, data, 0)
         if sync is not Sync.NONE:
             os.fsync(fd)
-    draft.rename(path)
+    (draft.replace if sys.platform == "win32" else draft.rename)(path)
     if sync is Sync.FULL:
         sync_directory(path.parent)
 
@@ -101,7 +105,7 @@ def publish_file(
     draft = draft or path.parent / f".{path.name[:_DRAFT_NAME_MAX]}.{os.urandom(8).hex()}.tmp"
     try:
         with opened_fd(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode) as fd:
-            _write_all(fd, data)
+            descriptors.write_at(fd, data, 0)
             if set_rights is not None:
                 set_rights(fd)
             if sync is not Sync.NONE:
@@ -112,9 +116,3 @@ def publish_file(
     finally:
         with contextlib.suppress(OSError):
             draft.unlink()
-
-
-def _write_all(fd: int, data: bytes) -> None:
-    written = 0
-    while written < len(data):
-        written += os.pwrite(fd, data[written:], written)

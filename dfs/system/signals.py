@@ -1,15 +1,16 @@
-"""Install temporary signal handlers."""
+"""Handle or block signals temporarily."""
 
 from __future__ import annotations
 
 import contextlib
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import Any, Final
 
-ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK if sys.platform == "win32" else signal.SIGHUP)
 
 
 @contextlib.contextmanager
@@ -27,3 +28,13 @@ def handled(
     finally:
         for number, old in before.items():
             signal.signal(number, old)
+
+
+@contextlib.contextmanager
+def all_blocked() -> Iterator[None]:
+    """Block all signals in this thread, and so in the threads that it starts. Windows has no signal masks."""
+    with contextlib.ExitStack() as stack:
+        if sys.platform != "win32":
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+            stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+        yield

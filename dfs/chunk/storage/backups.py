@@ -25,7 +25,7 @@ from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.parts import ReplicaReport
-from dfs.system.file_handle import write_at
+from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd, sync_directory
 
 BACKUP_MESSAGES: Final = (m.WriteBackup, m.PublishBackup, m.ListBackups, m.ReadBackup, m.DeleteBackup, m.FindChunks)

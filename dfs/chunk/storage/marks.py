@@ -15,7 +15,7 @@ import msgspec
 
 from dfs.log import get_logger
 from dfs.net.messages import HistoryMark
-from dfs.system.file_handle import write_at
+from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd
 
 MARK_FILE = "mark.json"

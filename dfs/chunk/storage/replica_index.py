@@ -19,7 +19,7 @@ from dfs.checksum import crc32c
 from dfs.chunk.storage import layout
 from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.log import get_logger
-from dfs.system.file_handle import write_at
+from dfs.system.descriptors import write_at
 from dfs.system.files import Sync, opened_fd, replace_file
 
 INDEX_FILE: Final = "replicas.idx"

@@ -50,7 +50,7 @@ from dfs.log import get_logger
 from dfs.metrics import Histogram
 from dfs.net.parts import DiskReport
 from dfs.small_data import VOLUME_CHUNK_MAX
-from dfs.system.file_handle import write_at
+from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd, sync_directory
 
 WRITEBACK_SIZE = 8 * 1024 * 1024  # start writeback after this many bytes, to keep the final fsync short

@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Collection
 from typing import Final
 
-from dfs.system.file_handle import PIECE_SIZE, write_at
+from dfs.system.descriptors import PIECE_SIZE, write_at
 
 PAGE_SIZE: Final = 4096  # bytes; the granularity of read errors
 _SYNC_FILE_RANGE_WRITE: Final = 2  # linux/fs.h: start, do not wait

@@ -33,7 +33,7 @@ from dfs.chunk.tails.order import Sequencer
 from dfs.errors import ChunkCorrupt, DfsError, TailClosed, VersionMismatch
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net.parts import AppenderState, RecordGroup
-from dfs.system.file_handle import write_at
+from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd, sync_directory
 
 FORMAT_VERSION = 2

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.system.file_handle import PIECE_SIZE, write_at
+from dfs.system.descriptors import PIECE_SIZE, write_at
 
 OFFSET = 7
 

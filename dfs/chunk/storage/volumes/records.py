@@ -24,7 +24,7 @@ from dfs.chunk.storage.writeback import PAGE_SIZE
 from dfs.errors import ChunkCorrupt, VersionMismatch
 from dfs.ids import ChunkHandle
 from dfs.log import get_logger
-from dfs.system.file_handle import write_at
+from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd
 
 RECORD_MAGIC = b"DFSr"

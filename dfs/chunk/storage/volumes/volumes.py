@@ -42,7 +42,7 @@ from dfs.chunk.storage.writeback import rewrite_pages
 from dfs.errors import ChunkNotFound, DiskFailed, DiskFull
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
-from dfs.system.file_handle import write_at
+from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd, sync_directory
 
 VOLUME_SIZE = 64 * 1024 * 1024  # size at which a volume is full; startup normally scans only one volume per disk

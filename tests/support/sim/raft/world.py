@@ -34,7 +34,7 @@ from dfs.raft.storage import journal as raft_journal
 from dfs.raft.storage.checkpoint import CheckpointHead, CheckpointWriter, write_checkpoint
 from dfs.raft.storage.journal import Journal
 from dfs.raft.wire import AgeQuery, AgeReply, Ping, RaftMessage
-from dfs.system import files
+from dfs.system import descriptors, files
 from tests.support.doubles.virtual_disk import Files, VirtualDisk, VirtualOs
 from tests.support.doubles.virtual_loop import Machine, MachineDied, VirtualLoop, current_machine
 from tests.support.doubles.virtual_net import VirtualNet, VirtualTransport
@@ -292,6 +292,7 @@ class RaftWorld:
             (membership, "os", system),
             (raft_journal, "os", system),
             (files, "os", system),
+            (descriptors, "os", system),
             (identity, "os", system),
             (records, "file_handle", system.file_handle),
             (raft_journal, "threading", SimpleNamespace(Thread=_InstantThread, Lock=threading.Lock)),

@@ -6,7 +6,7 @@ import resource
 
 import pytest
 
-from dfs.system.descriptor_limit import raise_descriptor_limit
+from dfs.startup.descriptor_limit import raise_descriptor_limit
 
 NO_LIMIT = resource.RLIM_INFINITY
 

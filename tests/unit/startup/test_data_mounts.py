@@ -18,8 +18,8 @@ from dfs.net.security.auth import ClusterKey
 from dfs.recovery.search import take_inventory
 from dfs.serve.directory import opened
 from dfs.serve.layout import first_config
-from dfs.system import data_mounts
-from dfs.system.data_mounts import find_unmounted, mount_points_of, parse_mounts, refuse_unmounted, remember_mounts
+from dfs.startup import data_mounts
+from dfs.startup.data_mounts import find_unmounted, mount_points_of, parse_mounts, refuse_unmounted, remember_mounts
 
 ROOT = "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n"
 

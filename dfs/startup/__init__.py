@@ -1,0 +1,1 @@
+"""What a server checks and adjusts on its machine before it starts."""

@@ -1,0 +1,25 @@
+"""Which operating system this is, and the process facilities that not every system has."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable
+from typing import Final
+
+IS_LINUX: Final = sys.platform == "linux"  # servers and the mount need it
+
+
+def after_fork(reset: Callable[[], object]) -> None:
+    """Call `reset` in the child after each fork, if the system can fork."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=reset)
+
+
+def boot_s() -> float:
+    """Return the seconds since boot, including time spent in suspend if the system supports that.
+
+    Use this for leases that another machine times: `time.monotonic` stops during suspend, and the wall clock can jump.
+    """
+    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()

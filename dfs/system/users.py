@@ -1,0 +1,75 @@
+"""Users, groups and modes of this machine, as the numbers that a cluster stores.
+
+Windows has none of them. There the process is `nobody`, no name has a number, and only the owner may write to a file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import sys
+from typing import Final
+
+NOBODY: Final = 65534  # the user and group to which NFS and Linux map an unknown one
+HAS_OWNERS: Final = sys.platform != "win32"  # whether local files have numeric owners and permission bits
+
+if sys.platform == "win32":
+
+    def user_id() -> int:
+        return NOBODY
+
+    group_id = effective_user_id = effective_group_id = user_id
+
+    def group_ids() -> list[int]:
+        return [NOBODY]
+
+    def permissions(mode: int) -> int:
+        return stat.S_IMODE(mode) & ~0o022  # Python reports 0666 and 0777
+
+    def change_owner(path: object, uid: int, gid: int, *, follow_symlinks: bool = True) -> None:
+        """Do nothing."""
+
+else:
+    user_id, group_id = os.getuid, os.getgid
+    effective_user_id, effective_group_id = os.geteuid, os.getegid
+    group_ids = os.getgroups
+    permissions = stat.S_IMODE  # the permission bits to store for the `st_mode` of a local file
+    change_owner = os.chown
+
+
+def find_user(name: str) -> tuple[int, int] | None:
+    """Return the uid and the login gid of a user, or None if this machine has no such user."""
+    with contextlib.suppress(ImportError, KeyError):
+        import pwd
+
+        found = pwd.getpwnam(name)
+        return found.pw_uid, found.pw_gid
+    return None
+
+
+def find_group(name: str) -> int | None:
+    """Return the gid of a group, or None if this machine has no such group."""
+    with contextlib.suppress(ImportError, KeyError):
+        import grp
+
+        return grp.getgrnam(name).gr_gid
+    return None
+
+
+def user_name(uid: int) -> str:
+    """Return the name of a user, or the number if this machine has no such user."""
+    with contextlib.suppress(ImportError, KeyError, OverflowError):
+        import pwd
+
+        return pwd.getpwuid(uid).pw_name
+    return str(uid)
+
+
+def group_name(gid: int) -> str:
+    """Return the name of a group, or the number if this machine has no such group."""
+    with contextlib.suppress(ImportError, KeyError, OverflowError):
+        import grp
+
+        return grp.getgrgid(gid).gr_name
+    return str(gid)
