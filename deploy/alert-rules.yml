@@ -223,7 +223,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ or $labels.dfs_cluster $labels.job }}: Disk {{ $labels.disk }} of {{ $labels.instance }} has failed"
-          action: "See 'One disk' in dfs help recovery"
+          action: "See 'Replace a disk' in dfs help servers"
       - alert: DfsScrubOverdue
         expr: dfs_chunk_scrub_overdue_seconds > 0
         for: 1h

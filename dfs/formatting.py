@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable
 
 from dfs.paths import encode_name
+from dfs.system.host import calendar_time
 
 NAMES_MAX = 8  # names listed in one message
 _BINARY_UNITS = "KMGTPE"
@@ -67,7 +68,7 @@ def duration_text(seconds: float) -> str:
 
 def utc_time(time_ms: int) -> str:
     """Format a timestamp for JSON: ISO 8601 in UTC, with milliseconds."""
-    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(time_ms // 1000))}.{time_ms % 1000:03d}Z"
+    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', calendar_time(time_ms // 1000, is_local=False))}.{time_ms % 1000:03d}Z"
 
 
 def shell_quote(name: str) -> str:

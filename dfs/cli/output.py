@@ -18,6 +18,7 @@ from typing import Any, Final, TextIO
 
 from dfs import documents, formatting
 from dfs.paths import decode_name, encode_name
+from dfs.system.host import calendar_time
 
 # Control characters, invisible and direction-changing format characters, line separators, lone surrogates.
 _CONTROLS: Final = (
@@ -143,7 +144,7 @@ def size_column(size: int, *, human: bool) -> str:
 
 def local_time(time_ms: int) -> str:
     """Format a timestamp in the local time zone, to the minute."""
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(time_ms / 1000))
+    return time.strftime("%Y-%m-%d %H:%M", calendar_time(time_ms / 1000, is_local=True))
 
 
 def terminal_width(stream: TextIO) -> int | None:

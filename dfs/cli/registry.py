@@ -7,6 +7,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from dfs.errors import LocalError
+from dfs.system.host import IS_LINUX, IS_WINDOWS
+
 
 class Entry(NamedTuple):
     """A registered command: `module` and `attribute` locate the click object; `help` is its line in `dfs --help`."""
@@ -130,6 +133,20 @@ HIDDEN: Final[dict[str, Entry]] = _section(
     ("moveFromLocal", "transfer.put", "Upload files and remove the local originals."),
     ("getmerge", "transfer.get", "Download files, concatenated into one."),
 )
+
+# Every other command works on Linux, macOS and Windows.
+NEED_LINUX: Final = frozenset(
+    {"serve", "up", "down", "install", "mount", "umount", "master", "chunk"}
+    | {"admin recover", "admin restore", "admin import", "chaos plan", "chaos run", "chaos undo"}
+)
+NEED_UNIX: Final = frozenset({"init", "s3", "web", "chaos report"})
+
+
+def require_system(name: str) -> None:
+    """Raise `LocalError` if the command with this full name cannot run on this operating system."""
+    if (name in NEED_LINUX and not IS_LINUX) or (name in NEED_UNIX and IS_WINDOWS):
+        raise LocalError("this command needs Linux; run it on a Linux machine, in a container or in WSL")
+
 
 # Aliases, with the options that each one implies.
 ALIASES: Final[dict[str, tuple[str, ...]]] = {

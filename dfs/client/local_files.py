@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
+import functools
 import hashlib
 import io
 import os
@@ -16,22 +16,36 @@ import re
 import secrets
 import stat
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 from dfs.errors import AlreadyExists, Conflict, DfsError, IsADirectory, LocalFileError, NotADirectory, NotFound
-from dfs.system.descriptors import write_at
-from dfs.system.files import PUBLIC_MODE
+from dfs.system.descriptor_paths import descriptor_entry
+from dfs.system.descriptors import (
+    NO_FOLLOW,
+    allocate,
+    allocated_size,
+    holes,
+    lock_file,
+    open_file,
+    read_at,
+    replace,
+    resize,
+    sync_file,
+    write_at,
+)
+from dfs.system.files import PUBLIC_MODE, opened_fd
+from dfs.system.new_files import link_unnamed, name_if_absent, open_unnamed, proc_name
+from dfs.system.new_files import take_over as take_over  # noqa: PLC0414 - exported
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
 TEMPORARY_NAME_MAX = 50  # characters of the target's name used in a temporary name, which must fit in 255 bytes
-_NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})  # link(2) is not available
 _REPLACE_TRIES_MAX: Final = 100  # retries when several processes replace the same file concurrently
-_SYMLINKS_MAX: Final = 40  # as in the kernel's path resolution
-_DESCRIPTOR_DIRECTORY: Final = re.compile(r"/dev/fd|/proc/(\d+)(?:/task/\d+)?/fd")  # macOS, Linux
-_STAT_BLOCK_SIZE: Final = 512  # the unit of st_blocks
+_DIRECTORIES_MAX: Final = 65_536  # whose leftovers are remembered
+_TEMPORARY_NAME: Final = re.compile(r"\.(.*)\.[0-9a-f]{12}\.part", re.DOTALL)
 PIECE_SIZE = 1024 * 1024  # bytes read, sent and written at a time (a multiple of the block size)
 FIRST_READ_SIZE = 64 * 1024  # initial buffer size for a stream, in bytes; doubles as data arrives
 
@@ -122,7 +136,7 @@ class SourceFile:
         self.path = path
         self._start = start
         try:
-            self._file: SharedFd | None = SharedFd(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+            self._file: SharedFd | None = SharedFd(open_file(path, os.O_RDONLY))
         except OSError as error:
             raise local_error(error, "open", path) from None
         self._before = os.fstat(self._file.fd)
@@ -143,7 +157,7 @@ class SourceFile:
         file, got = _opened(self._file, self.path), 0
         while got < len(view):
             try:
-                count = os.preadv(file.fd, [view[got:]], self._start + offset + got)
+                count = read_at(file.fd, [view[got:]], self._start + offset + got)
             except OSError as error:
                 raise local_error(error, "read", self.path) from None
             if not count:
@@ -157,22 +171,10 @@ class SourceFile:
 
     def holes(self) -> Iterator[range]:
         """Yield the holes in order. If the file system cannot report them, the rest of the file counts as data."""
-        if not hasattr(os, "SEEK_HOLE") or self._before.st_blocks * _STAT_BLOCK_SIZE >= self._before.st_size:
-            return
-        file, position = _opened(self._file, self.path), self._start
-        end = min(self._start + self.size, self._before.st_size)
-        with contextlib.suppress(OSError):
-            while position < end and (start := os.lseek(file.fd, position, os.SEEK_HOLE)) < end:
-                try:
-                    stop = min(end, os.lseek(file.fd, start, os.SEEK_DATA))
-                except OSError as error:
-                    if error.errno != errno.ENXIO:  # ENXIO: the file ends in this hole
-                        raise
-                    stop = end
-                if not position <= start < stop:  # the file is being written, or the file system ignores `whence`
-                    return
-                yield range(start - self._start, stop - self._start)
-                position = stop
+        file, end = _opened(self._file, self.path), min(self._start + self.size, self._before.st_size)
+        if allocated_size(self._before) < self._before.st_size:
+            for hole in holes(file.fd, self._start, end):
+                yield range(hole.start - self._start, hole.stop - self._start)
 
     def check_unchanged(self) -> None:
         """Raise `Conflict` if the size or modification time has changed since the file was opened."""
@@ -302,9 +304,9 @@ def _read_fully(stream: BinaryIO, view: memoryview) -> int:
 class NewFile:
     """A local file that appears atomically when it is published. Threads may write ranges concurrently.
 
-    The file is created with O_TMPFILE, so a killed process leaves nothing behind. On file systems without O_TMPFILE
-    (NFS, FUSE), it has a temporary name in the target's directory and is locked with flock while it is written. The
-    next `NewFile` for the same target removes unlocked leftovers.
+    The file is created with O_TMPFILE, so a killed process leaves nothing behind. Without O_TMPFILE (macOS,
+    Windows, NFS, FUSE), it has a temporary name in the target's directory and is locked while it is written. A later
+    `NewFile` for the same target removes unlocked leftovers.
     """
 
     def __init__(self, target: Path, mode: int = PUBLIC_MODE) -> None:
@@ -317,21 +319,21 @@ class NewFile:
                 str(target)
             )
         with contextlib.suppress(OSError):  # fall back to a named file, which reports any real error
-            self._file = SharedFd(_open_unnamed(target.parent, mode))
-        if self._file is None or not Path(_proc_name(self._file.fd)).exists():
+            self._file = SharedFd(open_unnamed(target.parent, mode))
+        if self._file is None or not Path(proc_name(self._file.fd)).exists():
             self._make_named(mode)
 
     def _make_named(self, mode: int) -> None:
-        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
         while True:
             temporary = _temporary_path(self._target, secrets.token_hex(6))
             try:
-                self._file = SharedFd(os.open(temporary, flags, mode))
+                self._file = SharedFd(open_file(temporary, flags, mode))
             except OSError as error:
                 raise local_error(error, "make", self._target) from None
             self._temporary = temporary
             try:
-                fcntl.flock(self._file.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(self._file.fd)
             except BlockingIOError:
                 continue  # another process took it for a leftover and is removing it
             except OSError:
@@ -344,9 +346,9 @@ class NewFile:
         """Reset the file to `size` zero bytes. Unless it `has_holes`, preallocate it to detect a full disk early."""
         fd = self._open_file().fd
         try:
-            os.ftruncate(fd, 0)
-            if size and (has_holes or not _allocate(fd, size)):
-                os.ftruncate(fd, size)
+            resize(fd, 0)
+            if size and (has_holes or not allocate(fd, size)):
+                resize(fd, size)
         except OSError as error:
             raise local_error(error, "reserve space for", self._target) from None
 
@@ -383,21 +385,17 @@ class NewFile:
     def _link_target(self, fd: int, *, overwrite: bool) -> None:
         if self._temporary is None:
             try:
-                _link_unnamed(fd, self._target)
+                link_unnamed(fd, self._target)
             except FileExistsError:
                 if not overwrite:
                     raise
                 _replace(fd, self._target)
             return
         if not overwrite:
-            try:
-                os.link(self._temporary, self._target)
+            if name_if_absent(self._temporary, self._target):
                 return
-            except OSError as error:
-                if error.errno not in _NO_LINKS:
-                    raise
             check_absent(self._target)  # without hard links, a short race between check and rename remains
-        self._temporary.replace(self._target)
+        replace(self._temporary, self._target)
 
     def close(self) -> None:
         """Drop the reference to the descriptor, as `SourceFile.close` does. An unpublished file is deleted."""
@@ -416,8 +414,8 @@ def settle(target: Path) -> None:
     The file is preallocated. After a power failure it could otherwise have the right size and time but contain zeros,
     and every later sync would consider it up to date.
     """
-    with contextlib.suppress(PermissionError), target.open("rb") as file:  # an inherited mode may forbid reading
-        os.fsync(file.fileno())
+    with contextlib.suppress(PermissionError):  # an inherited mode may forbid reading
+        sync_file(target)
 
 
 def write_new(target: Path, data: memoryview, *, overwrite: bool) -> None:
@@ -425,11 +423,11 @@ def write_new(target: Path, data: memoryview, *, overwrite: bool) -> None:
     rest = data
     with contextlib.suppress(OSError):  # on any error, such as no O_TMPFILE support, use the slow path below
         directory = os.path.dirname(target) or os.curdir  # noqa: PTH120 - a Path for each small file costs as much as the call
-        fd = _open_unnamed(directory, PUBLIC_MODE)
+        fd = open_unnamed(directory, PUBLIC_MODE)
         try:
             while rest:
                 rest = rest[os.write(fd, rest) :]
-            _link_unnamed(fd, target)
+            link_unnamed(fd, target)
             return
         finally:
             os.close(fd)
@@ -451,26 +449,9 @@ def check_absent(target: Path) -> None:
         raise AlreadyExists(f"the local file {str(target)!r} already exists; allow overwriting, or choose another name")
 
 
-def _descriptor_entry(target: Path) -> tuple[int, bool] | None:
-    """Return (descriptor, whether it is this process's) if `target` leads to one, as /dev/stdout and /dev/fd/3 do.
-
-    `realpath` cannot be used, because it also follows the descriptor's link in /proc to the open file.
-    """
-    for _ in range(_SYMLINKS_MAX):
-        is_number = target.name.isascii() and target.name.isdigit() and len(target.name) < 10
-        if is_number and (match := _DESCRIPTOR_DIRECTORY.fullmatch(os.path.realpath(target.parent))):
-            is_own = match[1] is None or match[1] == Path(os.path.realpath("/proc/self")).name
-            return int(target.name), is_own
-        try:
-            target = target.parent / target.readlink()
-        except OSError:
-            break
-    return None
-
-
 def own_descriptor(target: Path) -> int | None:
     """Return the descriptor of this process that `target` leads to, if any."""
-    entry = _descriptor_entry(target)
+    entry = descriptor_entry(target)
     return entry[0] if entry is not None and entry[1] else None
 
 
@@ -486,7 +467,7 @@ def open_special(target: Path, buffering: int = -1) -> BinaryIO:
 
 def is_special(target: Path) -> bool:
     """Whether `target` leads to an open stream, a device, a FIFO or a socket: it is written into, never replaced."""
-    if _descriptor_entry(target) is not None:
+    if descriptor_entry(target) is not None:
         return not target.is_dir()
     try:
         mode = target.stat().st_mode
@@ -530,35 +511,6 @@ def _temporary_path(target: Path, tag: str) -> Path:
     return target.with_name(f".{target.name[:TEMPORARY_NAME_MAX]}.{tag}.part")
 
 
-def _allocate(fd: int, size: int) -> bool:
-    """Preallocate an empty file; return False if unsupported. This is twice as fast before the size is set."""
-    if not hasattr(os, "posix_fallocate"):
-        return False
-    try:
-        os.posix_fallocate(fd, 0, size)
-    except OSError as error:
-        if error.errno in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
-            return False
-        raise
-    return True
-
-
-def _open_unnamed(directory: str | Path, mode: int) -> int:
-    """Create an unnamed file in `directory`; raise `OSError` if the system or the file system lacks O_TMPFILE."""
-    if not hasattr(os, "O_TMPFILE"):
-        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
-    return os.open(directory, os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, mode)
-
-
-def _proc_name(fd: int) -> str:
-    return f"/proc/self/fd/{fd}"
-
-
-def _link_unnamed(fd: int, target: str | Path) -> None:
-    """Link an O_TMPFILE file to `target`, which must not exist."""
-    os.link(_proc_name(fd), target, src_dir_fd=fd, follow_symlinks=True)  # following needs src_dir_fd
-
-
 def _replace(fd: int, target: Path) -> None:
     """Replace `target` with an O_TMPFILE file atomically.
 
@@ -569,7 +521,7 @@ def _replace(fd: int, target: Path) -> None:
     temporary = _temporary_path(target, tag)
     for _ in range(_REPLACE_TRIES_MAX):
         try:
-            _link_unnamed(fd, temporary)
+            link_unnamed(fd, temporary)
         except FileExistsError:
             temporary.unlink(missing_ok=True)
             continue
@@ -579,41 +531,32 @@ def _replace(fd: int, target: Path) -> None:
     raise LocalFileError(f"other processes keep replacing the local file {str(target)!r}; choose another name")
 
 
-def take_over(fd: int, target: Path) -> None:
-    """Copy the mode, group and owner of `target` to the file that will replace it, as far as permitted."""
-    try:
-        old = os.lstat(target)
-    except OSError:
-        return
-    if not stat.S_ISREG(old.st_mode):
-        return
-    mode = stat.S_IMODE(old.st_mode)
-    new = os.fstat(fd)
-    if new.st_uid != old.st_uid:
-        with contextlib.suppress(OSError):
-            os.fchown(fd, old.st_uid, -1)
-    if new.st_gid != old.st_gid:
-        try:
-            os.fchown(fd, -1, old.st_gid)
-        except OSError:
-            mode &= ~0o070  # do not grant the old group's permissions to a different group
-    if os.fstat(fd).st_uid != old.st_uid:
-        mode &= ~(stat.S_ISUID | stat.S_ISGID)
-    with contextlib.suppress(OSError):  # file systems without modes
-        os.fchmod(fd, mode)
+@dataclass(slots=True)
+class _Leftovers:
+    """The temporary files that a directory had when it was last listed, by the name of their target."""
+
+    names: dict[str, list[str]] = field(default_factory=dict)
+    uses_left: int = 0
+
+
+@functools.lru_cache(maxsize=_DIRECTORIES_MAX)
+def _leftovers_in(_directory: str) -> _Leftovers:
+    return _Leftovers()
 
 
 def _clear_leftovers(target: Path) -> None:
-    """Remove the temporary files of `target` that no running process has locked."""
-    is_leftover = re.compile(re.escape(f".{target.name[:TEMPORARY_NAME_MAX]}") + r"\.[0-9a-f]{12}\.part").fullmatch
-    for name in os.listdir(target.parent):  # noqa: PTH208 - names are enough
-        if not is_leftover(name):
-            continue
-        path = target.parent / name
-        with contextlib.suppress(OSError):
-            fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
-            try:
-                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                path.unlink()
-            finally:
-                os.close(fd)
+    """Remove the temporary files of `target` that no running process has locked.
+
+    A listing serves for as many new files as it had entries, so the time is linear in the number of files.
+    """
+    known = _leftovers_in(str(target.parent))
+    known.uses_left -= 1
+    if known.uses_left < 0:
+        names = os.listdir(target.parent)  # noqa: PTH208 - names are enough
+        known.uses_left, known.names = len(names) - 1, {}
+        for match in filter(None, map(_TEMPORARY_NAME.fullmatch, names)):
+            known.names.setdefault(match[1], []).append(match[0])
+    for name in known.names.pop(target.name[:TEMPORARY_NAME_MAX], ()):
+        with contextlib.suppress(OSError), opened_fd(target.parent / name, os.O_RDWR | NO_FOLLOW) as fd:
+            lock_file(fd)
+            (target.parent / name).unlink()

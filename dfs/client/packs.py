@@ -29,6 +29,7 @@ from dfs.errors import Conflict, DeadlineExceeded, DfsError, InvalidArgument, Re
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
 from dfs.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
+from dfs.system.descriptors import NO_BLOCK, open_file, read_next
 
 CONCURRENT_PACKS: Final = 3  # overlaps storing and committing; about 20 MiB of memory with the packs being filled
 
@@ -158,7 +159,7 @@ class Packer:
 
         Return None if the file is too large, is not a regular file, or falsely reports size 0.
         """
-        fd = os.open(source, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # do not block on a FIFO
+        fd = open_file(source, os.O_RDONLY | NO_BLOCK)  # do not block on a FIFO
         try:
             before = os.fstat(fd)
             size = before.st_size
@@ -208,6 +209,6 @@ def _copy(content: Buffer, path: str, pack: _Pack) -> PackedFile | None:
 def _read_all(fd: int, view: memoryview) -> int:
     """Read until `view` is full or the file ends; return the byte count."""
     got = 0
-    while got < len(view) and (count := os.readv(fd, [view[got:]])):
+    while got < len(view) and (count := read_next(fd, [view[got:]])):
         got += count
     return got

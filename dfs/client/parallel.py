@@ -14,6 +14,7 @@ from dfs.client.rpc.connections import ForkGuard
 from dfs.clock import Deadline
 from dfs.errors import Overloaded
 from dfs.net.blocking.channel import Channel
+from dfs.system.signals import result_of
 
 ABANDON_WAIT_S = 5.0  # for the threads of an abandoned transfer, which exit as soon as they see the cancellation
 
@@ -142,9 +143,9 @@ def in_order(
             except RuntimeError as error:
                 raise _no_thread(error) from None
             if len(waiting) >= window:
-                yield waiting.popleft().result()
+                yield result_of(waiting.popleft())
         while waiting:
-            yield waiting.popleft().result()
+            yield result_of(waiting.popleft())
     except BaseException as error:
         is_abandoned = isinstance(error, GeneratorExit)
         cancellation.cancel()

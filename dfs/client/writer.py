@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import mmap
 import threading
 import warnings
 from collections import deque
@@ -27,6 +26,7 @@ from dfs.client.write.upload import Commit, Upload, check_count
 from dfs.errors import InvalidArgument
 from dfs.net.messages import ABSENT, CommitFile
 from dfs.net.parts import FileStatus, NewAttributes, NewChunk, NewExtent, PackedFile
+from dfs.system.memory import map_memory
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -310,14 +310,7 @@ class TextWriter(StoredWhenClosed, io.TextIOWrapper):
 
 
 def _new_pieces() -> list[memoryview]:
-    """Allocate buffers with mmap, so that freeing them returns the memory to the kernel.
-
-    Huge pages are requested because faulting in small pages would be the largest cost of the write path.
-    """
-    memory = mmap.mmap(-1, MEMORY_SIZE, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    with contextlib.suppress(OSError, AttributeError):  # huge pages are not supported
-        memory.madvise(mmap.MADV_HUGEPAGE)
-    view = memoryview(memory)
+    view = memoryview(map_memory(MEMORY_SIZE))
     return [view[start : start + PIECE_SIZE] for start in reversed(range(0, MEMORY_SIZE, PIECE_SIZE))]
 
 

@@ -7,7 +7,6 @@ process can therefore distinguish a node that crashed from one that was stopped.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import signal
 import socket
@@ -29,6 +28,8 @@ from dfs.local.progress import StartupWatch
 from dfs.log import FILE_SIZE_MAX, FILE_VARIABLE
 from dfs.net.security.auth import make_secret
 from dfs.net.sockets import AddressNotReady, listening_socket
+from dfs.system.descriptors import lock_file
+from dfs.system.host import IS_LINUX
 
 UP_WAIT_S = 60.0  # how long `up` waits for the cluster to become healthy
 STOP_GRACE_S = 10.0  # between SIGTERM and SIGKILL
@@ -41,7 +42,6 @@ REASON_TAIL_LINES = 250  # log lines searched for the exit reason, which a trace
 RELATED_EXITS_WAIT_S = 0.5  # a startup failure often affects other daemons a moment later; wait to report them together
 _LOG_TAIL_SIZE_MAX = 16 * 1024  # bytes
 _STUCK_HINT = "a disk may be hanging or frozen"
-_FATAL_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGINT})
 
 
 class LocalCluster:
@@ -159,7 +159,7 @@ class LocalCluster:
         identity = ProcessIdentity.load(self.pid_path(name))
         if identity is None or not identity.send(number):
             raise InvalidArgument(f"cannot signal {name}: it is not running; see {self.log_path(name)}")
-        if number in _FATAL_SIGNALS:
+        if number in (signal.SIGKILL, signal.SIGTERM, signal.SIGINT):
             if not identity.wait_exited(KILL_WAIT_S if number == signal.SIGKILL else STOP_GRACE_S):
                 raise Overloaded(
                     f"{name} (pid {identity.pid}) did not exit after {number.name}; see {self.log_path(name)}"
@@ -356,7 +356,7 @@ def locked(run_dir: Path) -> Iterator[None]:
         raise ConfigError(f"cannot write {path}: {error.strerror or error}") from None
     with file:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(file.fileno())
         except BlockingIOError:
             raise Overloaded(
                 f"another dfs up or down is running in {run_dir}, or `dfs serve` is; try again once it has exited"
@@ -367,6 +367,6 @@ def locked(run_dir: Path) -> Iterator[None]:
 def local_log_reasons(config: ClusterConfig | None) -> dict[str, str]:
     """Return `LocalCluster.log_reasons`, or nothing without a cluster.ini or if the cluster belongs to another user."""
     try:
-        return {} if config is None else LocalCluster(config).log_reasons()
+        return {} if config is None or not IS_LINUX else LocalCluster(config).log_reasons()
     except (DfsError, OSError):
         return {}

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import grp
 import importlib.metadata
 import os
-import pwd
 import re
 import shlex
 import shutil
@@ -31,6 +29,7 @@ from dfs.local.install_plan import USER, Entry, Installation, Machine, Node, Put
 from dfs.net.security.secret_file import parse_secrets
 from dfs.net.sockets import is_own_address
 from dfs.startup.data_mounts import NEW_DISK_FILE
+from dfs.system import users
 from dfs.system.files import Sync, publish_file
 
 COMMAND_TIMEOUT_S: Final = 180.0  # `systemctl start` waits for network-online.target, for up to two minutes
@@ -72,11 +71,7 @@ def program_problem(program: Sequence[str]) -> str:
             return f"{path} is in {hidden}, which the systemd units hide"
     if os.geteuid() != 0:
         return ""
-    try:
-        account = pwd.getpwnam(USER)
-        uid, gid = account.pw_uid, account.pw_gid
-    except KeyError:
-        uid = gid = NOBODY
+    uid, gid = users.find_user(USER) or (NOBODY, NOBODY)
     try:
         _run((*program, "version"), ids=(uid, gid))
     except DfsError as error:
@@ -151,14 +146,9 @@ def inspect_machine(wanted: Installation) -> Machine:
     links = plans.UNIT_DIRECTORY.glob("*.wants/dfs-*@*.service")
     units = {link.name for link in links if link.name.startswith(("dfs-master@", "dfs-chunk@"))}
     units |= {plans.unit_name(node) for node in wanted.nodes}
-    has_user = has_group = False
-    with contextlib.suppress(KeyError):
-        has_group = grp.getgrnam(USER).gr_name == USER
-    with contextlib.suppress(KeyError):
-        has_user = pwd.getpwnam(USER).pw_name == USER
     return Machine(
-        has_user=has_user,
-        has_group=has_group,
+        has_user=users.find_user(USER) is not None,
+        has_group=users.find_group(USER) is not None,
         entries=entries,
         services={unit: _service(unit) for unit in units} if SYSTEMD_MARKER.is_dir() else {},
         unmounted=unmounted_in(Path("/etc/fstab")),

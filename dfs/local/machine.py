@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import os
-import resource
 import select
 import signal
 import stat
@@ -23,6 +22,8 @@ from dfs.local import sync_probe
 from dfs.local.cluster import LocalCluster
 from dfs.net.sockets import NAME_WAIT_S, is_own_address, loopback_address_of
 from dfs.startup.data_mounts import find_unmounted
+from dfs.system.host import IS_LINUX
+from dfs.system.users import permissions
 
 SYNC_WAIT_S = 10.0  # for a measurement, after which the disk counts as hanging
 _PROC = Path("/proc")
@@ -36,6 +37,8 @@ _Mount = tuple[str, frozenset[str]]  # file system type and mount options
 
 def inspect_machine(config: ClusterConfig) -> MachineFacts:
     """Collect the facts about this machine that affect the nodes which `config` assigns to it."""
+    if not IS_LINUX:  # no node can run here
+        return MachineFacts()
     mounts = _mounts()
     synced: dict[int, float | None] = {}  # fsync latency by device, so that each disk is measured once
     directories = tuple(
@@ -69,7 +72,7 @@ def is_writable_by_others(directory: Path) -> bool:
         mode = directory.stat().st_mode
     except OSError:
         return False
-    return bool(mode & 0o022) and not mode & stat.S_ISVTX
+    return bool(permissions(mode) & 0o022) and not mode & stat.S_ISVTX
 
 
 def _local_directories(config: ClusterConfig) -> Iterator[tuple[str, Path, bool]]:
@@ -187,6 +190,8 @@ def _mounts() -> dict[int, _Mount]:
 
 def _descriptor_limits(config: ClusterConfig) -> dict[str, int]:
     """Return the open file limit of each running `dfs up` daemon, and the limit that a new daemon would get."""
+    import resource  # noqa: PLC0415 - `dfs doctor` imports this module on every system
+
     limits = {"this shell": _limit(resource.getrlimit(resource.RLIMIT_NOFILE)[1])}
     try:
         pids = LocalCluster(config).pids()
@@ -196,12 +201,12 @@ def _descriptor_limits(config: ClusterConfig) -> dict[str, int]:
         for line in _text(_PROC / str(pid) / "limits").splitlines():
             if line.startswith("Max open files"):
                 soft = line.split()[3]
-                limits[name] = int(soft) if soft.isdigit() else _limit(resource.RLIM_INFINITY)
+                limits[name] = int(soft) if soft.isdigit() else _limit(-1)
     return limits
 
 
 def _limit(value: int) -> int:
-    return 1 << 40 if value == resource.RLIM_INFINITY else value
+    return 1 << 40 if value < 0 else value  # RLIM_INFINITY
 
 
 def _swap_size() -> int:

@@ -33,7 +33,6 @@ _PROC = Path("/proc")
 _DEAD_STATES = frozenset("ZX")  # zombie and dead
 _PID_FILE_SIZE_MAX = 256  # bytes of a pid file
 _IN_NEW_SESSION = (sys.executable, "-IS", "-c", "import os, sys; os.setsid(); os.execv(sys.argv[1], sys.argv[1:])")
-_DEFAULT_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGCHLD)
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +158,7 @@ def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> P
             (os.POSIX_SPAWN_DUP2, 1, 2),
         ],
         "setsigmask": (),
-        "setsigdef": _DEFAULT_SIGNALS,
+        "setsigdef": (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGCHLD),
     }
     try:
         try:

@@ -22,9 +22,9 @@ from dfs import paths
 from dfs.clock import SYSTEM_CLOCK
 from dfs.config import MASTERS_MAX, NAME, decode_text, split_address
 from dfs.errors import AlreadyExists, ConfigError, DfsError
-from dfs.formatting import shell_quote
 from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, KEY_SECRET_SIZE, SECRET_NUMBER_MAX, AccessKey
-from dfs.net.security.secret_file import secret_mode_for
+from dfs.net.security.secret_file import why_exposed
+from dfs.system.descriptors import NO_BLOCK, open_file
 from dfs.system.files import Sync, publish_file
 
 FORMAT: Final = 1
@@ -106,14 +106,10 @@ class KeyFile:
     def load(cls, path: str | Path, *, check_mode: bool = True) -> KeyFile:
         """Read a key file; raise `ConfigError` if it is unreadable, damaged, expired or open to other users."""
         path = Path(path)
-        data, status = _read(path)
+        data, exposure = _read(path)
         found = cls.parse(data, str(path))
-        mode = stat.S_IMODE(status.st_mode)
-        if check_mode and (safe := secret_mode_for(mode, status.st_uid, os.geteuid())) is not None:
-            raise ConfigError(
-                f"the key file {path} has mode {mode:04o}, which gives other users access; "
-                f"run: chmod {safe:o} {shell_quote(str(path))}"
-            )
+        if check_mode and exposure:
+            raise ConfigError(f"the key file {path} {exposure}")
         if 0 < found.expires_ms <= SYSTEM_CLOCK.wall_ms():
             raise ConfigError(
                 f"the access key in {path} expired at {_time_text(found.expires_ms)}; "
@@ -132,14 +128,13 @@ class KeyFile:
             raise ConfigError(f"the key file {path} cannot be written: {error.strerror}") from None
 
 
-def _read(path: Path) -> tuple[bytes, os.stat_result]:
+def _read(path: Path) -> tuple[bytes, str | None]:
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # do not block if the path is a FIFO
+        fd = open_file(path, os.O_RDONLY | NO_BLOCK)  # do not block if the path is a FIFO
         try:
-            status = os.fstat(fd)
-            if not stat.S_ISREG(status.st_mode):
+            if not stat.S_ISREG(os.fstat(fd).st_mode):
                 raise ConfigError(f"the key file {path} is not a regular file")
-            return os.read(fd, FILE_SIZE_MAX + 1), status
+            return os.read(fd, FILE_SIZE_MAX + 1), why_exposed(fd, path)
         finally:
             os.close(fd)
     except FileNotFoundError:

@@ -11,10 +11,8 @@ an older copy of the same data. Only mount points are compared, because device n
 from __future__ import annotations
 
 import contextlib
-import grp
 import hashlib
 import os
-import pwd
 import re
 import stat
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -28,6 +26,7 @@ import platformdirs
 from dfs.errors import ConfigError
 from dfs.formatting import shell_quote
 from dfs.log import get_logger
+from dfs.system import users
 from dfs.system.files import PRIVATE_MODE, Sync, make_directory, publish_file, replace_file
 
 NEW_DISK_FILE: Final = "new-disk"  # created by the operator: this directory replaces a lost disk
@@ -160,10 +159,7 @@ def forget_mounts(directory: Path, *, keep: Collection[Path] = ()) -> None:
 
 def owner_names() -> tuple[str, str]:
     """Return the user and group of this process, quoted for a shell."""
-    try:
-        return shell_quote(pwd.getpwuid(os.geteuid()).pw_name), shell_quote(grp.getgrgid(os.getegid()).gr_name)
-    except KeyError:
-        return str(os.geteuid()), str(os.getegid())
+    return shell_quote(users.user_name(os.geteuid())), shell_quote(users.group_name(os.getegid()))
 
 
 def install_command(*directories: Path) -> str:

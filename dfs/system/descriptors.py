@@ -33,6 +33,7 @@ if sys.platform == "win32":
     write_at = windows.write_at
     resize = windows.resize
     lock_file = windows.lock_file
+    acl_exposure = windows.exposure
 
     def replace(source: str | os.PathLike[str], target: str | os.PathLike[str]) -> None:
         windows.despite_read_only(target, lambda: os.replace(source, target))
@@ -59,15 +60,19 @@ else:
         while written < size:
             written += os.pwrite(fd, view[written : written + PIECE_SIZE], offset + written)
 
-    def lock_file(fd: int) -> None:
-        """Lock a file until it is closed; raise `BlockingIOError` if another descriptor has the lock."""
+    def lock_file(fd: int, *, is_shared: bool = False) -> None:
+        """Lock a file until it is closed; raise `BlockingIOError` if another descriptor has a conflicting lock."""
         import fcntl
 
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
     def allocated_size(status: os.stat_result) -> int:
         """Return the bytes that a file occupies on its disk, or its size if the system does not report that."""
         return status.st_blocks * _STAT_BLOCK_SIZE
+
+    def acl_exposure(_fd: int, _path: object) -> str | None:
+        """Return None, because the mode of a file also limits its ACL. See `windows.exposure`."""
+        return None
 
 
 def write_all(fd: int, data: bytes) -> None:
@@ -113,9 +118,9 @@ def allocate(fd: int, size: int) -> bool:
     return True
 
 
-def holes(fd: int, status: os.stat_result, position: int, end: int) -> Iterator[range]:
+def holes(fd: int, position: int, end: int) -> Iterator[range]:
     """Yield the holes between two offsets in order. If the file system cannot report them, the rest counts as data."""
-    if sys.platform == "win32" or not hasattr(os, "SEEK_HOLE") or status.st_blocks * _STAT_BLOCK_SIZE >= status.st_size:
+    if sys.platform == "win32" or not hasattr(os, "SEEK_HOLE"):
         return
     with contextlib.suppress(OSError):
         while position < end and (start := os.lseek(fd, position, os.SEEK_HOLE)) < end:

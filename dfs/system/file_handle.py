@@ -8,9 +8,9 @@ place. FUSE handles are ignored: they change with each mount, so an original wou
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import os
 import struct
+import sys
 from pathlib import Path
 
 _AT_FDCWD = -100
@@ -20,7 +20,7 @@ _FUSE = 0x65735546  # FUSE_SUPER_MAGIC, compared with `f_type`, the first field 
 _EXT4 = 0xEF53  # EXT4_SUPER_MAGIC
 _FS_IOC_GETVERSION = 0x80087601  # reads the inode generation; on x86-64 and arm64
 _STATFS_SIZE = 256  # bytes; more than struct statfs needs
-_libc = ctypes.CDLL(None, use_errno=True)
+_libc = ctypes.CDLL("msvcrt" if sys.platform == "win32" else None, use_errno=True)
 
 
 def file_handle(path: Path) -> bytes:
@@ -44,6 +44,8 @@ def _file_system(path: Path) -> int | None:
 
 def _ext4_handle(path: Path) -> bytes:
     """Return the handle that ext4 would, or b"". Some container runtimes do not allow name_to_handle_at."""
+    import fcntl  # noqa: PLC0415 - `dfs admin export` imports this module on every system
+
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         try:

@@ -9,12 +9,23 @@ from collections.abc import Callable
 from typing import Final
 
 IS_LINUX: Final = sys.platform == "linux"  # servers and the mount need it
+IS_WINDOWS: Final = sys.platform == "win32"
 
 
 def after_fork(reset: Callable[[], object]) -> None:
     """Call `reset` in the child after each fork, if the system can fork."""
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=reset)
+
+
+def calendar_time(seconds: float, *, is_local: bool) -> time.struct_time:
+    """Convert a Unix time. Windows converts only the years 1970 to 3000; other times get the standard time zone."""
+    try:
+        return time.localtime(seconds) if is_local else time.gmtime(seconds)
+    except OSError:
+        from datetime import UTC, datetime, timedelta  # noqa: PLC0415 - seldom needed
+
+        return (datetime.fromtimestamp(0, UTC) + timedelta(seconds=seconds - is_local * time.timezone)).timetuple()
 
 
 def boot_s() -> float:

@@ -1,4 +1,4 @@
-"""Handle or block signals temporarily."""
+"""Handle or block signals temporarily, and wait without missing one."""
 
 from __future__ import annotations
 
@@ -7,10 +7,26 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from concurrent import futures
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
-ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK if sys.platform == "win32" else signal.SIGHUP)
+ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.Signals["SIGBREAK" if sys.platform == "win32" else "SIGHUP"])
+# How long one wait of the main thread may take. On Windows, Ctrl-C is noticed only between waits.
+WAIT_SLICE_S: Final = 0.2 if sys.platform == "win32" else None
+
+T = TypeVar("T")
+
+if sys.platform == "win32":
+
+    def result_of(future: futures.Future[T]) -> T:
+        """Wait for the result of a future, and notice Ctrl-C meanwhile."""
+        while not future.done():
+            futures.wait([future], WAIT_SLICE_S)
+        return future.result()
+
+else:
+    result_of = futures.Future.result
 
 
 @contextlib.contextmanager

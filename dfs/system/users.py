@@ -38,6 +38,13 @@ else:
     change_owner = os.chown
 
 
+def copy_rights(original: os.stat_result, fd: int) -> None:
+    """Give an open file the owner, group and mode of another; raise `OSError`."""
+    if sys.platform != "win32":
+        os.fchown(fd, original.st_uid, original.st_gid)
+        os.fchmod(fd, stat.S_IMODE(original.st_mode))
+
+
 def find_user(name: str) -> tuple[int, int] | None:
     """Return the uid and the login gid of a user, or None if this machine has no such user."""
     with contextlib.suppress(ImportError, KeyError):

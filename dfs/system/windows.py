@@ -1,4 +1,4 @@
-"""File operations of the Windows API with the semantics of their POSIX counterparts. Import this only on Windows.
+"""Files and the console of the Windows API, with the semantics of POSIX. Import this only on Windows.
 
 The C runtime's `open` is not used: it translates line ends by default, and its files cannot be renamed or deleted while
 they are open. Every function raises `OSError`.
@@ -17,7 +17,9 @@ import functools
 import msvcrt
 import os
 import re
+import signal
 import stat
+import threading
 from collections.abc import Callable, Sequence
 from ctypes import byref, c_void_p, wintypes
 from typing import Any, Final
@@ -27,10 +29,12 @@ NO_FOLLOW: Final = 1 << 30  # a bit that no flag of the C runtime uses
 _GENERIC_READ, _GENERIC_WRITE = 0x8000_0000, 0x4000_0000
 _SHARE_ALL: Final = 7  # read, write and delete
 _CREATE_NEW, _OPEN_EXISTING, _OPEN_ALWAYS = 1, 3, 4
-_LOCK_EXCLUSIVE_NOW: Final = 3
+_LOCK_SHARED_NOW, _LOCK_EXCLUSIVE_NOW = 1, 3
 _LOCK_OFFSET: Final = 2**62  # locks are mandatory, so the locked byte is beyond all data
 _END_OF_FILE_INFO, _TOKEN_USER, _TOKEN_QUERY, _FILE_OBJECT, _DACL = 6, 1, 8, 1, 4
 _ERROR_LOCK_VIOLATION, _ERROR_HANDLE_EOF = 33, 38
+_CTRL_C, _VIRTUAL_TERMINAL, _EXIT_INTERRUPTED = 0, 4, 130
+_INTERRUPT_WAIT_S: Final = 2.0
 _TRANSFER_SIZE_MAX: Final = 2**30  # bytes of one call
 _ALL_USERS: Final = {"WD": "S-1-1-0", "AU": "S-1-5-11", "BU": "S-1-5-32-545"}  # Everyone, Authenticated Users, Users
 
@@ -112,9 +116,10 @@ def resize(fd: int, size: int) -> None:
     _check(_kernel.SetFileInformationByHandle(_handle(fd), _END_OF_FILE_INFO, byref(ctypes.c_int64(size)), 8))
 
 
-def lock_file(fd: int) -> None:
-    """Lock a file until it is closed; raise `BlockingIOError` if another descriptor has the lock."""
-    is_locked = _kernel.LockFileEx(_handle(fd), _LOCK_EXCLUSIVE_NOW, 0, 1, 0, byref(_Overlapped(offset=_LOCK_OFFSET)))
+def lock_file(fd: int, *, is_shared: bool = False) -> None:
+    """Lock a file until it is closed; raise `BlockingIOError` if another descriptor has a conflicting lock."""
+    how = _LOCK_SHARED_NOW if is_shared else _LOCK_EXCLUSIVE_NOW
+    is_locked = _kernel.LockFileEx(_handle(fd), how, 0, 1, 0, byref(_Overlapped(offset=_LOCK_OFFSET)))
     if not is_locked and ctypes.get_last_error() == _ERROR_LOCK_VIOLATION:
         raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
     _check(is_locked)
@@ -172,3 +177,37 @@ def exposure(fd: int, path: object) -> str | None:
         "has an ACL that gives other users access; "
         f'run: icacls "{path}" /inheritance:r /remove:g {" ".join(groups)} /grant:r *{_user_sid()}:F'
     )
+
+
+_is_interrupted = threading.Event()  # the main thread has noticed the last Ctrl-C
+
+
+def _interrupt(_number: int, _frame: object) -> None:
+    _is_interrupted.set()
+    raise KeyboardInterrupt
+
+
+def _exit_unless_interrupted() -> None:
+    if not _is_interrupted.wait(_INTERRUPT_WAIT_S):
+        os._exit(_EXIT_INTERRUPTED)
+
+
+@ctypes.WINFUNCTYPE(wintypes.BOOL, wintypes.DWORD)  # type: ignore[untyped-decorator]
+def _on_console_event(event: int) -> bool:
+    if event == _CTRL_C:
+        _is_interrupted.clear()
+        threading.Thread(target=_exit_unless_interrupted, daemon=True).start()
+    return False  # pass the event on to Python
+
+
+def prepare_console() -> None:
+    """Let the console interpret escape sequences, and let Ctrl-C end the process even in a blocking call.
+
+    Windows does not interrupt a thread that waits for a lock, a socket or a pipe. If the main thread does not notice
+    Ctrl-C in time, the process exits without unwinding, like one that is killed.
+    """
+    signal.signal(signal.SIGINT, _interrupt)
+    _kernel.SetConsoleCtrlHandler(_on_console_event, True)
+    for fd in (1, 2):
+        if _kernel.GetConsoleMode(_handle(fd), byref(mode := wintypes.DWORD())):
+            _kernel.SetConsoleMode(_handle(fd), mode.value | _VIRTUAL_TERMINAL)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
 from typing import Final
 
@@ -12,6 +13,7 @@ from dfs.cli.exit_codes import EXIT_FAILED, EXIT_NOT_FOUND, CommandError
 from dfs.cli.group import command, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.errors import FileLocked
+from dfs.system.signals import WAIT_SLICE_S
 
 EXIT_SIGNALLED: Final = 128  # plus the signal number, as in shells
 
@@ -68,7 +70,9 @@ def _run(command: tuple[str, ...]) -> int:
     except FileNotFoundError:
         raise CommandError(f"program {command[0]!r} not found", EXIT_NOT_FOUND) from None
     try:
-        return process.wait()
+        while True:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                return process.wait(WAIT_SLICE_S)
     except BaseException:  # Ctrl-C reaches both processes, but SIGTERM only this one
         process.terminate()
         process.wait()

@@ -19,6 +19,7 @@ from dfs.errors import DfsError, InvalidArgument, NoAttribute
 from dfs.feature_level import LEVEL_EARLY_TIMES
 from dfs.net import messages as m
 from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN, TIME_NOW, FileStatus, Kind, LocatedFile, NewAttributes, split_time
+from dfs.system import users
 
 MODES = {Kind.FILE: stat.S_IFREG | 0o644, Kind.DIRECTORY: stat.S_IFDIR | 0o755}  # defaults at feature level 1
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
@@ -165,7 +166,7 @@ def _link_bytes(target: paths.AnyPath) -> bytes:
 
 def creator() -> NewAttributes:
     """Return attributes that make the user of this process the owner of a new file or directory."""
-    return NewAttributes(creator=(os.getuid(), os.getgid()))
+    return NewAttributes(creator=(users.user_id(), users.group_id()))
 
 
 def with_creator(attributes: NewAttributes) -> NewAttributes:
@@ -194,9 +195,9 @@ def attributes_of(local_stat: os.stat_result, mtime_ns: int | None = None) -> Ne
 
     `mtime_ns` is the result of `stored_time_ns` for the file. Without it, a time before 1970 is clamped.
     """
-    uid, gid = (local_stat.st_uid, local_stat.st_gid) if os.geteuid() == 0 else (None, None)
+    uid, gid = (local_stat.st_uid, local_stat.st_gid) if users.effective_user_id() == 0 else (None, None)
     mtime_us, rest_ns = split_time(kept_time_ns(max(0, local_stat.st_mtime_ns)) if mtime_ns is None else mtime_ns)
-    mode = stat.S_IMODE(local_stat.st_mode)
+    mode = users.permissions(local_stat.st_mode)
     return NewAttributes(mode, uid, gid, mtime_us, creator=creator().creator, mtime_rest_ns=rest_ns)
 
 
@@ -208,9 +209,9 @@ def set_local(path: str | os.PathLike[str], status: FileStatus | LocatedFile) ->
     """
     if status.mode:
         mode = stat.S_IMODE(status.mode)
-        if os.geteuid() == 0:
+        if users.effective_user_id() == 0:
             with contextlib.suppress(PermissionError):
-                os.chown(path, status.uid, status.gid)
+                users.change_owner(path, status.uid, status.gid)
         if mode & SET_IDS:
             local_stat = Path(path).stat()
             if (local_stat.st_uid, local_stat.st_gid) != (status.uid, status.gid):

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import codecs
 import enum
-import grp
 import os
 import re
 import secrets
@@ -28,6 +27,8 @@ from typing import Final
 from dfs.errors import AlreadyExists, ConfigError
 from dfs.formatting import shell_quote
 from dfs.net.security.access_key import SECRET_NUMBER_MAX
+from dfs.system import users
+from dfs.system.descriptors import NO_BLOCK, acl_exposure, open_file
 from dfs.system.files import Sync, publish_file
 
 SECRET_SIZE_MIN: Final = 32  # bytes; a shorter secret could be brute-forced offline from a recorded handshake
@@ -62,7 +63,7 @@ def read_secrets(path: Path) -> tuple[Secret, ...]:
     """Return the secrets in a file; raise `ConfigError` if it is unreadable, invalid or not private."""
     quoted = shell_quote(str(path))
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # do not block if the path is a FIFO
+        fd = open_file(path, os.O_RDONLY | NO_BLOCK)  # do not block if the path is a FIFO
     except FileNotFoundError:
         raise ConfigError(
             f"the secret file {path} does not exist; copy it from another node of the cluster, "
@@ -71,7 +72,7 @@ def read_secrets(path: Path) -> tuple[Secret, ...]:
     except PermissionError:
         raise ConfigError(
             f"permission denied for the secret file {path}; as root, run: "
-            f"chgrp {shell_quote(_own_group())} {quoted} && chmod 640 {quoted}"
+            f"chgrp {shell_quote(users.group_name(users.effective_group_id()))} {quoted} && chmod 640 {quoted}"
         ) from None
     except OSError as error:
         raise ConfigError(f"the secret file {path} cannot be opened: {error.strerror}") from None
@@ -79,12 +80,8 @@ def read_secrets(path: Path) -> tuple[Secret, ...]:
         status = os.fstat(fd)  # check the open file, so that it cannot be replaced between check and read
         if not stat.S_ISREG(status.st_mode):
             raise ConfigError(f"the secret file {path} is not a regular file")
-        mode = secret_mode_for(stat.S_IMODE(status.st_mode), status.st_uid, os.geteuid())
-        if mode is not None:
-            raise ConfigError(
-                f"the secret file {path} has mode {stat.S_IMODE(status.st_mode):04o}, which gives other users access; "
-                f"run: chmod {mode:o} {quoted}"
-            )
+        if exposure := why_exposed(fd, path):
+            raise ConfigError(f"the secret file {path} {exposure}")
         content = os.read(fd, FILE_SIZE_MAX + 1)
     except OSError as error:
         raise ConfigError(f"the secret file {path} cannot be read: {error.strerror}") from None
@@ -154,12 +151,13 @@ def secret_mode_for(mode: int, owner: int, user: int) -> int | None:
     return 0o640 if is_shared else 0o600
 
 
-def _own_group() -> str:
-    gid = os.getegid()
-    try:
-        return grp.getgrgid(gid).gr_name
-    except KeyError:
-        return str(gid)
+def why_exposed(fd: int, path: Path) -> str | None:
+    """If other users have access to an open secret or key file, return a phrase with the cause and the remedy."""
+    status = os.fstat(fd)
+    mode = stat.S_IMODE(status.st_mode)
+    if users.HAS_OWNERS and (safe := secret_mode_for(mode, status.st_uid, users.effective_user_id())) is not None:
+        return f"has mode {mode:04o}, which gives other users access; run: chmod {safe:o} {shell_quote(str(path))}"
+    return acl_exposure(fd, path)
 
 
 def make_secret(path: Path) -> None:
@@ -181,12 +179,7 @@ def replace_secrets(path: Path, found: Sequence[Secret]) -> None:
     parse_secrets(content, path)
     target = Path(os.path.realpath(path))  # preserve a symbolic link
     try:
-        publish_file(target, content, Sync.FULL, set_rights=partial(_copy_rights, target.stat()))
+        publish_file(target, content, Sync.FULL, set_rights=partial(users.copy_rights, target.stat()))
     except OSError as error:
         advice = "; run this command as the file's owner or as root" if isinstance(error, PermissionError) else ""
         raise ConfigError(f"the secret file {path} cannot be written: {error.strerror}{advice}") from None
-
-
-def _copy_rights(original: os.stat_result, fd: int) -> None:
-    os.fchown(fd, original.st_uid, original.st_gid)
-    os.fchmod(fd, stat.S_IMODE(original.st_mode))

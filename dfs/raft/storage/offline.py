@@ -8,7 +8,6 @@ that were never acknowledged.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from dfs.raft.storage.checkpoint import open_checkpoint, read_pieces, verify_che
 from dfs.raft.storage.journal import disk_error
 from dfs.raft.storage.origin import Origin, load_origin
 from dfs.raft.storage.records import SEGMENT_GLOB, Replay, parse_head
+from dfs.system.descriptors import lock_file
 from dfs.system.files import opened_fd
 
 DRAFT = "raft.import"  # a restore or an import builds its state here, and then renames it to `raft`
@@ -83,7 +83,7 @@ def keep_stopped(data_dir: Path) -> Iterator[None]:
         try:
             if data_dir.is_dir():
                 with contextlib.suppress(BlockingIOError):  # flock(1), or a master that is about to lock raft/lock
-                    fcntl.flock(stack.enter_context(opened_fd(data_dir, os.O_RDONLY)), fcntl.LOCK_SH | fcntl.LOCK_NB)
+                    lock_file(stack.enter_context(opened_fd(data_dir, os.O_RDONLY)), is_shared=True)
             stack.enter_context(_locked(data_dir / "raft"))
         except OSError as error:
             if isinstance(error, DfsError):
@@ -117,7 +117,7 @@ def _locked(directory: Path) -> Iterator[None]:
         return
     fd = os.open(directory / "lock", os.O_RDONLY)
     try:
-        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        lock_file(fd, is_shared=True)
         yield
     except BlockingIOError:
         raise ConfigError(f"{directory} is in use: stop its master first") from None

@@ -57,7 +57,7 @@ def test_setuid_is_preserved_only_with_its_owner(
     path = tmp_path / "program"
     path.touch()
     facts = path.stat()
-    monkeypatch.setattr(os, "geteuid", lambda: 1000)  # an unprivileged user cannot chown
+    monkeypatch.setattr("dfs.system.users.effective_user_id", lambda: 1000)  # an unprivileged user cannot chown
     uid = facts.st_uid + uid_change
     set_local(path, LocatedFile("", Kind.FILE, 0, 1, 1, 1, (), mode=0o106755, uid=uid, gid=facts.st_gid))
     assert oct(path.stat().st_mode & 0o7777) == oct(expected)

@@ -265,7 +265,7 @@ def test_a_thread_that_outlives_its_transfer_touches_no_other_file(
 
     pwrite, preadv = os.pwrite, os.preadv
     monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: held(pwrite(fd, data, offset)))
-    monkeypatch.setattr(os, "preadv", lambda fd, views, offset: held(preadv(fd, [views[0][:100]], offset)))
+    monkeypatch.setattr(local_files, "read_at", lambda fd, views, offset: held(preadv(fd, [views[0][:100]], offset)))
     file = SourceFile(path) if is_read else NewFile(tmp_path / "target")
     buffer = memoryview(bytearray(b"mine" * 100_000))
     work = file.read_into if isinstance(file, SourceFile) else file.write
@@ -304,7 +304,7 @@ def test_failed_create_keeps_other_temporary_files(tmp_path: Path, monkeypatch: 
         return real(path, flags, *rest)
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, "open", taken)
+        patch.setattr(local_files, "open_file", taken)
         with pytest.raises(AlreadyExists):
             write_new(tmp_path / "file", memoryview(b"data"), overwrite=False)
     assert Path(names[-1]).read_bytes() == b"somebody else's"

@@ -1,0 +1,17 @@
+"""Large buffers that are returned to the kernel when they are freed."""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import sys
+
+
+def map_memory(size: int) -> mmap.mmap:
+    """Allocate private memory, in huge pages if possible: small page faults would be the largest cost of a write."""
+    if sys.platform == "win32":
+        return mmap.mmap(-1, size)
+    memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    with contextlib.suppress(OSError, AttributeError):  # huge pages are not supported
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return memory
