@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal, TypeVar, get_args
 
 import msgspec
 from msgspec import Meta
@@ -33,6 +33,7 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND: Final = timedelta(milliseconds=1)
 
 T = TypeVar("T")
+_Status = Literal["active", "expired", "disabled", "revoked"]
 _Id = Annotated[int, Meta(ge=0, le=ID_MAX)]
 _Limit = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Schedules = dict[str, Annotated[int, Meta(ge=1, le=m.SCHEDULE_KEEP_MAX)]]  # the snapshots to keep, by period
@@ -47,7 +48,7 @@ class Key(_Record, frozen=True):
 
     path: str
     rights: str  # comma-separated
-    status: Literal["active", "expired", "disabled", "revoked"]
+    status: _Status
     expires: Annotated[datetime, Meta(tz=True)] | None = None
     owner: tuple[_Id, _Id] | None = None
     id: Annotated[str, Meta(pattern="^([0-9a-f]{32})?$")] = ""
@@ -138,6 +139,8 @@ def _within(place: str) -> Iterator[None]:
         yield
     except (ValueError, OverflowError, RecursionError, msgspec.ValidationError) as error:
         raise InvalidArgument(f"{place}: {error}") from None
+    except MemoryError:  # parsed JSON can take 25 times the size of its text
+        raise InvalidArgument(f"{place}: not enough memory to parse it; check that it is a settings file") from None
 
 
 def _unique_members(pairs: list[tuple[str, object]]) -> dict[str, object]:
@@ -159,6 +162,9 @@ def _section(noun: str, entries: dict[str, object], convert: Callable[[str, obje
 
 def _key(name: str, entry: object) -> Key:
     check_key_name(name)
+    if isinstance(entry, dict) and isinstance(status := entry.get("status"), str) and status not in get_args(_Status):
+        *others, last = get_args(_Status)
+        raise ValueError(f"unknown status {status[:40]!r}; use {', '.join(others)} or {last}")
     key = msgspec.convert(entry, Key)
     _check_path(key.path)
     if key.id and not is_own_key(name, bytes.fromhex(key.id)):

@@ -1,6 +1,8 @@
 """The settings file as people edit and save it."""
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -38,6 +40,8 @@ def test_other_spellings_of_a_value_are_equal(old, new):
         ('"directories"', '"dirs"', "unknown field `dirs`"),
         (', "status": "revoked"', "", "missing required field `status`"),
         ('"status": "revoked"', '"status": "revoked", "status": "active"', "'status' appears twice"),
+        ('"revoked"', '"REVOKED"', "unknown status 'REVOKED'; use active, expired, disabled or revoked$"),
+        ('"revoked"', "[]", "Expected `str`.*status"),
         ("T00:00:00Z", "T00:00:00", "timezone"),
         ("2030-01-31T00:00:00Z", "9999-12-31T23:59:59-10:00", "key 'intern'"),
         ('"format": 1', '"format": 2, "new": 1', "format 2.*upgrade dfs"),
@@ -62,3 +66,16 @@ def test_a_mistake_is_refused_with_its_place(old, new, message):
     assert old in EXAMPLE
     with pytest.raises(InvalidArgument, match=f"^site.json: .*({message})"):
         decode(EXAMPLE.replace(old, new).encode(), "site.json")
+
+
+def test_a_file_that_does_not_fit_in_memory_is_refused_with_its_name():
+    program = """
+import resource
+from dfs.site_settings.document import decode
+data = b"[" + b"[]," * 4_000_000 + b"[]]"
+limit = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize() + 64 * 2**20
+resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
+decode(data, "site.json")
+"""
+    errors = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False).stderr
+    assert "InvalidArgument: site.json: not enough memory" in errors
