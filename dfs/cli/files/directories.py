@@ -10,7 +10,7 @@ from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, REMOTE_DIRECTORY, expand, operands
-from dfs.errors import DirectoryNotEmpty, LocalError, NotADirectory
+from dfs.errors import DirectoryNotEmpty, LocalError, NotADirectory, NotFound
 
 
 @command("pwd")
@@ -63,7 +63,12 @@ def mkdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, verbose: bool
     failures = cli.failures()
     for typed in paths:
         with failures.catch():
-            status = cli.namespace.make_directory(cli.resolve(typed), parents=parents)
+            try:
+                status = cli.namespace.make_directory(cli.resolve(typed), parents=parents)
+            except NotFound as error:
+                if parents:
+                    raise
+                raise NotFound(f"{error.message}; -p creates missing parents", **error.details) from error
             if verbose:
                 output.line(f"made {output.display(status.path)}")
     failures.finish()

@@ -29,6 +29,7 @@ def content(client: MemoryClient, path: str) -> bytes:
 def test_mkdir_creates_parents_only_with_p(client: MemoryClient, run: Run) -> None:
     refused = run("mkdir", "/a/b")
     assert (refused.exit_code, client.exists("/a")) == (3, False)
+    assert refused.stderr.endswith("'/a'; -p creates missing parents\n")
     assert run("mkdir", "-pv", "/a/b").output == "made /a/b\n"
     assert run("mkdir", "-p", "/a/b").exit_code == 0
     again = run("mkdir", "/a/b")
