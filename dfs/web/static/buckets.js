@@ -78,7 +78,7 @@ function editAccess(bucket) {
     fields: [
       { name: "access", label: "Access", value: access, options: Object.entries(ACCESS), onchange: ({ target }) => show(target.value) },
       warning,
-      { name: "prefix", label: "Only for keys that begin with", value: prefix, placeholder: "the whole bucket", hint: "For a directory, end with a slash: images/" },
+      { name: "prefix", label: "Only for names that begin with", value: prefix, placeholder: "the whole bucket", hint: "For a directory, end with a slash: images/" },
       keyField(bucket, bucket.policy),
     ],
     action: "Save",
@@ -99,7 +99,7 @@ const addRule = (bucket) => formDialog({
   message: ["The rule also applies to existing files, so older ones are deleted within minutes.", bucket.lifecycle.problem && " The other rules take effect again too."],
   fields: [
     { name: "days", label: "Days after the last change", required: true, inputmode: "numeric" },
-    { name: "prefix", label: "Only for keys that begin with", placeholder: "the whole bucket", hint: "For a directory, end with a slash: logs/" },
+    { name: "prefix", label: "Only for names that begin with", placeholder: "the whole bucket", hint: "For a directory, end with a slash: logs/" },
     keyField(bucket, bucket.lifecycle),
   ],
   action: "Add rule",
@@ -108,7 +108,7 @@ const addRule = (bucket) => formDialog({
 });
 
 function ruleText({ prefix, days, date_ms, upload_days, tags, has_size_filter }) {
-  const filters = [prefix && `whose key begins with ${prefix}`, ...Object.entries(tags).map(([key, text]) => `tagged ${key}=${text}`), has_size_filter && "of certain sizes"].filter(Boolean);
+  const filters = [prefix && `whose name begins with ${prefix}`, ...Object.entries(tags).map(([key, text]) => `tagged ${key}=${text}`), has_size_filter && "of certain sizes"].filter(Boolean);
   const actions = [days && `expire after ${count(days, "day")}`, date_ms && `expire from ${time(date_ms)} on`, upload_days && `lose unfinished uploads after ${count(upload_days, "day")}`].filter(Boolean);
   return name(`${filters.length ? `Files ${filters.join(", ")}` : "All files"} ${actions.join(" and ") || "have a rule without effect"}.`);
 }
@@ -134,7 +134,7 @@ export async function settingsDialog(path) {
     content: [
       section("Access", action("Edit", "Edit access", editAccess), problem(policy),
         policy.access === "custom" ? [h("p", "A custom policy:"), h("pre", { tabindex: 0 }, policy.document)]
-          : h("p", ACCESS[policy.access], policy.prefix && ` whose key begins with ${name(policy.prefix)}`, ".")),
+          : h("p", ACCESS[policy.access], policy.prefix && ` whose name begins with ${name(policy.prefix)}`, ".")),
       section("CORS", action("Edit", "Edit CORS", editCors),
         h("p", cors.origins.length ? `${cors.is_custom ? "Custom rules for" : "All requests from"} ${cors.origins.join(", ")}.` : "No rules; the gateway's default applies.")),
       section("Expiry", action("Add rule", "Add an expiry rule", addRule), problem(lifecycle),
