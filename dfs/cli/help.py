@@ -92,15 +92,15 @@ def _complete(ctx: click.Context, _parameter: click.Parameter, incomplete: str) 
 
 
 @command("help")
-@click.argument("names", nargs=-1, metavar="[COMMAND... | TOPIC [SECTION] | TASK]", shell_complete=_complete)
+@click.argument("names", nargs=-1, metavar="[COMMAND... | TOPIC [SECTION] | WORDS]", shell_complete=_complete)
 @click.option("--all", "lists_all", is_flag=True, help="List all commands, global options, exit codes and guides.")
 @click.pass_context
 def help_command(ctx: click.Context, names: tuple[str, ...], lists_all: bool) -> None:
-    """Show the help of COMMAND, the page of the manual about TOPIC, or the section about TASK.
+    """Show the help of COMMAND or the page of the manual about TOPIC, or search both for WORDS.
 
-    Without arguments, list the everyday commands on a terminal, and all commands in a pipe. SECTION and TASK are one or
-    more words of a heading. TASK is looked up in all guides, and several matches are listed. On a terminal, a
-    long page is shown with $PAGER (default: less).
+    Without arguments, list the everyday commands on a terminal, and all commands in a pipe. SECTION is one or more
+    words of a heading. If WORDS match the heading of one task, its steps are shown; otherwise the best matches are
+    listed. On a terminal, a long page is shown with $PAGER (default: less).
     """
     root = ctx.find_root()
     if lists_all and not names:
@@ -112,7 +112,7 @@ def help_command(ctx: click.Context, names: tuple[str, ...], lists_all: bool) ->
     try:
         _show_by_name(root, names)
     except click.UsageError:  # a task may begin with the name of a command or topic, as in "mount at boot"
-        if not (text := _task_text(names)):
+        if not (text := _task_text(names) or _search_text(names)):
             raise
         _page(text)
 
@@ -177,6 +177,16 @@ def _task_text(words: Sequence[str]) -> str:
     return f"{_rendered(section.text, topic)}\n\nSee also: `dfs help {topic.name}`"
 
 
+def _search_text(words: Sequence[str]) -> str:
+    """Return the commands that show the best matches, or an empty string."""
+    from dfs.cli.manual.search import search
+
+    if " ".join(words).lower() in ADVICE or not (results := search(words)):
+        return ""
+    lines = (f"  dfs help {arguments}  # {summary}".removesuffix("  # ") for arguments, summary in results)
+    return "\n".join(["Best matches:", *lines])
+
+
 def _rendered(markdown: str, topic: Topic) -> str:
     from dfs.cli.manual.render import render
 
@@ -185,9 +195,10 @@ def _rendered(markdown: str, topic: Topic) -> str:
 
 
 def _hint(words: Sequence[str]) -> str:
-    """Return advice or similar names."""
-    topics = all_topics()
-    hint = ADVICE.get(words[0].lower()) or suggestion(words[0], (*COMMANDS, *LISTINGS, *topics), SIMILARITY_MIN)
+    """Return advice, or names that are similar to a single word."""
+    first, *others = " ".join(words).split() or [""]
+    names = () if others else (*COMMANDS, *LISTINGS, *all_topics())
+    hint = ADVICE.get(first.lower()) or suggestion(first, names, SIMILARITY_MIN)
     return f"{hint} (see `dfs help topics`)" if hint else "see `dfs help topics`"
 
 

@@ -244,6 +244,7 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
     "help": {
         "Show the help of a subcommand": "dfs help snapshot restore",
         "Look up a task": "dfs help replace a disk",
+        "Search all commands and pages": "dfs help rename a file",
         "Read a guide": "dfs help backup",
         "Read only the sections of a guide about disks": "dfs help servers disk",
         "Read a reference page": "dfs help reference/mount",
@@ -306,6 +307,7 @@ _COMMANDS_BY_TOPIC: Final = {
     "undo": ["rm", "snapshot", "undelete", "trash", "expunge"],
     "backup": ["snapshot pull", "snapshot mirrors", "admin", "admin backup", "admin export", "admin settings"],
     "users": ["quota", "key", "login", "logout"],
+    "connect": ["login", "logout", "config"],
     "one-machine": ["serve"],
     "tutorial": ["up"],
     "servers": [

@@ -9,9 +9,10 @@ Usage: dfs [OPTIONS] COMMAND [ARGS]...
 
 Files:
   ls, tree, find      List and search directories.
+  mkdir, cd, pwd      Create a directory; change or print the current one.
   put, get, sync      Upload, download or synchronize files.
-  cat, head, tail     Print files.
-  mkdir, cp, mv, rm   Create directories; copy, move or remove files.
+  cat, tail, append   Print files, or append to them.
+  cp, mv, rm, rmdir   Copy, move or remove files and directories.
   undelete, snapshot  Restore deleted files and earlier versions.
   du, df              Show used and free space.
   mount, umount       Use the cluster as a local directory.
@@ -23,8 +24,7 @@ Cluster:
   key, login          Create an access key, or use one.
 
 Help:
-  dfs help TASK       Show the steps of a task: `dfs help replace a disk`.
-  dfs help tutorial   Start a cluster and store your first files.
-  dfs help topics     List the guides.
+  dfs help WORDS      Search the commands and guides: `dfs help replace a disk`.
+  dfs help topics     List the guides. Start with `dfs help tutorial`.
   dfs help COMMAND    Show the options and examples of a command.
   dfs help --all      List all commands, global options and exit codes."""

@@ -33,7 +33,7 @@ _SYNONYMS: Final = {
     "degraded|troubleshoot(ing)?|unhealthy": "not-healthy",
     "disk-full|full-disk|no-space": "full-cluster",
     "disk-usage": "uses-space",
-    "(replace-)?(broken|failed)-disk": "replace-a-disk",
+    "(replace-)?(broken|failed)-disk|(recovery-)?one-disk": "replace-a-disk",
     "(restart|stop)-(node|server)": "restart-without-downtime",
     "(restore-)?(old|yesterdays)-version": "get-yesterdays-version",
 }
@@ -50,6 +50,11 @@ class Section(NamedTuple):
 
     heading: str
     text: str
+
+    def introduction(self) -> str:
+        """Return the text without the subsections."""
+        starts = [match.start() for match in _CODE_OR_HEADING.finditer(self.text) if match[1]]
+        return self.text[: starts[1]] if len(starts) > 1 else self.text
 
 
 class Topic(NamedTuple):

@@ -24,6 +24,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli, is_command
 from dfs.cli.manual.examples import EXAMPLES, examples_of, topics_of
 from dfs.cli.manual.render import render
+from dfs.cli.manual.search import load_documents, search
 from dfs.cli.manual.topics import LISTINGS, Topic, all_topics
 from dfs.cli.registry import COMMANDS, HIDDEN
 
@@ -70,7 +71,7 @@ def test_overview_fits_a_terminal_and_a_pipe_gets_all_commands(arguments):
     assert "dfs help topics" in shown
     assert "dfs help --all" in shown
     named = {name for row in re.findall(r"^  (\w+(?:, \w+)+)  ", shown, re.MULTILINE) for name in row.split(", ")}
-    assert {"ls", "put", "up"} <= named <= set(COMMANDS)
+    assert {"mkdir", "cd", "pwd", "ls", "tree", "put", "get", "append", "rm", "rmdir", "up"} <= named <= set(COMMANDS)
     assert re.findall(r"^  ([a-z][\w-]*)  ", run(*arguments).stdout, re.MULTILINE) == list(COMMANDS)
 
 
@@ -137,7 +138,7 @@ def test_every_example_belongs_to_a_command():
         ("help mirror", 0, "Usage: dfs snapshot pull"),
         ("help mirror", 0, "alias of `dfs sync`"),
         ("mirror --help", 0, "Usage: dfs sync"),
-        ("help docs/admin/recovery.md", 0, "\nOne disk\n"),
+        ("help docs/admin/recovery.md", 0, "\nRestore deleted files\n"),
         ("recover", 2, "`dfs admin recover`"),
         ("pull", 2, "`dfs snapshot pull`"),
         ("backup", 2, "`dfs snapshot pull`"),
@@ -149,6 +150,11 @@ def test_every_example_belongs_to_a_command():
         ("admin settings apply", 2, "`dfs admin settings apply --help`"),
         ("help trash ls x", 2, "`dfs trash ls --help`"),
         ("help bakup", 2, "did you mean backup"),
+        ("help bakup xyzzy", 2, "'bakup xyzzy'; see `dfs help topics`"),
+        ("help 'bakup xyzzy'", 2, "'bakup xyzzy'; see `dfs help topics`"),
+        ("help admin decomission", 2, "did you mean decommission"),
+        ("help md5sum", 2, "`dfs checksum FILE`"),
+        ("help create a directory", 0, "Best matches:\n  dfs help mkdir  # Create directories.\n"),
         ("help uninstall", 0, "Uninstall\n---"),
         ("help 'replace a disk'", 0, "Replace a disk\n---"),
         ("help yesterday", 0, "version of a file\n---"),
@@ -181,6 +187,72 @@ def test_guess_leads_to_the_right_help(line, code, text):
     result = run(*shlex.split(line))
     assert result.exit_code == code
     assert text in (result.stderr if code else result.stdout)
+
+
+# --- search
+
+# A query, and a command or section that must be among the first four results. Written by a model.
+QUERIES = {
+    "bandwidth limit": "reference/configuration rates-and-disks",
+    "change directory": "cd",
+    "change password": "users replace-or-revoke-a-key",
+    "change replication factor": "setrep",
+    "check for corruption": "fsck",
+    "compare two snapshots": "undo see-what-has-changed",
+    "concatenate files": "concat",
+    "count files": "count",
+    "create an empty file": "touch",
+    "delete a folder": "rm",
+    "encryption": "security encrypt-network-traffic-with-tls",
+    "environment variables": "reference/configuration environment",
+    "exit codes": "reference/cli exit-codes",
+    "file checksum": "checksum",
+    "file permissions": "chmod",
+    "firewall ports": "cluster network",
+    "grafana": "monitor set-up-prometheus-and-alerts",
+    "hard link": "ln",
+    "How do I copy a file?": "files copy-move-and-delete-files",
+    "last lines of a file": "tail",
+    "make a folder": "mkdir",
+    "metadata.json": "files change-your-settings",
+    "move a directory": "mv",
+    "new directory": "mkdir",
+    "presigned link": "s3-web upload-with-a-presigned-url",
+    "print a file": "cat",
+    "read only key": "users give-read-only-access",
+    "rebalance": "space balance-the-servers",
+    "recover deleted file": "recovery restore-deleted-files",
+    "remove empty directories": "rmdir",
+    "rename a file": "mv",
+    "restart a master": "servers restart-without-downtime",
+    "revoke access": "users replace-or-revoke-a-key",
+    "samba": "exports share-a-directory-over-smb",
+    "scheduled backups": "backup schedule-snapshots",
+    "search for a file": "find",
+    "see the logs": "monitor read-the-logs",
+    "set a quota": "quota set",
+    "show current directory": "pwd",
+    "snapshot schedules": "backup schedule-snapshots",
+    "tab completion": "files change-your-settings",
+    "undo an overwrite": "undo",
+    "unmount the cluster": "mounting unmount",
+    "upload a folder": "put",
+    "use with pandas": "python pandas",
+    "verify checksums": "fsck",
+}
+
+
+@pytest.mark.parametrize(("query", "answer"), QUERIES.items())
+def test_search_ranks_the_answer_near_the_top(query, answer):
+    assert answer in [result.arguments for result in search(query.split())[:4]]
+
+
+def test_search_covers_every_command_and_page_and_help_shows_each_result():
+    results = {document.result.arguments for document in load_documents()}
+    assert {*EVERY_COMMAND, *TOPICS} - set(HIDDEN) <= results
+    for name, section in (arguments.split() for arguments in results - {*EVERY_COMMAND, *TOPICS}):
+        assert not section.startswith("-")
+        assert TOPICS[name].search([section]), (name, section)
 
 
 # --- topics
@@ -230,18 +302,18 @@ def test_words_select_sections(tmp_path):
 
 
 def test_only_long_text_is_paged():
-    assert "paged:One disk\n" in on_terminal("help", "recovery")
+    assert "paged:Restore deleted files\n" in on_terminal("help", "recovery")
     assert "paged:" not in on_terminal("help", "recovery", LINES="5000")
 
 
 def test_topic_is_printed_without_a_pager_or_colours():
-    assert "\nOne disk\n" in on_terminal("help", "recovery", PAGER="", PATH="/nonexistent", NO_COLOR="1")
+    assert "\nRestore deleted files\n" in on_terminal("help", "recovery", PAGER="", PATH="/nonexistent", NO_COLOR="1")
 
 
 def test_topics_and_sections_are_completed():
     complete = ShellComplete(cli, {}, "dfs", "_DFS_COMPLETE").get_completions
     assert [item.value for item in complete(["help"], "und")] == ["undelete", "undo"]
-    assert "one-disk" in [item.value for item in complete(["help", "recovery"], "one")]
+    assert "replace-a-lost-master" in [item.value for item in complete(["help", "recovery"], "rep")]
 
 
 # --- messages
