@@ -63,10 +63,11 @@ def mkdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, verbose: bool
     failures = cli.failures()
     for typed in paths:
         with failures.catch():
+            path = cli.resolve(typed)
             try:
-                status = cli.namespace.make_directory(cli.resolve(typed), parents=parents)
+                status = cli.namespace.make_directory(path, parents=parents)
             except NotFound as error:
-                if parents:
+                if parents or path.count("/") == 1:  # the root cannot be created
                     raise
                 raise NotFound(f"{error.message}; -p creates missing parents", **error.details) from error
             if verbose:
