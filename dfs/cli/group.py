@@ -21,7 +21,8 @@ from dfs.cli import exit_codes
 from dfs.cli.context import Cli
 from dfs.cli.output import escape_controls
 from dfs.cli.quantities import Seconds
-from dfs.cli.registry import ADVICE, ALIASES, COMMANDS, HIDDEN, NEVER_SUGGESTED, SUBCOMMAND_ADVICE
+from dfs.cli.registry import ADVICE, ALIASES, COMMANDS, HIDDEN, NEVER_SUGGESTED, SUBCOMMAND_ADVICE, require_system
+from dfs.system.descriptors import open_file
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -131,6 +132,11 @@ class Command(click.Command):
                 for index, argument in enumerate(args)
             ]
         return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the command, unless this operating system cannot."""
+        require_system(_full_name(ctx))
+        return super().invoke(ctx)
 
     def get_short_help_str(self, limit: int = 0) -> str:  # noqa: ARG002
         """Return the whole first sentence of the help, which click would truncate to `limit`."""
@@ -402,7 +408,7 @@ def _message_and_code(cli: Cli, error: BaseException) -> tuple[str, int]:
 def _silence_stdout() -> None:
     """Redirect stdout to /dev/null, so that the interpreter's final flush does not fail on the closed pipe."""
     try:
-        descriptor = os.open(os.devnull, os.O_WRONLY)
+        descriptor = open_file(os.devnull, os.O_WRONLY)
         os.dup2(descriptor, sys.stdout.fileno())
         os.close(descriptor)
     except (OSError, ValueError):

@@ -125,6 +125,15 @@ def test_help_has_valid_examples_and_names_a_topic(name, tmp_path, monkeypatch):
         assert f"`dfs help {topic}`" in shown
 
 
+@pytest.mark.parametrize("name", ["down", "admin recover"])
+def test_command_that_needs_linux_is_refused_elsewhere_but_has_help(name, monkeypatch):
+    monkeypatch.setattr("dfs.cli.registry.IS_LINUX", False)
+    refused = run(*name.split())
+    assert refused.exit_code == 1
+    assert refused.stderr.startswith(f"dfs: {name}: this command needs Linux")
+    assert run(*name.split(), "--help").exit_code == 0
+
+
 def test_every_example_belongs_to_a_command():
     assert set(EXAMPLES) <= set(EVERY_COMMAND)
 
