@@ -10,6 +10,7 @@ from tests.support.manual.pages import examples_in
 
 DOCS = Path(__file__).parents[3] / "docs"
 GUIDE = DOCS / "admin/recovery.md"
+SERVERS_GUIDE = DOCS / "admin/servers.md"
 BACKUP_GUIDE = DOCS / "admin/backup.md"
 BACKUP_REFERENCE = DOCS / "reference/backup.md"
 
@@ -17,7 +18,7 @@ BACKUP_REFERENCE = DOCS / "reference/backup.md"
 def table_sections() -> list[str]:
     """Return the anchor that each row of the first table links to."""
     table = GUIDE.read_text("utf-8").split("\n\n")[1]
-    return [re.search(r"\]\(#([\w-]+)\)", row)[1] for row in table.splitlines()[2:]]
+    return [re.search(r"\]\([\w.]*#([\w-]+)\)", row)[1] for row in table.splitlines()[2:]]
 
 
 def blocks(anchor: str, page: Path = GUIDE) -> list[list[str]]:

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 
 from tests.support.deployment.drill import CLIENT, MASTERS, Drill
+from tests.support.deployment.guide import SERVERS_GUIDE, blocks
 
 MOVE = "move-disks-to-another-machine"
 
@@ -51,7 +52,8 @@ def one_disk(drill: Drill) -> None:
         drill.type(3, "systemctl stop dfs-chunk@c3; rm -r /disk1/dfs; systemctl start dfs-chunk@c3")
         drill.until(CLIENT, "dfs doctor", "/disk1/dfs")
         drill.store()
-        drill.block(3, "one-disk")
+        for line in blocks("replace-a-disk", SERVERS_GUIDE)[1]:
+            drill.type(3, line)
         drill.site.wait_healthy()
     assert (drill.site.machines[3].root / "disk1/dfs/server.json").exists()
 

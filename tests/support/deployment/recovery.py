@@ -27,7 +27,7 @@ SECTIONS: dict[str, tuple[Scenario, ...]] = {
     "mount-missing-master-disks": (lost_masters.unmounted_disks,),
     "undo-or-accept-a-rollback": (lost_masters.rollback_undone, lost_masters.rollback_accepted),
     "repair-a-master-that-differs": (lost_masters.master_differs,),
-    "one-disk": (lost_chunks.one_disk,),
+    "replace-a-disk": (lost_chunks.one_disk,),
     "replace-a-lost-chunk-server": (lost_chunks.server_replaced, lost_chunks.server_removed),
     "move-disks-to-another-machine": (
         lost_chunks.disks_in_new_machine,

@@ -148,6 +148,7 @@ def test_every_example_belongs_to_a_command():
         ("help mirror", 0, "alias of `dfs sync`"),
         ("mirror --help", 0, "Usage: dfs sync"),
         ("help docs/admin/recovery.md", 0, "\nRestore deleted files\n"),
+        ("help recovery one-disk", 0, "Replace a disk\n---"),
         ("recover", 2, "`dfs admin recover`"),
         ("pull", 2, "`dfs snapshot pull`"),
         ("backup", 2, "`dfs snapshot pull`"),
