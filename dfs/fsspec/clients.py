@@ -6,7 +6,6 @@ secret.
 
 from __future__ import annotations
 
-import os
 import threading
 from pathlib import Path
 from typing import NamedTuple
@@ -14,6 +13,7 @@ from typing import NamedTuple
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.rpc.connections import fork_count
 from dfs.errors import InvalidArgument
+from dfs.system.host import after_fork
 
 _lock = threading.Lock()
 _clients: dict[tuple[int, ClusterOptions], DfsClient] = {}  # keyed by fork count, so a child gets new clients
@@ -71,4 +71,4 @@ def _reset_lock_after_fork() -> None:
     _lock = threading.Lock()
 
 
-os.register_at_fork(after_in_child=_reset_lock_after_fork)
+after_fork(_reset_lock_after_fork)

@@ -30,6 +30,7 @@ from dfs import paths
 from dfs.client import DfsClient, FileStatus, Kind
 from dfs.client.links import is_link_to
 from dfs.client.local_files import copy_all
+from dfs.client.local_names import raise_skipped
 from dfs.client.packs import PackEvents, PackItem
 from dfs.client.writer import TextWriter
 from dfs.errors import (
@@ -44,7 +45,7 @@ from dfs.errors import (
 )
 from dfs.fsspec.clients import ClusterOptions, shared_client
 from dfs.fsspec.files import AtomicTransaction, CachedFile, ReadFile, WrittenFile
-from dfs.fsspec.planning import plan_copy, plan_get, plan_put
+from dfs.fsspec.planning import Pairs, plan_copy, plan_get, plan_put
 from dfs.fsspec.urls import SCHEME, has_directory_suffix, to_path, warn_about_unknown_options
 from dfs.net.messages import PACKED_FILES_MAX
 
@@ -641,8 +642,15 @@ class DfsFileSystem(AbstractFileSystem):
         maxdepth: int | None = None,
         **_: Any,
     ) -> None:
-        """Download files and directories. Small files are downloaded in batches."""
-        pairs = plan_get(self, rpath, lpath, recursive=recursive, maxdepth=maxdepth)
+        """Download files and directories. Small files are downloaded in batches.
+
+        If the local disk cannot store some names, the first of these errors is raised after the rest is downloaded.
+        """
+        pairs, errors = plan_get(self, rpath, lpath, recursive=recursive, maxdepth=maxdepth)
+        self._get_pairs(pairs, callback)
+        raise_skipped(errors)
+
+    def _get_pairs(self, pairs: Pairs, callback: Callback) -> None:
         callback.set_size(len(pairs))
         if not 1 < len(pairs) == len(dict(pairs)) == len({local for _, local in pairs}):
             # A batch is not ordered and takes each source once, so it cannot handle repeated sources or targets.
@@ -652,7 +660,8 @@ class DfsFileSystem(AbstractFileSystem):
                 callback.relative_update(1)
             return
         for directory in {Path(local).parent for _, local in pairs}:
-            directory.mkdir(parents=True, exist_ok=True)
+            with contextlib.suppress(OSError):  # the files in it fail, after the others are downloaded
+                directory.mkdir(parents=True, exist_ok=True)
         lock = threading.Lock()
 
         def fetched(_path: str, _local: Path) -> None:

@@ -11,19 +11,25 @@ import os
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from fsspec.core import has_magic
 from fsspec.implementations.local import make_path_posix
 from fsspec.spec import AbstractFileSystem
 
 from dfs import paths
+from dfs.client.local_names import name_error, refused_paths
+from dfs.errors import LocalFileError
 from dfs.fsspec.urls import has_directory_suffix, to_path
+from dfs.system.directories import with_slashes
+from dfs.system.file_names import name_problem
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
 Pairs: TypeAlias = list[tuple[str, str]]
+_MASK: Final = "\ud800"  # a lone surrogate, which no cluster name contains
+_MASKED: Final = re.compile(f"{_MASK}([0-9a-f]+)")
 
 
 def plan_copy(fs: AbstractFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
@@ -33,11 +39,24 @@ def plan_copy(fs: AbstractFileSystem, source: Any, target: Any, *, recursive: bo
     return [(_stored(one), _stored(other)) for one, other in recorder.pairs]
 
 
-def plan_get(fs: AbstractFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
+def plan_get(
+    fs: AbstractFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None
+) -> tuple[Pairs, list[LocalFileError]]:
+    """Return the pairs that the local disk can store, and an error for each other."""
     source, target = _operands(source, target)
-    recorder = _Recorder(fs, source)
+    recorder = _MaskingRecorder(fs, source)
     AbstractFileSystem.get(recorder, recorder.source, target, recursive=recursive, maxdepth=maxdepth)
-    return [(_stored(remote), make_path_posix(local)) for remote, local in recorder.pairs]
+    pairs, errors = [], []
+    for remote, local in recorder.pairs:
+        if masked := _MASKED.search(os.fspath(local)):
+            errors.append(name_error(_stored(remote), name_problem(bytes.fromhex(masked[1]).decode())))
+        else:
+            pairs.append((_stored(remote), make_path_posix(local)))
+    reasons = refused_paths([local for _, local in pairs])
+    if reasons:
+        errors += [name_error(remote, reasons[local]) for remote, local in pairs if local in reasons]
+        pairs = [(remote, local) for remote, local in pairs if local not in reasons]
+    return pairs, errors
 
 
 def plan_put(fs: AbstractFileSystem, source: Any, target: Any, *, recursive: bool, maxdepth: int | None) -> Pairs:
@@ -62,7 +81,7 @@ def _plan_tree(fs: AbstractFileSystem, lpath: Any, rpath: Any) -> Pairs | None:
         target = paths.join(target, paths.from_local(paths.basename(root)))
     prefix, skip = target.rstrip("/"), len(root)
     walk = os.walk(root, onerror=_raise)  # by default, os.walk silently skips unreadable directories
-    found = [f"{parent}/{name}" for parent, directories, files in walk for name in (*directories, *files)]
+    found = [f"{with_slashes(parent)}/{name}" for parent, directories, files in walk for name in (*directories, *files)]
     return [(root, target), *((local, prefix + paths.from_local(local[skip:])) for local in sorted(found))]
 
 
@@ -101,7 +120,10 @@ def _remote(url: str) -> str:
 
 def _stored(path: str) -> str:
     """Convert a path from the local encoding, which fsspec's path expansion uses, back to a cluster path."""
-    return to_path(paths.from_local(path))
+    parts = _MASKED.split(path)
+    return to_path(
+        "".join(bytes.fromhex(part).decode() if odd % 2 else paths.from_local(part) for odd, part in enumerate(parts))
+    )
 
 
 class _Recorder:
@@ -129,3 +151,17 @@ class _Recorder:
         self.pairs.append((source, target))
 
     put_file = get_file = cp_file
+
+
+class _MaskingRecorder(_Recorder):
+    """Hides invalid local names from fsspec, which would take `..\\x` for a path on Windows."""
+
+    def expand_path(self, _source: Any, **options: Any) -> list[str]:
+        return [
+            paths.to_local(path) if path == paths.ROOT else "/".join(["", *map(_masked, path.split("/")[1:])])
+            for path in self._fs.expand_path(self._source, **options)
+        ]
+
+
+def _masked(name: str) -> str:
+    return _MASK + name.encode().hex() if name_problem(name) else paths.to_local(name)

@@ -6,6 +6,7 @@ An entry is linked or copied there, not moved, so that an interrupted sync leave
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
 import stat
@@ -14,9 +15,14 @@ from pathlib import Path
 
 from dfs import paths
 from dfs.client.local_files import settle
+from dfs.client.local_names import LocalNames
 from dfs.errors import LocalError
 from dfs.sync.plan import OTHER, part_name
+from dfs.system.descriptors import replace
+from dfs.system.directories import file_mode, is_link, make_special, remove_if_present, remove_tree
+from dfs.system.file_names import folded
 from dfs.system.files import sync_directory
+from dfs.system.users import change_owner
 
 
 class BackupDirectory:
@@ -25,8 +31,9 @@ class BackupDirectory:
     def __init__(self, root: Path, target: Path) -> None:
         self._root, self._target = root, Path(os.path.realpath(target))
         self._lock = threading.Lock()
+        self._kept: dict[tuple[Path, str], set[str]] = {}  # the names in use, by directory and folded name
         is_inside = root.is_relative_to(self._target)
-        self.path_in_target = paths.from_local(root.relative_to(self._target)) if is_inside else None
+        self.path_in_target = paths.from_local(root.relative_to(self._target).as_posix()) if is_inside else None
 
     def create(self) -> None:
         """Create the backup directory and its parents, unless it exists."""
@@ -51,29 +58,40 @@ class BackupDirectory:
             for child in source.iterdir():
                 self._keep(path / child.name)
             return
+        self._check_twins(path)
         self._make_parents(path)
         temporary = kept.with_name(paths.to_local(part_name(paths.from_local(path.name), OTHER)))
-        temporary.unlink(missing_ok=True)  # left by an interrupted sync
+        remove_if_present(temporary)  # left by an interrupted sync
         try:
             is_copied = _link_or_copy(source, temporary)
             if _is_directory(kept):
-                shutil.rmtree(kept)
-            temporary.replace(kept)
+                remove_tree(kept)
+            replace(temporary, kept)
         finally:
-            temporary.unlink(missing_ok=True)  # rename(2) does nothing if both names are already the same file
+            remove_if_present(temporary)  # rename(2) does nothing if both names are already the same file
         if is_copied:  # another file system may commit the removal of the original first
             sync_directory(kept.parent)
+
+    def _check_twins(self, path: Path) -> None:
+        """Refuse to replace what this sync has kept, if the backup's disk ignores case and the target's does not."""
+        for part in (*reversed(path.parents[:-1]), path):
+            name = paths.from_local(part.name)
+            similar = self._kept.setdefault((part.parent, folded(name)), set())
+            is_doubtful = similar and name not in similar
+            if is_doubtful and (refused := LocalNames(self._root / part.parent).refused("", [name], similar)):
+                raise OSError(errno.EEXIST, refused[name])
+            similar.add(name)
 
     def _make_parents(self, path: Path) -> None:
         self.create()
         for parent in reversed(path.parents):
             if not _is_directory(self._root / parent):
-                (self._root / parent).unlink(missing_ok=True)
+                remove_if_present(self._root / parent)
                 _make_directory_like(self._target / parent, self._root / parent)
 
 
 def _is_directory(path: Path) -> bool:
-    return not path.is_symlink() and path.is_dir()
+    return not is_link(path) and path.is_dir()
 
 
 def _make_directory_like(source: Path, target: Path) -> None:
@@ -89,7 +107,7 @@ def _link_or_copy(source: Path, target: Path) -> bool:
     with contextlib.suppress(OSError):
         os.link(source, target, follow_symlinks=False)
         return False
-    mode = source.lstat().st_mode
+    mode = file_mode(source.lstat())
     if stat.S_ISREG(mode):
         target.touch(stat.S_IRUSR | stat.S_IWUSR)
         shutil.copyfile(source, target)
@@ -97,7 +115,7 @@ def _link_or_copy(source: Path, target: Path) -> bool:
     elif stat.S_ISLNK(mode):
         shutil.copyfile(source, target, follow_symlinks=False)
     else:
-        os.mknod(target, mode)
+        make_special(target, mode)
     _copy_attributes(source, target)
     return True
 
@@ -106,7 +124,7 @@ def _copy_attributes(source: Path, target: Path) -> None:
     """Copy the owner, mode, times and extended attributes, as far as the user and the file system allow it."""
     status = source.lstat()
     with contextlib.suppress(OSError):
-        os.chown(target, status.st_uid, status.st_gid, follow_symlinks=False)
+        change_owner(target, status.st_uid, status.st_gid, follow_symlinks=False)
     with contextlib.suppress(OSError):
         shutil.copystat(source, target, follow_symlinks=False)
         copy = target.lstat()

@@ -19,6 +19,7 @@ from dfs.sync.attributes import NO_CHANGES, Attributes, ListAttributes, Preserve
 from dfs.sync.hard_links import HardLinks
 from dfs.sync.large_files import has_same_content
 from dfs.sync.local_tree import LocalTree, list_local_attributes, list_with_inodes, local_attributes
+from dfs.sync.names import SyncNames
 from dfs.sync.omissions import Omissions
 from dfs.sync.plan import (
     EMPTY_LISTING,
@@ -111,6 +112,10 @@ class Direction(abc.ABC):
         return self.client.stored_time_ns(TIME_MS_MIN * 1_000_000) // 1_000_000
 
     @cached_property
+    def names(self) -> SyncNames:
+        return SyncNames(self.local, self.plan_options._replace(time_ms_min=self.time_ms_min))
+
+    @cached_property
     def is_append_only(self) -> bool:
         """Whether entries can only be added to the target. Each then gets its attributes when it is created."""
         is_key = not self.plan_options.is_target_local and self.client.access.uses_key
@@ -181,9 +186,8 @@ class Direction(abc.ABC):
     def prepare_parent(self, path: str) -> None:  # noqa: B027 - the cluster does not enforce permissions
         """Make the directory that contains a target entry writable."""
 
-    def has_source(self, path: str) -> bool:  # noqa: ARG002 - only a local source can be case-insensitive
-        """Return whether `path` exists in the source although not listed there, as on a case-insensitive disk."""
-        return False
+    def rename(self, step: Step) -> None:  # noqa: B027 - only a local disk can have several spellings of a name
+        """Change the case or Unicode form of a name in the target."""
 
     def protection(self, path: str, _kind: Type) -> str:
         """Return why a target entry must not be removed or replaced, or ""."""
@@ -235,7 +239,8 @@ class Direction(abc.ABC):
 
         listers = partial(listed, list_source), partial(listed, list_target)
         plan_options = self.plan_options._replace(time_ms_min=self.time_ms_min)
-        steps = plan_tree(*listers, plan_options, protection, check_roots)
+        match = self.names.for_download if plan_options.is_target_local else self.names.for_upload
+        steps = plan_tree(*listers, plan_options, protection, check_roots, match)
         failed_prefix = "/"  # a directory that could not be created: a symbolic link out of the tree may have its name
         for step in _additions(steps) if self.is_append_only else steps:
             if step.path.startswith(failed_prefix) or self._hard_links.hold(step):
@@ -251,7 +256,12 @@ class Direction(abc.ABC):
         Return False if removing the old entry or creating the directory failed.
         """
         self._report.step(step)
-        if step.action in (Action.SKIP, Action.KEEP, Action.CONFLICT):
+        if step.action in (Action.SKIP, Action.KEEP, Action.CONFLICT, Action.REFUSE):
+            return True
+        if step.action is Action.RENAME:
+            if not self.options.is_dry:
+                with self.transfer.catch():
+                    self.rename(step)
             return True
         if step.action is Action.UNCHANGED:
             self._hard_links.record(step.path, is_replaced=False)
@@ -310,11 +320,6 @@ class Direction(abc.ABC):
 
     def _remove_and_count(self, step: Step) -> None:
         assert step.old is not None, "the step has an entry to remove"
-        if step.action is Action.REMOVE and self.has_source(step.path):
-            self._report.step(
-                Step(Action.KEEP, step.path, reason="the source has this name in a different case or Unicode form")
-            )
-            return
         if step.action is Action.EXPIRE:
             self.remove(step.path, step.old, is_part=True)
             return
@@ -405,9 +410,8 @@ class Direction(abc.ABC):
         local = partial(self._list_attributes, self._list_local_attributes)
         remote = partial(self._list_attributes, RemoteAttributes(self.client, self.remote, preserve))
         sides = ((local_root, remote_root), local, remote) if is_upload else ((remote_root, local_root), remote, local)
-        preserve = preserve._replace(
-            nanoseconds=preserve.times and self.feature_level >= LEVEL_INODES, time_ms_min=self.time_ms_min
-        )
+        has_nanoseconds = preserve.times and self.feature_level >= LEVEL_INODES and not self.names.local.is_foreign("")
+        preserve = preserve._replace(nanoseconds=has_nanoseconds, time_ms_min=self.time_ms_min)
         for planned in plan_attributes(*sides, preserve, self.plan_options.rules):
             update = (
                 planned._replace(xattrs=without_restored(planned.xattrs, planned.old_xattrs)) if is_upload else planned
@@ -442,7 +446,8 @@ class Direction(abc.ABC):
             self.transfer.do(path, partial(copy_again, path))
 
     def _list_local_attributes(self, directory: str) -> Mapping[str, Attributes]:
-        found, preserve = list_local_attributes(self.local_path(directory)), self.options.preserve
+        found = self.names.respelled(directory, list_local_attributes(self.local_path(directory)))
+        preserve = self.options.preserve
         for name in list(found) if preserve.has_xattrs else ():
             path, attributes = child_path(directory, name), found.pop(name)
             if not self.plan_options.rules.excludes(path, is_directory=stat.S_ISDIR(attributes.mode)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
 from collections.abc import Iterator
@@ -13,7 +14,7 @@ from dfs import paths
 from dfs.client.calls.attributes import set_local
 from dfs.client.local_files import settle
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
-from dfs.errors import DfsError, InvalidArgument, InvalidName, NotADirectory
+from dfs.errors import DfsError, InvalidArgument, InvalidName, NotADirectory, NotFound
 from dfs.feature_level import LEVEL_INODES
 from dfs.formatting import count_text
 from dfs.net.messages import LocateManyReply
@@ -26,8 +27,10 @@ from dfs.sync.local_tree import WritableDirectories, set_local_attributes
 from dfs.sync.plan import Action, Entry, PlanOptions, Step, Type, child_path, compared_ms, part_name, plan_tree
 from dfs.sync.source_cluster import SourceCluster
 from dfs.sync.transfer import Transfer
-from dfs.sync.walk import local_child
 from dfs.sync.xattrs import set_local_xattrs
+from dfs.system import descriptors
+from dfs.system.directories import is_link, make_link, make_special, remove_if_present
+from dfs.system.file_names import folded
 
 BULK_FILES_MIN: Final = 100  # fewer small files are downloaded one by one instead of locating the whole tree
 
@@ -52,8 +55,8 @@ class Download(Direction):
         root = self.client.stat(self.remote)
         if root.kind is not Kind.DIRECTORY:
             raise NotADirectory(f"{self.remote!r} is a file; use `dfs get -f`")
-        if self._backup_path and self.client.exists(self.remote_path(self._backup_path)):
-            raise InvalidArgument(f"the source also has {self._backup_path!r}; choose another --backup-dir")
+        if self._backup_path and (found := self._in_source(self._backup_path)):
+            raise InvalidArgument(f"the source also has {found!r}; choose another --backup-dir")
         if self.plan_options.deletes:
             self._source = SourceCluster(self.client, self.local)
             if not self._source.is_same:
@@ -69,15 +72,37 @@ class Download(Direction):
         events = UnpackEvents(self._downloaded, self._failed, lambda item: self.submit(item.file.path, item.file.size))
         self.client.get_many(self._pages(chain(first, small)), events, overwrite=True)
 
+    def _in_source(self, path: str) -> str | None:
+        """Return the path of a source entry that would be stored at the local `path`, if any."""
+        if self.client.exists(self.remote_path(path)):
+            return path
+        found = [""]
+        for wanted in path.split("/"):
+            parents, found = found, []
+            for parent in parents:
+                with contextlib.suppress(NotFound, NotADirectory):
+                    listed = (entry.path for entry in self.client.list(self.remote_path(parent)))
+                    similar = [name for name in listed if folded(name) == folded(wanted)]
+                    twins = self.names.local.refused(parent, similar, taken=[wanted])
+                    found += [child_path(parent, name) for name in similar if name == wanted or name in twins]
+        return min(found, default=None)
+
+    def _is_backup_directory(self, path: str) -> bool:
+        if self._backup_path is None or folded(path) != folded(self._backup_path):
+            return False
+        with contextlib.suppress(OSError):  # a disk may list the name in another case
+            return self.local_path(path).samefile(self.local_path(self._backup_path))
+        return path == self._backup_path
+
     def _check_source(self, *, is_foreign: bool, is_empty: bool) -> None:
         """Refuse to delete or replace any file for a source that looks like a cluster that has lost its data."""
         if self.plan_options.is_forced or not (is_foreign or is_empty) or not self.local.is_dir():
             return
         plan_options = self.plan_options._replace(is_forced=True, time_ms_min=self.time_ms_min)
-        count = sum(
-            self.removed_file_count(step) + (step.action in (Action.REPLACE, Action.COMPARE))
-            for step in plan_tree(self.list_remote, self.list_local, plan_options, self.protection)
+        steps = plan_tree(
+            self.list_remote, self.list_local, plan_options, self.protection, None, self.names.for_download
         )
+        count = sum(self.removed_file_count(step) + (step.action in (Action.REPLACE, Action.COMPARE)) for step in steps)
         if count:
             problem = "the target is a copy of another cluster" if is_foreign else "the source contains no files"
             raise InvalidArgument(
@@ -107,7 +132,7 @@ class Download(Direction):
 
     def protection(self, path: str, kind: Type) -> str:
         """Refuse to remove local entries that cannot be uploaded, because the cluster has no copy of them."""
-        if path == self._backup_path:
+        if self._is_backup_directory(path):
             return "it is the backup directory"
         if not self.plan_options.transfers(kind):
             return f"it is a {kind.value}, which an upload skips"
@@ -145,8 +170,7 @@ class Download(Direction):
                     break
                 if step.path == file.path:
                     if is_packable(file):
-                        with self.transfer.catch():  # the name may be invalid on this machine
-                            items.append(UnpackItem(file, self.remote_path(file.path), self._checked_path(file.path)))
+                        items.append(UnpackItem(file, self.remote_path(file.path), self.local_path(file.path)))
                     else:
                         self.submit(step.path, step.entry.size)
                     step = next(steps, None)
@@ -155,10 +179,6 @@ class Download(Direction):
                 return
         for remaining in chain(() if step is None else (step,), steps):
             self.submit(remaining.path, remaining.entry.size)
-
-    def _checked_path(self, path: str) -> Path:
-        directory, _, name = path.rpartition("/")
-        return local_child(self.local_path(directory), name)
 
     def _downloaded(self, item: UnpackItem) -> None:
         try:
@@ -172,7 +192,7 @@ class Download(Direction):
         self.transfer.failed(item.path, error)
 
     def send(self, path: str, size: int) -> int:
-        source, target = self.remote_path(path), self._checked_path(path)
+        source, target = self.remote_path(path), self.local_path(path)
         if size > self.plan_options.part_size:
             status = download_large(self.client, source, target, self.transfer.advance)
         else:
@@ -181,23 +201,28 @@ class Download(Direction):
             set_local(target, status)
         return status.size
 
+    def rename(self, step: Step) -> None:
+        self.prepare_parent(step.path)
+        target = self.local_path(step.path)
+        target.with_name(paths.to_local(step.old_name)).rename(target)
+
     def link(self, step: Step) -> None:
-        target = self._checked_path(step.path)
-        if step.action is Action.REPLACE and target.is_symlink():  # a file that has replaced the link is not removed
+        target = self.local_path(step.path)
+        if step.action is Action.REPLACE and is_link(target):  # a file that has replaced the link is not removed
             target.unlink()
-        target.symlink_to(paths.to_local(step.entry.link))
+        make_link(target, paths.encode_name(step.entry.link))
         self.created(step.path)
 
     def hard_link(self, primary: str, step: Step) -> None:
-        target = self._checked_path(step.path)
+        target = self.local_path(step.path)
         name = part_name(paths.basename(step.path), step.entry, "link")  # a later sync removes a leftover
         temporary = target.with_name(paths.to_local(name))
-        temporary.unlink(missing_ok=True)
+        remove_if_present(temporary)
         os.link(self.local_path(primary), temporary, follow_symlinks=False)
         try:
-            temporary.replace(target)
+            descriptors.replace(temporary, target)
         finally:
-            temporary.unlink(missing_ok=True)  # rename(2) does nothing if both names are already the same file
+            remove_if_present(temporary)  # rename(2) does nothing if both names are already the same file
 
     def link_count(self, path: str) -> int:
         return self.local_path(path).lstat().st_nlink
@@ -209,22 +234,18 @@ class Download(Direction):
         )
 
     def make_special(self, step: Step) -> None:
-        target, mode = self._checked_path(step.path), stat.S_IMODE(self.client.lstat(self.remote_path(step.path)).mode)
-        if step.entry.type is Type.PIPE:
-            os.mkfifo(target, mode)
-        else:
-            try:
-                os.mknod(target, stat.S_IFSOCK | mode)
-            except PermissionError:
-                if not os.access(target.parent, os.W_OK):
-                    raise
-                # macOS creates sockets only with bind(2).
-                self.transfer.skipped(f"{step.path}: skipped: this system cannot create a socket file")
-                return
+        target, mode = self.local_path(step.path), stat.S_IMODE(self.client.lstat(self.remote_path(step.path)).mode)
+        try:
+            make_special(target, mode | (stat.S_IFIFO if step.entry.type is Type.PIPE else stat.S_IFSOCK))
+        except PermissionError:
+            if step.entry.type is Type.PIPE or not os.access(target.parent, os.W_OK):
+                raise
+            self.transfer.skipped(f"{step.path}: skipped: this system cannot create a socket file")
+            return
         self.created(step.path)
 
     def make(self, step: Step) -> None:
-        self._checked_path(step.path).mkdir(self._initial_mode(step.path), exist_ok=True)
+        self.local_path(step.path).mkdir(self._initial_mode(step.path), exist_ok=True)
 
     def _initial_mode(self, path: str) -> int:
         """Return the initial mode of a new directory: writable by its owner, and private if the source is.
@@ -242,7 +263,7 @@ class Download(Direction):
         if old.type is Type.DIRECTORY:
             self._writable.remove_tree(self.local_path(path))
         else:
-            self.local_path(path).unlink()
+            descriptors.remove(self.local_path(path))
 
     def set_time(self, step: Step) -> None:
         time_ns = self.client.stat(self.remote_path(step.path)).mtime_ns

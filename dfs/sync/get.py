@@ -18,6 +18,8 @@ from dfs.errors import AlreadyExists, DfsError, LocalError, NameCollision, Targe
 from dfs.sync.patterns import Rules
 from dfs.sync.transfer import Transfer
 from dfs.sync.walk import remote_pages
+from dfs.system.descriptors import remove
+from dfs.system.directories import make_link
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +37,7 @@ class Downloader:
         """Download a directory tree; `earlier` lists the source directories already downloaded to the same `local`."""
         pages = (
             (page, list(self._small_files(items, earlier)))
-            for page, items in remote_pages(self.transfer, root, local, rules)
+            for page, items in remote_pages(self.transfer, root, local, rules, earlier)
         )
         events = UnpackEvents(self._fetched, self._failed, self._get_individually)
         self.transfer.client.get_many(pages, events, overwrite=self.force)
@@ -86,8 +88,8 @@ class Downloader:
                 raise _exists(local)
             if is_special(local) and not local.is_symlink():
                 raise LocalError(f"{str(local)!r} is a device, FIFO or socket; a symbolic link does not replace it")
-            local.unlink()
-        local.symlink_to(os.fsdecode(link))
+            remove(local)
+        make_link(local, link)
         self.transfer.completed(str(local), 0)
 
     def _get_into_tree(self, size: int, path: str, local: Path) -> None:

@@ -7,7 +7,6 @@ earlier run is verified before it is published.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import io
 import os
 import sys
@@ -28,6 +27,7 @@ from dfs.sync.local_tree import time_ms
 from dfs.sync.lock import has_name
 from dfs.sync.plan import EPOCH_MS, Entry, part_name
 from dfs.sync.remote_tree import remote_entry
+from dfs.system import descriptors
 
 Progress = Callable[[int], None]
 
@@ -66,7 +66,7 @@ class SparseAppender:
     def write(self, piece: memoryview) -> int | None:
         if piece[0] or piece[-1] or bytes(piece).count(0) < len(piece):
             return self._file.write(piece)
-        os.ftruncate(self._file.fileno(), os.fstat(self._file.fileno()).st_size + len(piece))
+        descriptors.resize(self._file.fileno(), os.fstat(self._file.fileno()).st_size + len(piece))
         return len(piece)
 
 
@@ -133,9 +133,11 @@ def download_large(client: DfsClient, path: str, target: Path, progress: Progres
             if partial_file.lstat().st_nlink > 1:  # resuming writes in place, which would change the other links
                 partial_file.unlink()
         with io.FileIO(
-            partial_file, "ab", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW, mode)
+            partial_file,
+            "ab",
+            opener=lambda name, flags: descriptors.open_file(name, flags | descriptors.NO_FOLLOW, mode),
         ) as file:
-            fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            descriptors.lock_file(file.fileno())
             if not has_name(file.fileno(), partial_file):  # the previous lock holder completed the file and renamed it
                 raise BlockingIOError
             offset = min(os.fstat(file.fileno()).st_size, status.size)
@@ -148,7 +150,7 @@ def download_large(client: DfsClient, path: str, target: Path, progress: Progres
                 settle(partial_file)
                 take_over(file.fileno(), target)
                 set_local(partial_file, read)
-                partial_file.replace(target)
+                descriptors.replace(partial_file, target)
                 return status
             partial_file.unlink()
     except BlockingIOError:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-# Not TMPDIR, which differs between a cron job and a login session, and not the home directory, which is often synced.
-LOCK_DIRECTORY: Final = Path("/tmp")  # noqa: S108 - the lock file is never written and symbolic links are not followed
+from dfs.system.descriptors import NO_FOLLOW, lock_file, open_file
+from dfs.system.directories import SHARED_TEMPORARY_DIRECTORY
+from dfs.system.users import user_id
+
+# Not the home directory, which is often synced. The lock file is never written, and symbolic links are not followed.
+LOCK_DIRECTORY: Final = SHARED_TEMPORARY_DIRECTORY
 
 
 @contextlib.contextmanager
@@ -20,12 +23,12 @@ def sync_lock(key: str) -> Iterator[None]:
 
     Raise `BlockingIOError` if another process holds it, and another `OSError` if the lock file cannot be used.
     """
-    digest = hashlib.sha256(f"{os.getuid()} {key}".encode(errors="surrogateescape")).hexdigest()
+    digest = hashlib.sha256(f"{user_id()} {key}".encode(errors="surrogateescape")).hexdigest()
     path = LOCK_DIRECTORY / f".dfs-sync-{digest[:32]}.lock"
     while True:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        fd = open_file(path, os.O_RDWR | os.O_CREAT | NO_FOLLOW, 0o600)
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(fd)
             if not has_name(fd, path):  # the previous holder removed the file after this process opened it
                 continue
             try:

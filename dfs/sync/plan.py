@@ -101,14 +101,19 @@ class CompactListing(Mapping[str, Entry]):
         return len(self.stats)
 
 
+def _is_equal(source: Listing, target: Listing) -> bool:
+    if isinstance(source, CompactListing) and isinstance(target, CompactListing):
+        return source.stats == target.stats and source.special == target.special
+    return _by_name(source) == _by_name(target)
+
+
 def subdirectories_if_equal(source: Listing, target: Listing) -> list[str] | None:
     """Return the names of the subdirectories if the two listings are identical, or else None."""
-    if isinstance(source, CompactListing) and isinstance(target, CompactListing):
-        if source.stats == target.stats and source.special == target.special:
-            return sorted(decode_name(name) for name, stats in source.stats.items() if stats[0] == DIRECTORY_SIZE)
-    elif source == target:
-        return sorted(name for name, entry in source.items() if entry.type is Type.DIRECTORY)
-    return None
+    if not _is_equal(source, target):
+        return None
+    if isinstance(source, CompactListing):
+        return sorted(decode_name(name) for name, stats in source.stats.items() if stats[0] == DIRECTORY_SIZE)
+    return sorted(name for name, entry in source.items() if entry.type is Type.DIRECTORY)
 
 
 def special_entry(mode: int, link: str = "", inode: int = 0) -> Entry:
@@ -141,6 +146,8 @@ class Action(Enum):
     SKIP = "skip"  # a special file in the source that is not transferred
     KEEP = "keep"  # a protected entry in the target that --delete does not remove
     EXPIRE = "forget"  # remove an expired partial file
+    REFUSE = "refuse"  # the local disk cannot store this name
+    RENAME = "rename"  # give a local entry the case or Unicode form that its name has in the source
     ENTER = "enter"  # descend into a directory that exists on both sides
 
 
@@ -153,8 +160,9 @@ class Step(NamedTuple):
     old: Entry | None = None
     is_empty: bool = False  # MAKE: nothing is created in this directory
     has_same_time: bool = True  # COMPARE: both files have the same modification time
-    reason: str = ""  # CONFLICT and KEEP: the explanation for the user
+    reason: str = ""  # CONFLICT, KEEP and REFUSE: the explanation for the user
     target_inode: int = 0  # the `inode` of the existing target entry, if the source entry has hard links
+    old_name: str = ""  # RENAME
 
 
 class PlanOptions(NamedTuple):
@@ -178,6 +186,8 @@ class PlanOptions(NamedTuple):
 
 Lister = Callable[[str], Listing | None]
 Protection = Callable[[str, Type], str]  # returns why a target entry must not be removed or replaced, or ""
+Matched = tuple[list[Step], Listing, Listing]  # actions, and the source and target entries that are left to compare
+Matcher = Callable[[str, Listing, Listing], Matched]  # see `dfs.sync.names`
 
 
 def part_name(name: str, entry: Entry, version: str = "") -> str:
@@ -291,30 +301,34 @@ def plan_tree(
     plan_options: PlanOptions,
     protection: Protection | None = None,
     check_roots: Callable[[Listing, Listing], None] | None = None,
+    match: Matcher = lambda _, source, target: ([], source, target),
 ) -> Iterator[Step]:
     """Yield the actions that make the target tree match the source, sorted by name, each directory before its contents.
 
     Paths are relative; "" is the root. If a listing function returns None for an unreadable directory, nothing below
     that directory is changed. `check_roots` receives the filtered root listings before the first action and may raise.
-    One directory per level is held in memory.
+    `match` adapts listings that differ to the local disk. One directory per level is held in memory.
     """
-    guard = _Guard(list_target, plan_options.rules, protection)
+    guard = _Guard(list_target, plan_options.rules, protection, match)
 
     def steps_in(directory: str, *, is_new: bool) -> list[Step]:
         source = list_source(directory)
         target = EMPTY_LISTING if is_new or source is None else list_target(directory)
         if source is None or target is None:
             return []
-        blocked = []
+        blocked: list[Step] = []
+        if not _is_equal(source, target):
+            blocked, source, target = match(directory, _by_name(source), _by_name(target))
         if plan_options.rules:
             existing = target
             source, target = (_included(directory, listing, plan_options.rules) for listing in (source, target))
             # A directory-only rule can exclude a name on one side and include it on the other.
             names = sorted(name for name in source if name in existing and name not in target)
-            blocked = [_excluded_in_target(name, source[name], existing[name], plan_options) for name in names]
+            blocked += [_excluded_in_target(name, source[name], existing[name], plan_options) for name in names]
             source = {name: entry for name, entry in source.items() if name in target or name not in existing}
         if not directory:
-            present = {**source, **{step.path: step.entry for step in blocked}} if blocked else source
+            others = {step.path: step.entry for step in blocked if step.action is not Action.KEEP}
+            present = {**source, **others} if others else source
             _check_deletion(present, target, plan_options)
             if check_roots is not None:
                 check_roots(present, target)
@@ -381,6 +395,7 @@ class _Guard(NamedTuple):
     list_target: Lister
     rules: Rules
     protection: Protection | None
+    match: Matcher
 
     def substitutes(self, step: Step) -> list[Step] | None:
         """Return safe actions to replace `step` if it would destroy an excluded or protected entry, else None."""
@@ -406,8 +421,9 @@ class _Guard(NamedTuple):
         listing = self.list_target(path)
         if listing is None:
             return []
-        included = _included(path, listing, self.rules)
-        steps: list[Step] = []
+        kept, _, removable = self.match(path, EMPTY_LISTING, _by_name(listing))
+        included = _included(path, removable, self.rules)
+        steps = [step._replace(path=child_path(path, step.path)) for step in kept]
         is_removable = len(included) == len(listing)
         for name, child in sorted(included.items()):
             below = self._partial_removal(child_path(path, name), child)

@@ -33,6 +33,7 @@ from dfs.sync.plan import EPOCH_MS
 from dfs.sync.sources import has_true_size, opened_source, with_growing_hint
 from dfs.sync.transfer import FILE_ERRORS, Transfer
 from dfs.sync.walk import local_entries, make_root
+from dfs.system.descriptors import remove
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +79,7 @@ def put_file(transfer: Transfer, source: Path, target: str, options: PutOptions,
         now = source.stat()
         if (now.st_size, now.st_mtime_ns) != (local.st_size, local.st_mtime_ns):
             raise LocalError(f"{str(source)!r} was modified after the upload, so it was not removed")
-        source.unlink()
+        remove(source)
 
 
 def _is_same(client: DfsClient, local: os.stat_result, path: str) -> bool:

@@ -16,7 +16,8 @@ from dfs.clock import Deadline
 from dfs.errors import LocalError
 from dfs.net.messages import GetMasterStatus, GetMasterStatusReply
 from dfs.sync.attributes import SOURCE_XATTR
-from dfs.sync.xattrs import HAS_XATTRS, set_local_xattrs
+from dfs.sync.xattrs import set_local_xattrs
+from dfs.system.extended_attributes import HAS_XATTRS, get_xattr
 
 
 class SourceCluster:
@@ -26,9 +27,8 @@ class SourceCluster:
         self._target = Path(os.path.realpath(target))
         self._identity = _identity(client)
         self._recorded: bytes | None = None
-        if HAS_XATTRS:
-            with contextlib.suppress(OSError):  # no directory, no record, or no support in the file system
-                self._recorded = os.getxattr(self._target, SOURCE_XATTR)
+        with contextlib.suppress(OSError):  # no directory, no record, or no support in the file system
+            self._recorded = get_xattr(self._target, SOURCE_XATTR)
 
     @property
     def is_same(self) -> bool:

@@ -10,13 +10,14 @@ from pathlib import Path
 from typing import BinaryIO, Final, cast
 
 from dfs.errors import Conflict, DfsError
+from dfs.system.descriptors import allocated_size
 
 SYSFS_SIZE_MAX: Final = 64 * 1024  # sysfs reports one page as the size of a file, whatever its content
 
 
 def has_true_size(status: os.stat_result) -> bool:
     """Return False for a file with no disk blocks whose reported size may be too large, as in sysfs."""
-    return status.st_blocks > 0 or status.st_size == 0 or status.st_size > SYSFS_SIZE_MAX
+    return allocated_size(status) > 0 or status.st_size == 0 or status.st_size > SYSFS_SIZE_MAX
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dfs.client.local_names import name_error
 from dfs.errors import LocalError
 from dfs.sync.plan import Action, Step, Type
 from dfs.sync.transfer import Transfer
@@ -24,11 +25,13 @@ class StepReport:
             transfer.skipped("" if self._is_quiet else f"{step.path}: not deleted: {step.reason}")
         elif step.action is Action.CONFLICT:
             transfer.failed(step.path, LocalError(f"cannot replace {step.path!r}: {step.reason}"))
+        elif step.action is Action.REFUSE:
+            transfer.failed(step.path, name_error(step.path, step.reason))
         elif step.action is Action.HARD_LINK:
             self.change(step.action.value, step.path, is_directory=False)
             if self._is_dry:
                 transfer.tally.add(files=1)
-        elif is_file or step.action in (Action.MAKE, Action.REMOVE):
+        elif is_file or step.action in (Action.MAKE, Action.REMOVE, Action.RENAME):
             is_directory = Type.DIRECTORY in (step.entry.type, step.old.type if step.old else None)
             self.change(step.action.value, step.path, is_directory=is_directory)
             if self._is_dry:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import os
 import stat
 from collections.abc import Iterator
 from functools import cached_property, partial
@@ -35,6 +34,7 @@ from dfs.sync.local_tree import time_ms
 from dfs.sync.plan import EPOCH_MS, Action, Entry, Step, Type
 from dfs.sync.walk import make_root
 from dfs.sync.xattrs import UnchangedFile, initial_xattrs, local_names, set_remote_xattrs
+from dfs.system.users import effective_group_id, effective_user_id
 
 _SPECIAL_TYPES: Final = {Type.PIPE: stat.S_IFIFO, Type.SOCKET: stat.S_IFSOCK}
 _PUBLIC_DIRECTORY: Final = 0o755
@@ -77,7 +77,7 @@ class Upload(Direction):
 
     def _small_files(self) -> Iterator[PackItem]:
         # Without a protection, the plan does not need to list a directory before removing it.
-        protection = self.protection if self.options.nested_source else None
+        protection = self.protection if self.options.nested_source or self.names.local.is_foreign("") else None
         for step in self.run_plan(self.list_local, self.list_remote, protection):
             if step.entry.size > PACKED_FILE_SIZE_MAX or step.entry.time_ms <= EPOCH_MS or self._needs_more(step.path):
                 self.submit(step.path, step.entry.size)
@@ -88,10 +88,10 @@ class Upload(Direction):
         """Whether a new file must be created with a group or extended attributes that `put_many` would not give it."""
         if self.is_append_only and self.options.preserve.has_xattrs:
             return True
-        if not (self.is_append_only and self.options.preserve.groups and os.geteuid()):
+        if not (self.is_append_only and self.options.preserve.groups and effective_user_id()):
             return False
         with contextlib.suppress(OSError):  # the upload reports it
-            return self.local_path(path).stat().st_gid != os.getegid()
+            return self.local_path(path).stat().st_gid != effective_group_id()
         return False
 
     def _preserved(self, path: str) -> NewAttributes:
@@ -194,9 +194,6 @@ class Upload(Direction):
         new = replace(self._preserved(path), mode=mode)
         self.client.make_directory(self.remote_path(path), parents=True, attributes=new)
         return True
-
-    def has_source(self, path: str) -> bool:
-        return os.path.lexists(self.local_path(path))
 
     def remove(self, path: str, old: Entry, *, is_part: bool) -> None:
         self.client.delete(self.remote_path(path), recursive=old.type is Type.DIRECTORY, skip_trash=is_part)

@@ -6,20 +6,24 @@ through them, and `get` does not write through them.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.local_names import LocalNames, name_error
 from dfs.client.unpacking import UnpackItem
-from dfs.errors import AlreadyExists, LocalError
+from dfs.errors import AlreadyExists, LocalError, NotADirectory, NotFound
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
 from dfs.sync.patterns import Rules
+from dfs.sync.plan import child_path
 from dfs.sync.transfer import Transfer
+from dfs.system.directories import entry_status, file_mode, is_directory, is_link
 
 
 class LocalEntry(NamedTuple):
@@ -38,7 +42,7 @@ def local_size(root: Path) -> int:
         try:
             with os.scandir(stack.pop()) as entries:
                 for entry in entries:
-                    if entry.is_dir(follow_symlinks=False):
+                    if is_directory(entry):
                         stack.append(entry.path)
                     elif entry.is_file(follow_symlinks=False):
                         total += entry.stat(follow_symlinks=False).st_size
@@ -69,14 +73,14 @@ def local_entries(transfer: Transfer, root: Path, target: str, rules: Rules) -> 
         has_files = False
         for entry in entries:
             path, child = Path(entry.path), paths.join(remote, paths.from_local(entry.name))
-            if rules and rules.excludes(child[top:], is_directory=entry.is_dir(follow_symlinks=False)):
+            if rules and rules.excludes(child[top:], is_directory=is_directory(entry)):
                 continue
-            if entry.is_dir(follow_symlinks=False):
+            if is_directory(entry):
                 below.append((path, child))
             elif entry.is_file(follow_symlinks=False):
                 has_files = True
                 try:
-                    status = entry.stat(follow_symlinks=False)
+                    status = entry_status(entry)
                 except OSError as error:
                     transfer.failed(entry.path, error)
                     transfer.tally.mark_uncertain(remote)
@@ -91,9 +95,8 @@ def local_entries(transfer: Transfer, root: Path, target: str, rules: Rules) -> 
 
 
 def _type_text(entry: os.DirEntry[str]) -> str:
-    if entry.is_symlink():
+    if entry.is_symlink() or stat.S_ISLNK(mode := file_mode(entry_status(entry))):
         return "a symbolic link"
-    mode = entry.stat(follow_symlinks=False).st_mode
     if stat.S_ISFIFO(mode):
         return "a named pipe"
     return "a socket" if stat.S_ISSOCK(mode) else "a device"
@@ -109,13 +112,18 @@ def make_root(client: DfsClient, path: str, *, parents: bool) -> None:
 
 
 def remote_pages(
-    transfer: Transfer, root: str, target: Path, rules: Rules
+    transfer: Transfer, root: str, target: Path, rules: Rules, earlier: Sequence[str] = ()
 ) -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
-    """Yield pages of the files under `root` that pass the filters, creating their directories under `target`."""
+    """Yield pages of the files under `root` that pass the filters, creating their directories under `target`.
+
+    `earlier` lists the source directories that the same command has downloaded to `target`.
+    """
     if not _make_local(transfer, root, target):
         return
     skipped = ""  # prefix, ending in "/", of a directory that is excluded or could not be created locally
+    names = _TreeNames(transfer.client, root, target, rules, earlier)
     for page in transfer.client.locate_many(root):
+        names.begin(page)
         items: list[UnpackItem] = []
         for file in page.files:
             if skipped and file.path.startswith(skipped):
@@ -124,13 +132,11 @@ def remote_pages(
                 skipped = skipped if file.kind is Kind.FILE else f"{file.path}/"
                 continue
             path = paths.join(root, file.path)
-            try:
-                parent, _, name = file.path.rpartition("/")
-                local = local_child(target / paths.to_local(parent), name)
-            except LocalError as error:
-                transfer.failed(path, error)
+            if reason := names.problem(file.path):
+                transfer.failed(path, name_error(path, reason))
                 skipped = f"{file.path}/"
                 continue
+            local = target / paths.to_local(file.path)
             if file.kind is Kind.FILE:
                 items.append(UnpackItem(file, path, local))
             elif not _make_local(transfer, path, local):
@@ -138,16 +144,55 @@ def remote_pages(
         yield page, items
 
 
-def local_child(directory: Path, name: str) -> Path:
-    """Return the local path of the cluster name `name` in `directory`; raise `LocalError` if it would escape."""
-    if name in ("", ".", "..") or "/" in name or "\0" in name or os.sep in name:
-        raise LocalError(f"skipped the name {name!r}: it would escape the target directory")
-    return directory / paths.to_local(name)
+class _TreeNames:
+    """Applies the rule for local names to the pages of a tree. It needs all names of a directory at once."""
+
+    def __init__(self, client: DfsClient, root: str, target: Path, rules: Rules, earlier: Sequence[str]) -> None:
+        self._client, self._root, self._rules, self._earlier = client, root, rules, earlier
+        self._local = LocalNames(target)
+        self._unchecked: dict[str, set[str]] = {}  # the names on this page, by directory
+        self._reasons: dict[str, dict[str, str]] = {}  # by directory and name; "" if it can be stored
+        self._open: set[str] = set()  # the directories that may continue on the next page
+
+    def begin(self, page: LocateManyReply) -> None:
+        self._reasons = {directory: found for directory, found in self._reasons.items() if directory in self._open}
+        parts = page.files[-1].path.split("/") if page.has_more and page.files else []
+        self._open = {"/".join(parts[:count]) for count in range(len(parts))}
+        self._unchecked = {}
+        for file in page.files:
+            if not (self._rules and self._rules.excludes(file.path, is_directory=file.kind is Kind.DIRECTORY)):
+                directory, _, name = file.path.rpartition("/")
+                self._unchecked.setdefault(directory, set()).add(name)
+
+    def problem(self, path: str) -> str:
+        """Return why an entry of the current page cannot be stored, or ""."""
+        directory, _, name = path.rpartition("/")
+        known = self._reasons.setdefault(directory, {})
+        if name not in known:
+            names = self._unchecked[directory]
+            if directory in self._open and not known:
+                names |= self._list(self._root, directory)
+            taken = {other for other, reason in known.items() if not reason}
+            taken.update(*(self._list(tree, directory) for tree in self._earlier))
+            names -= known.keys()
+            known |= dict.fromkeys(names, "") | self._local.refused(directory, names, taken)
+        return known[name]
+
+    def _list(self, root: str, directory: str) -> set[str]:
+        with contextlib.suppress(NotFound, NotADirectory):
+            return {
+                entry.path
+                for entry in self._client.list(paths.join(root, directory) if directory else root)
+                if not self._rules.excludes(
+                    child_path(directory, entry.path), is_directory=entry.kind is Kind.DIRECTORY
+                )
+            }
+        return set()
 
 
 def _make_local(transfer: Transfer, path: str, target: Path) -> bool:
     try:
-        if target.is_symlink():
+        if is_link(target):
             raise LocalError(f"{str(target)!r} is a symbolic link; refusing to write through it")
         target.mkdir(exist_ok=True)
     except (OSError, LocalError) as error:

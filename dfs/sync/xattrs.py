@@ -23,28 +23,24 @@ from dfs.net.attributes import removal
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
 from dfs.paths import from_local, to_local
 from dfs.sync.attributes import Preserve, XattrChanges, Xattrs
+from dfs.system.extended_attributes import get_xattr, list_xattrs, set_xattr
+from dfs.system.users import effective_user_id
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
-HAS_XATTRS: Final = hasattr(os, "listxattr")  # Python has these calls only on Linux
 _NO_ROOM: Final = "the disk is full, or the attributes are too large for it (ext4 holds about 4 KiB per file)"
 
 
 def local_names(path: Path) -> list[str]:
     """Return the names of the extended attributes of a local entry, never through a symbolic link."""
-    try:
-        return [from_local(name) for name in os.listxattr(path, follow_symlinks=False)] if HAS_XATTRS else []
-    except OSError as error:
-        if error.errno != errno.ENOTSUP:
-            raise
-        return []
+    return [from_local(name) for name in list_xattrs(path)]
 
 
 def local_xattrs(path: Path, preserve: Preserve) -> Xattrs:
     """Return the extended attributes of a local entry that the options select."""
     names = filter(preserve.copies_xattr, local_names(path)) if preserve.has_xattrs else ()
-    return tuple((name, os.getxattr(path, to_local(name), follow_symlinks=False)) for name in sorted(names))
+    return tuple((name, get_xattr(path, to_local(name))) for name in sorted(names))
 
 
 def remote_xattrs(status: FileStatus, preserve: Preserve) -> Xattrs:
@@ -75,10 +71,7 @@ def set_local_xattrs(path: Path, changes: XattrChanges) -> None:
     for name, value in sorted(changes.items(), key=lambda change: change[1] is not None):  # removals make room
         try:
             with _writable(path) if name.startswith("user.") else contextlib.nullcontext():
-                if value is None:
-                    os.removexattr(path, to_local(name), follow_symlinks=False)
-                else:
-                    os.setxattr(path, to_local(name), value, follow_symlinks=False)
+                set_xattr(path, to_local(name), value)
         except OSError as error:
             if error.errno not in (errno.ENODATA, errno.ENOENT):  # removed through another hard link, or concurrently
                 reason = _NO_ROOM if error.errno in (errno.ENOSPC, errno.E2BIG) else error.strerror
@@ -91,7 +84,7 @@ def set_local_xattrs(path: Path, changes: XattrChanges) -> None:
 def _writable(path: Path) -> Iterator[None]:
     """Give the owner the write permission, which a change of a `user.` attribute needs."""
     mode = path.lstat().st_mode
-    is_needed = os.geteuid() and not mode & stat.S_IWUSR
+    is_needed = effective_user_id() and not mode & stat.S_IWUSR
     if is_needed:
         path.chmod(stat.S_IMODE(mode) | stat.S_IWUSR)
     try:

@@ -16,6 +16,7 @@ from dfs.cli.context import Cli
 from dfs.errors import DfsError, LocalError
 from dfs.net.sockets import NAME_WAIT_S, is_own_address
 from dfs.sync.patterns import Rules
+from dfs.system.host import IS_LINUX
 
 if TYPE_CHECKING:
     from dfs.cli.transfer.runner import Run
@@ -41,6 +42,8 @@ class _RulesWithExclusions(Rules):
 
 def _own_mounts(cli: Cli, resolved: Path, *, with_unresponsive: bool = False) -> list[tuple[Path, str]]:
     """Return the mount point and cluster path of each mount of this cluster that is above, at or below `resolved`."""
+    if not IS_LINUX:
+        return []
     from dfs.mount.device import mounts
 
     own = []
@@ -84,7 +87,7 @@ def download_rules(cli: Cli, remote: str, local: Path, rules: Rules) -> tuple[Ru
     own = _own_mounts(cli, resolved, with_unresponsive=True)
     _check_not_nested(own, local, remote, rules, is_upload=False)
     skipped = [*_inside(resolved, (directory for directory, _ in own)), *_node_directories_below(cli, resolved)]
-    relative = frozenset(paths.from_local(directory.relative_to(resolved)) for directory in skipped)
+    relative = frozenset(paths.from_local(directory.relative_to(resolved).as_posix()) for directory in skipped)
     return _RulesWithExclusions(rules, relative) if skipped else rules, skipped
 
 
@@ -160,6 +163,6 @@ def upload_rules(run: Run, source: Path, target: str, rules: Rules) -> Rules:
         run.reporter.note(f"{directory}: skipped: the cluster is mounted here")
     if data:
         run.reporter.note(f"{os.path.commonpath(data)}: skipped the data and run directories of the nodes")
-    excluded = {paths.from_local(directory.relative_to(resolved)) for directory in (*mounted, *data)}
+    excluded = {paths.from_local(directory.relative_to(resolved).as_posix()) for directory in (*mounted, *data)}
     run.tally.add(skipped=len(excluded))
     return _RulesWithExclusions(rules, frozenset(excluded)) if excluded else rules

@@ -20,11 +20,12 @@ from dfs.cli.transfer.filters import PatternCommand, pattern_options
 from dfs.cli.transfer.runner import Run, run_transfer
 from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.local_files import replacing
+from dfs.client.local_names import LocalNames, name_error
 from dfs.errors import IsADirectory, LocalError
 from dfs.net.parts import Kind
 from dfs.sync.get import Downloader
 from dfs.sync.patterns import Rules
-from dfs.sync.walk import local_child
+from dfs.system.directories import with_slashes
 
 SKIP_EXISTING = "Skip files that exist locally, for example to resume an interrupted download."
 
@@ -76,17 +77,21 @@ def get_command(
         return
     here = Path(target)
     is_directory, is_many = here.is_dir(), len(typed) > 1 or len(sources) > 1
-    if not is_directory and (is_many or (target.endswith("/") and sources[0][1].kind is Kind.FILE)):
+    if not is_directory and (is_many or (with_slashes(target).endswith("/") and sources[0][1].kind is Kind.FILE)):
         raise LocalError(f"the local target {target!r} is not a directory; create it first, or choose another target")
     in_parallel, umask = is_many or recursive, current_umask()
     total = sum(status.size for _, status in sources)
     with run_transfer(cli, total, in_parallel=in_parallel, is_verbose=verbose and not as_json) as run:
         downloader = Downloader(run, partial(check_target, cli), umask, **options)
         names = NewNames()
+        derived = {path_rules.basename(operand.path) for operand, _ in sources if is_directory} - {""}
+        refused = LocalNames(here).refused("", derived)
         for operand, status in sources:
             with run.catch():
                 name = path_rules.basename(operand.path)
-                local = local_child(here, name) if is_directory and name else here
+                if name in refused:
+                    raise name_error(operand.path, refused[name])
+                local = here / path_rules.to_local(name) if name in derived else here
                 if status.kind is Kind.DIRECTORY:
                     earlier = names.merge(str(local), operand.path)
                     if earlier is not None:

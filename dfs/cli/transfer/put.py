@@ -34,6 +34,8 @@ from dfs.sync.patterns import EVERYTHING, Rules
 from dfs.sync.put import PutOptions, put_file, put_stream, put_tree
 from dfs.sync.sources import opened_source, with_growing_hint
 from dfs.sync.walk import local_size
+from dfs.system.console import expand_wildcards
+from dfs.system.directories import with_slashes
 
 LINE_SIZE_MAX: Final = 64 * 1024 * 1024  # longest line buffered in memory; a quarter of the largest chunk size
 FULL: Final = frozenset({"disk_full", "not_enough_servers"})  # error codes that freeing space may resolve
@@ -109,9 +111,10 @@ def _put(
     sources, target_typed = (typed, ".") if len(typed) == 1 else (typed[:-1], typed[-1])
     if "" in sources:  # Path("") would upload the entire current directory
         raise click.UsageError("a local source is an empty string; is a shell variable unset?")
+    sources = _expanded(sources)
     if STREAM in sources and (len(sources) > 1 or len(typed) == 1 or options.removes_source):
         raise click.UsageError("stdin (-) must be the only source and needs a target name: dfs put - NAME")
-    if is_exact and len(typed) != 2:
+    if is_exact and (len(typed), len(sources)) != (2, 1):
         raise click.UsageError("-T requires exactly one source and one target")
     is_many, is_verbose = len(sources) > 1 or recursive, is_verbose and not as_json
     warn_of_replication(cli, options.replication)
@@ -124,7 +127,7 @@ def _put(
                     raise IsADirectory(f"{target!r} is a directory; specify a file name for stdin")
                 run.do("stdin", partial(put_stream, run, sys.stdin.buffer, target, options))
                 continue
-            name = path_rules.from_local(source).rstrip("/").rpartition("/")[2]
+            name = path_rules.from_local(with_slashes(os.path.splitdrive(source)[1])).rstrip("/").rpartition("/")[2]
             has_name = name not in ("", ".", "..")
             own = path_rules.join(target, name) if is_directory and has_name else target
             with run.catch():
@@ -143,6 +146,10 @@ def _put(
     if any(failure["code"] in FULL for failure in run.failures.kept):
         _report_deleted_space(cli)
     run.failures.finish()
+
+
+def _expanded(sources: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(match for source in sources for match in expand_wildcards(source))
 
 
 def _report_deleted_space(cli: Cli) -> None:
@@ -215,7 +222,7 @@ def _reject_glob_accident(source: str, target: str) -> None:
     """Refuse `put a.csv b.csv` from a shell glob, which would upload the first file under the second's name."""
     if source in (target, STREAM):
         return
-    if source.rpartition("/")[:2] == target.rpartition("/")[:2] and os.path.lexists(target):
+    if with_slashes(source).rpartition("/")[:2] == with_slashes(target).rpartition("/")[:2] and os.path.lexists(target):
         raise LocalError(
             f"{target!r} is a local file and not a remote directory; to upload both files, add a target"
             f" directory (such as .); to upload {source!r} under that name, add -T"
@@ -241,7 +248,8 @@ def append_command(cli: Cli, paths: tuple[str, ...], no_create: bool, lines: boo
     target = cli.resolve(paths[-1])
     if paths[-1].endswith("/"):
         raise IsADirectory(f"{paths[-1]!r} names a directory; the target must be a file")
-    with run_transfer(cli, total_size(paths[:-1], False), in_parallel=False) as run:
+    sources = _expanded(paths[:-1])
+    with run_transfer(cli, total_size(sources, False), in_parallel=False) as run:
 
         def add(stream: BinaryIO) -> None:
             if lines:
@@ -249,7 +257,7 @@ def append_command(cli: Cli, paths: tuple[str, ...], no_create: bool, lines: boo
             else:
                 cli.client.append(stream, target, create=not no_create, progress=run.advance)
 
-        for source in paths[:-1]:
+        for source in sources:
             with run.catch():
                 if source == STREAM:
                     add(sys.stdin.buffer)

@@ -29,7 +29,9 @@ from dfs.sync.lock import sync_lock
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import DIRECTORY, Listing, PlanOptions, empties_target
 from dfs.sync.upload import Upload
-from dfs.sync.xattrs import HAS_XATTRS
+from dfs.system.directories import with_slashes
+from dfs.system.extended_attributes import HAS_XATTRS
+from dfs.system.users import HAS_OWNERS, effective_group_id, effective_user_id, group_ids
 
 PART_EXPIRY_S: Final = 86_400.0  # an unused partial file is removed after this time
 _REMOTE: Final = re.compile("dfs:|(hdfs|viewfs|webhdfs)://")
@@ -103,7 +105,7 @@ def sync_command(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: boo
     local_operand, remote_operand, is_upload = parse_operands(paths)
     if (flags["xattrs"] or flags["acls"]) and not HAS_XATTRS:
         raise click.UsageError("-X and -A are supported only on Linux")
-    if _OTHER_HOST.match(local_operand):
+    if _OTHER_HOST.match(local_operand) and not Path(local_operand).drive:
         _warn(
             f"{local_operand!r} is treated as a local directory, not as a path on another host; mount that host and"
             f" use its mount point, or write {shell_quote(f'./{local_operand}')} for the local directory"
@@ -199,13 +201,13 @@ def _lock(stack: ExitStack, key: str) -> None:
 
 def _preserve(flags: dict[str, Any], *, is_restricted: bool) -> Preserve:
     """Return what the flags preserve. `is_restricted`: the target is changed with an access key."""
-    is_root = os.geteuid() == 0
+    is_root = effective_user_id() == 0
     return Preserve(
-        modes=flags["archive"] or flags["perms"] or flags["acls"],
+        modes=(flags["archive"] or flags["perms"] or flags["acls"]) and HAS_OWNERS,
         times=flags["archive"] or flags["times"],
         owners=(flags["archive"] or flags["owner"]) and is_root,
-        groups=flags["archive"] or flags["group"],
-        allowed_groups=None if is_root else {os.getegid(), *os.getgroups()},
+        groups=(flags["archive"] or flags["group"]) and HAS_OWNERS,
+        allowed_groups=None if is_root else {effective_group_id(), *group_ids()},
         xattrs=flags["xattrs"],
         acls=flags["acls"],
         is_privileged=is_root and not is_restricted,
@@ -222,10 +224,11 @@ def _confirm_deletion(operands: tuple[str, ...], is_dry: bool, source: Listing, 
     rsync copies `photos` without a trailing slash to TARGET/photos; `dfs sync` always copies its contents to TARGET.
     """
     source_operand, target_operand = operands
-    name = source_operand.removeprefix("dfs:").rstrip("/").rpartition("/")[2]
+    typed = source_operand if _REMOTE.match(source_operand) else with_slashes(source_operand)
+    name = typed.removeprefix("dfs:").rstrip("/").rpartition("/")[2]
     if empties_target(source, target):
         problem = f"source and target share no names, so --delete removes everything in {target_operand!r}"
-    elif not source_operand.endswith("/") and target.get(name) == DIRECTORY and name not in source:
+    elif not typed.endswith("/") and target.get(name) == DIRECTORY and name not in source:
         problem = f"--delete removes {name!r} and every other entry of {target_operand!r} that the source lacks"
     else:
         return

@@ -305,8 +305,8 @@ def test_disk_without_owners_and_modes_is_not_synced_repeatedly(
 
     client.put(b"more than a part", "/t/large", parents=True)
     client.put(b"1", "/t/small")
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(os, "chown", refuse)
+    monkeypatch.setattr("dfs.system.users.effective_user_id", lambda: 0)
+    monkeypatch.setattr("dfs.system.users.change_owner", refuse)
     monkeypatch.setattr(os, "chmod", refuse)
     assert sync(Download, client, tmp_path / "t", part_size=4) == 2
     assert len(refused) == 4

@@ -17,10 +17,10 @@ from dfs.master.state.tree.nodes import Directory, File
 from dfs.net.attributes import FILE_MODE, LINK_MODE, Attributes, plain
 from dfs.net.messages import ListDirectoriesReply
 from dfs.net.parts import ListedDirectory
-from dfs.sync import local_tree
 from dfs.sync.local_tree import LocalTree, scan_directory
 from dfs.sync.plan import DIRECTORY, OTHER, Entry, Listing, Type, subdirectories_if_equal
 from dfs.sync.remote_tree import RemoteTree, listing_from_columns
+from dfs.system import directories
 
 Shape = dict[str, "int | Shape"]  # maps a name to a file size or a subtree
 
@@ -124,33 +124,30 @@ def test_skipped_pages_are_not_fetched_and_errors_are_raised() -> None:
 
 @pytest.mark.parametrize("count", [0, 1, 5])
 def test_statx_fast_path_agrees_with_scandir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
-    monkeypatch.setattr(local_tree, "STATX_BATCH_SIZE", 2)
+    monkeypatch.setattr(directories, "STATX_BATCH_SIZE", 2)
     for number in range(count):
         (tmp_path / f"é{number}").write_bytes(bytes(number))
         os.utime(tmp_path / f"é{number}", ns=(0, (number - 1) * 1_500_000_001))
     (tmp_path / "inner").mkdir()
     tree = LocalTree(tmp_path)
-    folder = os.open(tmp_path, os.O_RDONLY)
-    try:
-        assert tree("").stats == scan_directory(folder).stats
-        assert tree("inner").stats == {}
-        assert subdirectories_if_equal(tree(""), scan_directory(folder)) == ["inner"]
-        (tmp_path / "link").symlink_to("inner")
-        os.mkfifo(tmp_path / "pipe")
-        found = tree("")
-        assert (found["link"], found["pipe"], found["inner"]) == (
-            Entry(Type.LINK, link="inner"),
-            Entry(Type.PIPE),
-            DIRECTORY,
-        )
-        assert len(found) == count + 3
-    finally:
-        os.close(folder)
+    folder = str(tmp_path)
+    assert tree("").stats == scan_directory(folder).stats
+    assert tree("inner").stats == {}
+    assert subdirectories_if_equal(tree(""), scan_directory(folder)) == ["inner"]
+    (tmp_path / "link").symlink_to("inner")
+    os.mkfifo(tmp_path / "pipe")
+    found = tree("")
+    assert (found["link"], found["pipe"], found["inner"]) == (
+        Entry(Type.LINK, link="inner"),
+        Entry(Type.PIPE),
+        DIRECTORY,
+    )
+    assert len(found) == count + 3
     with pytest.raises(FileNotFoundError):
         tree("missing")
 
 
 def test_file_removed_during_listing_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "there").touch()
-    monkeypatch.setattr(local_tree.os, "listdir", lambda _: [b"gone", b"there"])
+    monkeypatch.setattr(os, "listdir", lambda _: [b"gone", b"there"])
     assert list(LocalTree(tmp_path)("")) == ["there"]

@@ -1,0 +1,88 @@
+"""The restrictions that operating systems and file systems put on file names. `dfs.client.local_names` applies them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+import unicodedata
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+IS_WINDOWS = sys.platform == "win32"
+WINDOWS_PATH_MAX: Final = 238  # MAX_PATH of 260, less the NUL and the 21 characters that a temporary name adds
+
+_FORBIDDEN: Final = re.compile(r'[\x00-\x1f"*/:<>?\\|]')
+_NOT_UTF8: Final = re.compile("[\U0010fe80-\U0010feff]")  # see `dfs.paths`
+_DEVICE: Final = re.compile(r"(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\..*)?", re.IGNORECASE | re.DOTALL)
+_SHORT_NAME: Final = re.compile(r"(?=[^.]{2,8}(\.[^.]{1,3})?\Z)[^.]*~\w+(\..*)?", re.DOTALL)
+# The types in Linux's mount table that can be a disk of Windows or macOS. ntfs-3g and exfat-fuse have the first two.
+_FOREIGN_TYPES: Final = frozenset(
+    {"fuse", "fuseblk", "vfat", "msdos", "exfat", "ntfs", "ntfs3", "hfsplus", "udf", "cifs", "smb3", "9p", "drvfs"}
+    | {"vboxsf", "virtiofs"}
+)
+
+
+def windows_problem(name: str) -> str:
+    """Return why Windows would refuse a name, or take it for another name, a drive, a stream or a device; or ""."""
+    if found := _FORBIDDEN.search(name):
+        return f"Windows does not allow {found[0]!r} in a name"
+    if name.endswith((".", " ")):
+        return "Windows drops a dot or a space at the end of a name"
+    if _DEVICE.fullmatch(name):
+        return "Windows reserves this name for a device"
+    return "the name is not valid UTF-8" if _NOT_UTF8.search(name) else ""
+
+
+def name_problem(name: str) -> str:
+    """Return why this operating system cannot have the name in a directory of any disk, or ""."""
+    if name in ("", ".", "..") or "/" in name or "\0" in name:
+        return "the name would escape the target directory"
+    return windows_problem(name) if IS_WINDOWS else ""
+
+
+def path_problem(path: Path) -> str:
+    """Return why this operating system cannot download to a path although its names are valid, or ""."""
+    if sys.platform == "win32":
+        import ctypes  # noqa: PLC0415 - it would slow down every start
+
+        text = str(path.absolute())
+        is_long = len(text.encode("utf-16-le", "surrogatepass")) > 2 * WINDOWS_PATH_MAX and text[:4] != "\\\\?\\"
+        if is_long and not getattr(ctypes.windll.ntdll, "RtlAreLongPathsEnabled", int)() & 0xFF:
+            return "the path is too long; enable long paths in Windows, or choose a shorter target"
+    return ""
+
+
+def folded(name: str) -> str:
+    """Return a key that is equal for any two names that some file system treats as one, except for short names.
+
+    The key only selects the names to ask the file system about, so it may fold more than any of them does.
+    """
+    if not name.isascii():
+        text = unicodedata.normalize("NFKD", unicodedata.normalize("NFKD", name).casefold().upper().casefold())
+        name = "".join(one for one in text if unicodedata.category(one) != "Cf")  # HFS+ ignores format characters
+    return name.lower().rstrip(". ")
+
+
+def is_short_name(name: str) -> bool:
+    """Return whether NTFS or FAT could generate the name as the 8.3 alias of another one, as it does PROGRA~1."""
+    return "~" in name and _SHORT_NAME.fullmatch(name) is not None
+
+
+def may_collide(names: Collection[str]) -> bool:
+    """Return whether some file system would store two of these distinct names as one entry."""
+    return len(names) > 1 and (len(set(map(folded, names))) < len(names) or any(map(is_short_name, names)))
+
+
+def is_foreign(device: int) -> bool:
+    """Return whether a file system may lack names, types of entries or a precision of times that ext4 has."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            number = f"{os.major(device)}:{os.minor(device)}"
+            rows = os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).split("\n")[:-1]
+            return any(
+                row.split()[2] == number and row.partition(" - ")[2].split()[0] in _FOREIGN_TYPES for row in rows
+            )
+    return sys.platform != "linux"
