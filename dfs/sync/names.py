@@ -5,6 +5,7 @@ Nothing is recorded: an upload finds out again which cluster entries a download 
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, TypeVar
@@ -12,8 +13,21 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from dfs.client.local_names import LocalNames, twin_reason
-from dfs.paths import encode_name
-from dfs.sync.plan import Action, Entry, Listing, Matched, PlanOptions, Step, Type, child_path, is_unchanged
+from dfs.paths import encode_name, to_local
+from dfs.sync.local_tree import scan_directory
+from dfs.sync.plan import (
+    EMPTY_LISTING,
+    OTHER,
+    Action,
+    Entry,
+    Listing,
+    Matched,
+    PlanOptions,
+    Step,
+    Type,
+    child_path,
+    is_unchanged,
+)
 from dfs.system.directories import is_link_target
 
 TIME_STEP_MS_MAX: Final = 2000  # FAT
@@ -25,7 +39,8 @@ class SyncNames:
 
     def __init__(self, local: Path, plan_options: PlanOptions) -> None:
         self.local = LocalNames(local)
-        self._options = plan_options
+        self._root, self._options = local, plan_options
+        self._renamed: set[str] = set()  # cluster entries that exist locally under another spelling
         self._spellings: dict[str, dict[str, str | None]] = {}  # by directory and listed name; None hides the entry
 
     def for_download(self, directory: str, remote: Listing, local: Listing) -> Matched:
@@ -67,18 +82,24 @@ class SyncNames:
             first, entry = None, local.get(listed)
             if entry is not None:
                 copies = [name for name in group if self._is_copy(directory, target[name], entry)]
-                if self.local.disk(directory).keeps_spelling:
-                    first = group[0] if group == copies and len(group) == 1 else listed  # a sole copy was renamed
-                elif len(group) == 1 or (copies and entry.type is Type.FILE) or len(copies) == 1:
-                    first = spellings[listed] = (copies or group)[0]
+                if not self.local.disk(directory).keeps_spelling:
+                    is_known = len(group) == 1 or len(copies) == 1 or (copies and entry.type is Type.FILE)
+                    first = spellings[listed] = (copies or group)[0] if is_known else None
+                elif listed in group:
+                    first = spellings[listed] = (copies or group)[0] if entry.type is Type.FILE else listed
+                elif len(group) == len(copies) == 1 and self.local.is_foreign(""):  # the plan removes the old name
+                    first = group[0]
+                    self._renamed.add(child_path(directory, first))
                 else:
-                    spellings[listed] = None
-                    if not self._is_excluded(directory, listed, entry):
-                        reason = f"the local disk does not distinguish {' and '.join(map(repr, group))}; rename one"
-                        steps.append(Step(Action.CONFLICT, listed, entry, reason=reason))
+                    first = listed
+                if first is None and not self._is_excluded(directory, listed, entry):
+                    reason = f"the local disk does not distinguish {' and '.join(map(repr, group))}; rename one"
+                    steps.append(Step(Action.CONFLICT, listed, entry, reason=reason))
             for name in group:
                 if name != first:
                     kept[name] = twin_reason(next(other for other in (first or listed, *group) if other != name))
+        if directory in self._renamed:
+            kept |= self._without_copy(directory, target)
         source = _respelled(local, spellings)
         for name, old in target.items():
             is_absent = name not in source or source[name].type is not old.type
@@ -92,6 +113,18 @@ class SyncNames:
                 steps.append(Step(Action.KEEP, name, reason=reason))
         self._remember(directory, spellings)
         return steps, self._with_exact_times(directory, source, target), target
+
+    def _without_copy(self, directory: str, remote: Listing) -> dict[str, str]:
+        """Return what must stay of a directory that seems to be renamed locally. It may be a skipped twin instead."""
+        self._renamed.update(child_path(directory, name) for name in remote if remote[name].type is Type.DIRECTORY)
+        local = EMPTY_LISTING
+        with contextlib.suppress(OSError):
+            local = scan_directory(str(self._root / to_local(directory)))
+        return {
+            name: "the local directory with a similar name has no copy of it"
+            for name, entry in remote.items()
+            if not self._is_copy(directory, entry, local.get(name, OTHER))
+        }
 
     def _stores(self, directory: str, entry: Entry) -> bool:
         """Return whether a local directory can contain a symbolic link or a special file."""

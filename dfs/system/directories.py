@@ -29,7 +29,7 @@ _STATX_MASK: Final = 0x243  # type, mode, mtime, size
 _STATX_NO_FOLLOW: Final = 0x100  # AT_SYMLINK_NOFOLLOW
 
 if sys.platform == "win32":
-    SHARED_TEMPORARY_DIRECTORY = Path(os.environ.get("LOCALAPPDATA", ""), "Temp")
+    SHARED_TEMPORARY_DIRECTORY = Path(os.environ.get("TEMP") or os.environ.get("LOCALAPPDATA", ""))
 
     def entry_status(entry: os.DirEntry[str]) -> os.stat_result:
         return os.lstat(entry)  # a listing has no inode number, and an outdated size for hard links and open files

@@ -305,3 +305,25 @@ def test_dry_run_reports_new_twins_and_changes_nothing(client, disk):
     before = disk.parent.stat().st_mtime_ns, list(disk.parent.iterdir())
     assert run(client, "sync", "-n", "dfs:/t", disk, code=1).output.count("does not distinguish") == 2
     assert (disk.parent.stat().st_mtime_ns, list(disk.parent.iterdir())) == before
+
+
+def test_skipped_directory_is_not_taken_for_a_renamed_one(client, tmp_path):
+    store(client, {**TWINS, "z": None})
+    with foreign_disk(tmp_path, APFS):
+        run(client, "sync", "dfs:/t", tmp_path / "t", code=1)
+        client.delete("/t/docs", recursive=True)
+        client.delete("/t/report.txt")
+        before = remote_state(client)
+        run(client, "sync", "--delete", tmp_path / "t", "dfs:/t", code=0)
+    assert remote_state(client).items() >= before.items()
+
+
+def test_file_renamed_to_its_twin_does_not_replace_it(client, tmp_path):
+    store(client, {"a": None})
+    client.put(b"the twin", "/t/A")
+    before = remote_state(client)
+    with foreign_disk(tmp_path, APFS):
+        run(client, "sync", "dfs:/t", tmp_path / "t", code=1)
+        (tmp_path / "t/a").rename(tmp_path / "t/A")
+        run(client, "sync", "--delete", tmp_path / "t", "dfs:/t", code=0)
+    assert remote_state(client) == before
