@@ -21,7 +21,9 @@ listed in docs/internals/testing.md:
 
 from __future__ import annotations
 
+import _socket
 import contextlib
+import socket
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -68,6 +70,7 @@ APPLY_BATCH_SIZE = 1024  # bytes of new entries after which a busy follower appl
 _NEVER_S = float("inf")
 _ENDLESS = 1 << 60  # disables a limit of the library; dfs enforces its own
 _log = get_logger(__name__)
+socket.inet_ntop = _socket.inet_ntop  # importing pysyncobj replaces it with a function that fails outside Windows
 _PRIVATE = """
     raftCurrentTerm votedForNodeId raftElectionDeadline raftState raftLeader raftCommitIndex raftLastApplied
     raftNextIndex raftMatchIndex lastResponseTime serializer needLoadDumpFile deleteEntriesTo doApplyCommand
