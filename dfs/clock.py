@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import random
 import time
-from typing import Protocol
+from collections.abc import Callable
+from typing import Final, Protocol
 
 import msgspec
+from msgspec.structs import force_setattr
 
 from dfs.errors import DeadlineExceeded
 from dfs.system.host import after_fork
 from dfs.system.host import boot_s as boot_s  # noqa: PLC0414 - exported
+
+SLOW_REPORT_S: Final = 0.5  # shorter than a wait in the kernel, so that each such wait with progress is reported
 
 
 class Clock(Protocol):
@@ -64,6 +68,48 @@ class Deadline(msgspec.Struct, frozen=True, gc=False):
     def no_later_than(self, seconds: float) -> Deadline:
         """Return this deadline or `seconds` from now, whichever is earlier."""
         return Deadline(min(self.at_s, time.monotonic() + seconds))
+
+    def restart(self) -> None:
+        """Note that bytes have moved. This and the next methods matter only to a `StallTimeout`."""
+
+    def received(self, size: int) -> None:
+        """Note that `size` bytes have arrived, and that more are expected."""
+
+    def delivered(self, size: int, seconds: float) -> None:
+        """Note a peer's report that it has received `size` more bytes in `seconds`, and expects more."""
+
+
+class StallTimeout(Deadline, frozen=False, gc=True):  # type: ignore[misc]  # msgspec allows a mutable subclass
+    """The deadline of a transfer, which moves to `stall_s` from now whenever bytes move. One thread uses it.
+
+    `on_slow(size, seconds)` is called at intervals of at least `SLOW_REPORT_S` while the transfer lasts and moves. The
+    first interval begins at `since_s`, or else with the first bytes, so that a peer that stops is not reported as slow.
+    """
+
+    stall_s: float
+    on_slow: Callable[[int, float], object] | None = None
+    since_s: float = 0.0
+    size: int = 0  # all bytes given to `received`
+    reported_size: int = 0
+
+    def restart(self) -> None:
+        force_setattr(self, "at_s", max(self.at_s, time.monotonic() + self.stall_s))
+
+    def received(self, size: int) -> None:
+        now_s = time.monotonic()
+        force_setattr(self, "at_s", max(self.at_s, now_s + self.stall_s))
+        self.size += size
+        if not self.since_s:
+            self.since_s, self.reported_size = now_s, self.size
+        elif now_s - self.since_s >= SLOW_REPORT_S:
+            size, seconds = self.size - self.reported_size, now_s - self.since_s
+            self.since_s, self.reported_size = now_s, self.size
+            self.delivered(size, seconds)
+
+    def delivered(self, size: int, seconds: float) -> None:
+        self.restart()
+        if self.on_slow is not None:
+            self.on_slow(size, seconds)
 
 
 NOW = Deadline(0.0)  # an expired deadline, for polling without blocking

@@ -298,6 +298,14 @@ def parse_rate(text: str) -> int:
     return rate
 
 
+def split_proxy(url: str) -> tuple[str, int]:
+    """Return the host and port of a SOCKS5 proxy, given as `socks5://HOST:PORT`; raise `ConfigError`."""
+    scheme, _, address = url.partition("://")
+    if scheme.lower() not in ("socks5", "socks5h") or "@" in address:
+        raise ConfigError("a proxy must have the form socks5://HOST:PORT, without a user name or password")
+    return split_address(address.removesuffix("/"))
+
+
 def split_address(address: str) -> tuple[str, int]:
     """Split `host:port` or `[IPv6]:port` into host and port; raise `ConfigError` if it is malformed."""
     host, colon, port_text = address.rpartition(":")

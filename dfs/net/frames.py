@@ -109,13 +109,13 @@ class FrameParser:
 
     def __init__(self) -> None:
         self._buffer = bytearray()
-        self._head: FrameHead | None = None
+        self.head: FrameHead | None = None  # the prefix of a frame whose header is incomplete
         self._skip_left = 0  # payload bytes still to discard; the buffer is empty meanwhile
 
     @property
     def has_partial(self) -> bool:
         """Whether an incomplete frame has been received."""
-        return self._head is not None or bool(self._buffer or self._skip_left)
+        return self.head is not None or bool(self._buffer or self._skip_left)
 
     def feed(self, data: Buffer) -> list[tuple[FrameHead, bytes]]:
         """Return the frames that `data` completes; raise a `ProtocolError` for an invalid prefix or header checksum."""
@@ -128,7 +128,7 @@ class FrameParser:
             self._buffer += data
             source = self._buffer
         frames: list[tuple[FrameHead, bytes]] = []
-        start, head = 0, self._head
+        start, head = 0, self.head
         while True:
             if head is None:
                 if len(source) - start < PREFIX_SIZE:
@@ -145,7 +145,7 @@ class FrameParser:
                 self._skip_left = max(start + head.payload_size - len(source), 0)
                 start += head.payload_size - self._skip_left
             head = None
-        self._head = head
+        self.head = head
         if source is self._buffer:
             del self._buffer[:start]
         else:

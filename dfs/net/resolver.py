@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ipaddress
 import math
-import os
 import socket
 import threading
 from collections.abc import Callable
@@ -16,6 +15,7 @@ from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
 from dfs.clock import SYSTEM_CLOCK, Clock
+from dfs.system.host import after_fork
 
 CACHE_TTL_S: Final = 5.0  # a cached result younger than this is used without a new lookup
 KNOWN_MAX: Final = 4096  # cached host names; the cache is cleared when it is full
@@ -157,4 +157,4 @@ def look_up(host: str) -> ResolvedAddresses:
 
 
 NAMES: Final = Resolver(look_up)
-os.register_at_fork(after_in_child=NAMES.forget)  # a lookup thread of the parent may hold the lock
+after_fork(NAMES.forget)  # a lookup thread of the parent may hold the lock

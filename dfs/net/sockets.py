@@ -52,6 +52,10 @@ class NameUnknown(ConnectionFailed):
     """A host name cannot be resolved. The condition may be transient."""
 
 
+class PartialRecord(BlockingIOError):
+    """A call has moved bytes, but has not completed the TLS records that hold the caller's data."""
+
+
 def tune(sock: socket.socket, *, is_bulk: bool) -> None:
     """Set the TCP options of a connection, or of a listening socket whose connections inherit them.
 

@@ -16,8 +16,6 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
-from dfs.checksum import Buffer
-
 RECEIVE_TIMEOUT: Final = socket.SO_RCVTIMEO
 SEND_TIMEOUT: Final = socket.SO_SNDTIMEO
 MSG_MORE: Final[int] = getattr(socket, "MSG_MORE", 0)  # more data follows immediately, so do not send a small packet
@@ -44,7 +42,7 @@ class PolledSocket(socket.socket):
     def settimeout(self, _seconds: float | None, /) -> None:
         super().settimeout(0.0)
 
-    def setsockopt(self, level: int, option: int, *value: Any) -> None:  # type: ignore[override]
+    def setsockopt(self, level: int, option: int, *value: Any) -> None:
         if level == socket.SOL_SOCKET and option in self._timeouts_s:
             seconds, microseconds = _TIMEVAL.unpack(*value)
             self._timeouts_s[option] = seconds + microseconds / 1_000_000
@@ -55,7 +53,7 @@ class PolledSocket(socket.socket):
         piece = memoryview(data)[:POLLED_SEND_SIZE_MAX]
         return self._when_ready(SEND_TIMEOUT, flags, lambda: socket.socket.send(self, piece))
 
-    def sendmsg(self, pieces: Sequence[Buffer], _extras: object = (), /) -> int:  # type: ignore[override]
+    def sendmsg(self, pieces: Sequence[bytes | memoryview], _extras: object = (), /) -> int:  # type: ignore[override]
         return self.send(b"".join(piece[:POLLED_SEND_SIZE_MAX] for piece in pieces))
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
@@ -82,7 +80,7 @@ else:
 
 def timed(sock: socket.socket) -> socket.socket:
     """Take over a connected socket, and return one whose waits `limit_waits` limits."""
-    if not isinstance(sock, TimedSocket):
+    if TimedSocket is not socket.socket:
         sock = TimedSocket(sock.family, sock.type, sock.proto, sock.detach())
     sock.settimeout(None)
     return sock
@@ -96,7 +94,8 @@ def limit_waits(sock: socket.socket, option: int, wait_s: float) -> None:
 def wait_ready(descriptors: Sequence[int], wait_s: float, *, is_sending: bool = False) -> bool:
     """Return whether a socket became ready in time. If one is closed, raise `ValueError` or `OSError`."""
     if not hasattr(select, "poll"):
-        return any(select.select(*(((), descriptors) if is_sending else (descriptors, ())), descriptors, wait_s))
+        reading, writing = ((), descriptors) if is_sending else (descriptors, ())
+        return any(select.select(reading, writing, descriptors, wait_s))
     poller = select.poll()
     for descriptor in descriptors:
         poller.register(descriptor, select.POLLOUT if is_sending else select.POLLIN)

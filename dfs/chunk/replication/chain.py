@@ -57,6 +57,7 @@ class Upstream:
         self.peer = channel.address
         self.unread = opening.payload_size  # payload bytes of the current message not yet read
         self._channel = channel
+        self._message = opening  # whose payload is next
 
     def next(self, downstream: Downstream | None) -> Received:
         """Return the next message of the chunk write; raise as soon as a downstream server rejects the chunk."""
@@ -72,19 +73,37 @@ class Upstream:
         except errors.DfsError:
             self.is_lost = True
             raise
-        self.unread = received.payload_size
+        self._message, self.unread = received, received.payload_size
         self.timeout_s = _sender_timeout_s(received)
         return received
 
-    def fill(self, buffer: memoryview) -> None:
-        """Fill `buffer` with the next bytes of the current message's payload."""
+    def fill(self, buffer: memoryview, downstream: Downstream | None) -> None:
+        """Fill `buffer` with the next bytes of the current message's payload, and forward them.
+
+        Bytes that arrive slowly are forwarded in parts, so that the downstream servers see the progress too.
+        """
+        timeout, forwarded = self._channel.payload_timeout(self._message, self.stall_s), 0
+        report = timeout.on_slow
+
+        def on_slow(size: int, seconds: float) -> None:
+            nonlocal forwarded
+            if report is not None:
+                report(size, seconds)
+            if downstream is not None:
+                with contextlib.suppress(errors.DfsError):  # raised again below, when the payload has been read
+                    downstream.send_bytes(buffer[forwarded : forwarded + size], downstream.deadline(self.timeout_s))
+                forwarded += size
+
+        timeout.on_slow = on_slow
         try:
-            self._channel.receive_into(buffer, Deadline.after(self.stall_s))
+            self._channel.receive_into(buffer, timeout)
         except errors.DfsError:
             self.is_lost = True
             raise
         self.unread -= len(buffer)
         self.size += len(buffer)
+        if downstream is not None:
+            downstream.send_bytes(buffer[forwarded:], downstream.deadline(self.timeout_s))
 
     def skip_chunk(self, idle_s: float) -> Received | None:
         """Discard the rest of a rejected chunk.
@@ -93,7 +112,7 @@ class Upstream:
         """
         while True:
             if self.unread:
-                self._channel.skip_payload(self.unread, Deadline.after(self.stall_s))
+                self._channel.skip_payload(self.unread, self._channel.payload_timeout(self._message, self.stall_s))
             received = self._receive(Deadline.after(idle_s))
             if isinstance(received.message, m.FinishChunk):
                 return None
@@ -115,6 +134,7 @@ class Downstream:
         self._address = opening.chain[0]
         self._share = len(opening.chain) / (len(opening.chain) + 1)
         self._channel: Channel | None = None
+        self._failure: errors.DfsError | None = None
         deadline = self.deadline(timeout_s)
         with self._attribute_failures():
             self._channel = peers.take(self._address, deadline)
@@ -136,14 +156,17 @@ class Downstream:
         except errors.DfsError as error:
             self.close()
             failed = error.details.get("failed")
-            if isinstance(error, m.REQUEST_ERRORS) or (isinstance(error, errors.ChainBroken) and failed):
-                raise
-            failed = failed or self._address
-            text = f"chunk server {failed} failed in the replication chain: {error.message}"
-            raise errors.ChainBroken(text, failed=failed) from None
+            if not (isinstance(error, m.REQUEST_ERRORS) or (isinstance(error, errors.ChainBroken) and failed)):
+                failed = failed or self._address
+                text = f"chunk server {failed} failed in the replication chain: {error.message}"
+                error = errors.ChainBroken(text, failed=failed)
+            self._failure = error
+            raise error from None
 
     @property
     def _open(self) -> Channel:
+        if self._failure is not None:
+            raise self._failure
         assert self._channel is not None, "used after it was closed"
         return self._channel
 
@@ -332,9 +355,7 @@ class ChunkTransfer:
             downstream.announce(piece, size, downstream.deadline(upstream.timeout_s))
         for start in range(0, size, len(buffer)):
             part = buffer[: min(len(buffer), size - start)]
-            upstream.fill(part)
-            if downstream is not None:
-                downstream.send_bytes(part, downstream.deadline(upstream.timeout_s))
+            upstream.fill(part, downstream)
             first = block_count(start) * CRC_SIZE
             writer.write(part, piece.checksums[first : first + block_count(len(part)) * CRC_SIZE])
 

@@ -51,7 +51,7 @@ from dfs.net.security.key_tokens import Grant
 
 CONNECTION_IDLE_S = 300.0  # idle timeout of a connection
 REPLY_TIMEOUT_S = 30.0  # timeout for sending a small reply
-READ_TIME_MAX_S = 600.0  # upper bound on the duration of a read, regardless of the client's timeout
+READ_TIME_MAX_S = 600.0  # upper bound on the wait for a reader that has stopped, regardless of its timeout
 CONVERSION_TIME_MAX_S = 3600.0  # the same for computing or verifying parity
 SMALL_READ_SIZE = BLOCK_SIZE  # reads up to this size are copied into the reply, since sendfile needs more system calls
 # Range reads up to this size bypass the memory budget. In the worst case, they double the memory in use.
@@ -195,7 +195,7 @@ class ChunkService:
             log.warning("chunk_refused", handle=handle, peer=channel.address, code=error.code, reason=error.message)
         else:
             log.debug("request_refused", peer=channel.address, code=error.code, reason=error.message)
-        channel.skip_payload(received.payload_size, Deadline.after(STALL_MAX_S))
+        channel.skip_payload(received.payload_size, channel.payload_timeout(received, STALL_MAX_S))
         self._send(channel, received, m.ErrorReply.of(error))
         return Upstream(channel, received).skip_chunk(CONNECTION_IDLE_S) if isinstance(request, m.WriteChunk) else None
 
@@ -287,6 +287,7 @@ class ChunkService:
                 while data:
                     channel.send_bytes(data, deadline)
                     data = next(pieces, b"")
+                    deadline.restart()
         self.meter.read(size, begun_s)
         self._count("read", size, request.token)
         self.meter.record_client_request(request.handle)
@@ -431,11 +432,11 @@ class ChunkService:
         try:
             with self._writes.slot() as buffer:
                 data = buffer[:size]
-                channel.receive_into(data, Deadline.after(STALL_MAX_S))
+                channel.receive_into(data, channel.payload_timeout(received, STALL_MAX_S))
                 reply = self._stored(channel, received, request, data)
         except Overloaded as error:
             self.meter.refused.add(error.code)
-            channel.skip_payload(size, Deadline.after(STALL_MAX_S))
+            channel.skip_payload(size, channel.payload_timeout(received, STALL_MAX_S))
             reply = m.ErrorReply.of(error)
         self._send(channel, received, reply)
 

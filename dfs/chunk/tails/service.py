@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -41,7 +42,7 @@ from dfs.chunk.tails.log import (
     write_seal,
 )
 from dfs.chunk.tails.open_tail import BATCH_SIZE_MAX, Forward, OpenTail, check_read
-from dfs.clock import Deadline
+from dfs.clock import Deadline, StallTimeout
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.net import messages as m
@@ -52,7 +53,7 @@ from dfs.net.security.auth import ClusterKey
 from dfs.system.files import sync_directory
 
 TAILS_MAX = 1024  # tails per server that accept records; the leader may keep sealed ones for a backup
-PAYLOAD_TIMEOUT_S = 30.0  # timeout for receiving the records after the message header
+PAYLOAD_TIMEOUT_S = 30.0  # the longest pause within the records of a message
 REPLY_TIMEOUT_S = 30.0  # timeout for sending a reply
 CREATE_TIMEOUT_S = 5.0  # timeout for the downstream servers to create their tails
 TAIL_PAYLOAD_MAX = CHUNK_SIZE_MAX // m.RECORDS_PER_CHUNK_MIN  # bytes per message: the largest possible record
@@ -109,16 +110,17 @@ class TailService:
             # Replicated batches bypass the budget: two servers waiting for each other's memory would deadlock.
             with self._budget.reserved(size if isinstance(message, m.AppendRecords) else 0):
                 data = self._buffers.take(size)
-                receive_records(channel, groups, data)
+                receive_records(channel, groups, data, channel.payload_timeout(received, PAYLOAD_TIMEOUT_S))
                 reply, payload = self._execute(message, data)
         except errors.DfsError as error:
             if channel.is_broken:  # the connection was lost, or the request was rejected before its payload was read
                 if not isinstance(error, errors.Overloaded):
                     raise
-                channel.skip_payload(size, Deadline.after(PAYLOAD_TIMEOUT_S))
+                channel.skip_payload(size, channel.payload_timeout(received, PAYLOAD_TIMEOUT_S))
             log.debug("tail_request_refused", code=error.code, reason=error.message)
             reply = m.ErrorReply.of(error)
-        channel.send(reply, Deadline.after(REPLY_TIMEOUT_S), request_id=received.request_id, payload=payload)
+        sending = StallTimeout(time.monotonic() + REPLY_TIMEOUT_S, REPLY_TIMEOUT_S)
+        channel.send(reply, sending, request_id=received.request_id, payload=payload)
         return reply
 
     def reply(self, request: m.Message, data: Buffer) -> tuple[m.Message, bytes | None]:
@@ -505,12 +507,12 @@ def _groups_of(message: m.Message) -> tuple[RecordGroup, ...]:
     return message.groups if isinstance(message, m.ReplicateRecords) else ()
 
 
-def receive_records(channel: Channel, groups: Sequence[RecordGroup], view: memoryview) -> None:
+def receive_records(channel: Channel, groups: Sequence[RecordGroup], view: memoryview, deadline: Deadline) -> None:
     """Receive appended records into `view`, then raise `ChunkCorrupt` if any fails its checksum.
 
     Each large record is verified while the next one is in transit.
     """
-    size, deadline = len(view), Deadline.after(PAYLOAD_TIMEOUT_S)
+    size = len(view)
     count = sum(len(group.lengths) for group in groups)
     if not 1 < count <= size // LARGE_RECORD_SIZE:
         channel.receive_into(view, deadline)
@@ -521,6 +523,7 @@ def receive_records(channel: Channel, groups: Sequence[RecordGroup], view: memor
         for index, length in enumerate(group.lengths):
             piece = view[position : position + max(0, length)]
             channel.receive_into(piece, deadline)
+            deadline.received(0)
             position += len(piece)
             is_valid = is_valid and index < len(group.crcs) and crc32c(piece) == group.crcs[index]
     channel.receive_into(view[position:], deadline)

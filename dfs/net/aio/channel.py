@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 CALLS_MAX: Final = 1024  # outstanding calls per channel
 WRITE_BUFFER_HIGH: Final = 1024 * 1024  # unsent bytes above which no new request is started (backpressure)
 WRITE_BUFFER_MAX: Final = 64 * 1024 * 1024  # unsent bytes above which the peer is disconnected
-STALL_TIMEOUT_S: Final = 30.0  # disconnect a peer that reads nothing, or leaves a frame incomplete, for this long
+STALL_TIMEOUT_S: Final = 30.0  # disconnect a peer that reads nothing, or stops within a frame, for this long
 
 
 class FrameConnection(asyncio.Protocol):
@@ -77,7 +77,7 @@ class FrameConnection(asyncio.Protocol):
         self._out: list[bytes] = []
         self._out_size = 0  # total bytes in `_out`
         self._is_read_paused = False
-        self._partial_since_s: float | None = None  # when the current incomplete frame started to arrive
+        self._partial_since_s: float | None = None  # when the last bytes of an incomplete frame arrived
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     # --- hooks ----------------------------------------------------------------------------------------
@@ -87,6 +87,9 @@ class FrameConnection(asyncio.Protocol):
 
     def received(self, frames: list[tuple[FrameHead, bytes]]) -> None:
         """Called with one or more received frames."""
+
+    def receiving(self, head: FrameHead, size: int) -> None:
+        """Called when `size` bytes have arrived that leave the frame with this prefix incomplete."""
 
     def writable(self) -> None:
         """Called when the write buffer has drained."""
@@ -195,7 +198,15 @@ class FrameConnection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self.is_write_paused = True
-        self._after("write", self._stall_timeout_s, "the peer stopped reading")
+        self._check_reading(math.inf)
+
+    def _check_reading(self, unsent_before: float) -> None:
+        """Abort the connection if the write buffer has not shrunk since the last check; otherwise check again later."""
+        assert self._transport is not None
+        if (unsent := self._transport.get_write_buffer_size()) < unsent_before:
+            self._timers["write"] = self.loop.call_later(self._stall_timeout_s, self._check_reading, unsent)
+        else:
+            self._expire("the peer stopped reading")
 
     def resume_writing(self) -> None:
         self.is_write_paused = False
@@ -275,15 +286,17 @@ class FrameConnection(asyncio.Protocol):
         frames = self._parser.feed(data)
         if not self._parser.has_partial:
             self._partial_since_s = None
-        elif frames or self._partial_since_s is None:
+        else:
             self._partial_since_s = self.loop.time()
+            if self._parser.head is not None:
+                self.receiving(self._parser.head, len(data))
             if "frame" not in self._timers:
                 self._timers["frame"] = self.loop.call_later(self._stall_timeout_s, self._check_partial)
         if frames:
             self.received(frames)
 
     def _check_partial(self) -> None:
-        """Abort the connection if a frame has been incomplete for too long, unless reading is paused."""
+        """Abort the connection if an incomplete frame has not grown for too long, unless reading is paused."""
         del self._timers["frame"]
         if self._partial_since_s is None:
             return

@@ -16,14 +16,14 @@ from typing import Any, Final
 
 import msgspec
 
-from dfs.clock import Deadline
+from dfs.clock import Deadline, StallTimeout
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, FrameTooLarge, Overloaded, ProtocolError
 from dfs.log import get_logger
 from dfs.net.aio.channel import STALL_TIMEOUT_S, FrameConnection
 from dfs.net.aio.listening import ACCEPT_TURNS, stop_listening
 from dfs.net.frames import PREFIX_SIZE, TYPE_CODE, FrameHead, encode_frame, whole_frame
 from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
-from dfs.net.messages.transport import GetTransportStatus
+from dfs.net.messages.transport import PROGRESS_ID_MIN, GetTransportStatus, Progress
 from dfs.net.security.auth import ClusterKey, RefusalLog
 from dfs.net.security.caller import Caller, KeyGate
 from dfs.net.security.handshake import HANDSHAKE_TIMEOUT_S, Role, admission
@@ -279,6 +279,7 @@ class _ServerConnection(FrameConnection):
         self._server = server
         self._caller: Caller  # set by `ready`
         self._waiting: deque[tuple[FrameHead, bytes]] = deque()  # bounded by the size of one read
+        self._arriving: tuple[FrameHead, StallTimeout] | None = None  # paces the `Progress` frames of a request
         self._in_progress = 0
         self._used_s = BUSY  # when the last reply was sent, or the handshake ended
         self._has_yielded = False  # yielded to other connections until the next loop iteration
@@ -362,6 +363,15 @@ class _ServerConnection(FrameConnection):
     def received(self, frames: list[tuple[FrameHead, bytes]]) -> None:
         self._waiting.extend(frames)
         self._start_queued()
+
+    def receiving(self, head: FrameHead, size: int) -> None:
+        if head.request_id >= PROGRESS_ID_MIN:
+            if self._arriving is None or self._arriving[0] is not head:
+                self._arriving = head, StallTimeout(0.0, 0.0, self._send_progress)
+            self._arriving[1].received(size)
+
+    def _send_progress(self, size: int, seconds: float) -> None:
+        self._reply(0, Progress(size, round(seconds * 1000)))
 
     def writable(self) -> None:
         self._start_queued()

@@ -11,15 +11,16 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final, NamedTuple, Self, TypeVar
 
 from dfs.checksum import Buffer
-from dfs.clock import NOW, Deadline
+from dfs.clock import NOW, Deadline, StallTimeout
 from dfs.errors import ConnectionFailed, DfsError, InternalError, ProtocolError
 from dfs.net.blocking.stream import KERNEL_WAIT_MAX_S, SocketStream
-from dfs.net.frames import PREFIX_SIZE, FrameHead, decode_prefix, encode_frame, whole_frame
+from dfs.net.frames import PREFIX_SIZE, TYPE_CODE, FrameHead, decode_prefix, encode_frame, whole_frame
 from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
-from dfs.net.messages.transport import GetTransportStatus
+from dfs.net.messages.transport import PROGRESS_ID_MIN, GetTransportStatus, Progress
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE, Caller
 from dfs.net.security.handshake import Handshake, admission
@@ -29,7 +30,9 @@ from dfs.system.sockets import MSG_MORE, wait_ready
 
 SKIP_PIECE_SIZE = 64 * 1024  # bytes discarded per read
 CLOSE_REASON_TIMEOUT_S = 1.0  # for sending the reason why a connection is closed
+PROGRESS_TIMEOUT_S = 30.0  # for sending a `Progress`, which waits only if the peer has left thousands unread
 NOTHING: Final = memoryview(b"")
+_PROGRESS: Final = Progress.type_code.to_bytes(2, "little")
 
 T = TypeVar("T", bound=Message)
 StreamT = TypeVar("StreamT", bound=SocketStream)
@@ -47,8 +50,9 @@ class Received(NamedTuple):
     payload_size: int
 
     def deadline(self, seconds_max: float) -> Deadline:
-        """Return the sender's deadline, capped at `seconds_max` from now."""
-        return Deadline.after(min(self.timeout_ms / 1000 or seconds_max, seconds_max))
+        """Return the sender's deadline, capped at `seconds_max` from now. It restarts while the reply is being sent."""
+        seconds = min(self.timeout_ms / 1000 or seconds_max, seconds_max)
+        return StallTimeout(time.monotonic() + seconds, seconds)
 
 
 def expect(reply: Message, cls: type[T]) -> T:
@@ -78,6 +82,7 @@ class Channel:
         self._payload_left = 0  # bytes announced by the peer, not yet read
         self._send_left = 0  # bytes announced to the peer, not yet sent
         self._request_id = 0
+        self._gets_progress = False  # the last frame that was sent has asked for `Progress` frames
         self._is_broken = False
         self._idle_since_s = BUSY  # when an accepted connection began to wait for a request
         self._is_evicted = False
@@ -90,9 +95,8 @@ class Channel:
         Raise `ConnectionFailed`, `AuthenticationFailed`, `VersionMismatch`, `ProtocolError` (not a dfs port) or
         `DeadlineExceeded`.
         """
-        channel = cls(
-            dialled_stream(lambda: SocketStream.connect(address, deadline, is_bulk=bulk), address, key, deadline)
-        )
+        dial = partial(SocketStream.connect, address, deadline, is_bulk=bulk, proxy=key.proxy)
+        channel = cls(dialled_stream(dial, address, key, deadline))
         channel.key = key
         return channel
 
@@ -121,17 +125,19 @@ class Channel:
         head = encode_frame(
             message.type_code, encode(message), request_id=request_id, timeout_ms=timeout_ms, payload_size=size
         )
+        self._gets_progress = request_id >= PROGRESS_ID_MIN and self.caller is None
+        poll = self.wait_reply if self._gets_progress else None
         if body:
-            self._stream.send_pair(head, body, deadline)
+            self._stream.send_pair(head, body, deadline, poll)
         else:
-            self._stream.send(head, deadline, MSG_MORE if size else 0)
+            self._stream.send(head, deadline, MSG_MORE if size else 0, poll)
             self._send_left = size
 
     def send_bytes(self, data: Buffer, deadline: Deadline) -> None:
         """Send the next part of a payload whose size was declared in `send`."""
         view = memoryview(data).cast("B")
         left = self._remaining_after(len(view))
-        self._stream.send(view, deadline, MSG_MORE if left else 0)
+        self._stream.send(view, deadline, MSG_MORE if left else 0, self.wait_reply if self._gets_progress else None)
         self._send_left = left
 
     def send_descriptor(self, message: Message, fd: int, deadline: Deadline, *, request_id: int = 0) -> None:
@@ -163,7 +169,8 @@ class Channel:
     def receive(self, deadline: Deadline) -> Received:
         """Wait for the next message. The caller must then consume its payload with `receive_into` or `skip_payload`.
 
-        Raise `ProtocolError` for an invalid frame; the connection must then be closed.
+        `Progress` frames are passed to the deadline. Raise `ProtocolError` for an invalid frame; the connection must
+        then be closed.
         """
         if self._payload_left:
             raise self._misused(f"{self._payload_left} bytes of the last payload were not read")
@@ -171,10 +178,12 @@ class Channel:
         try:
             if (frame := whole_frame(self._stream.peek(deadline))) is not None:
                 type_code, request_id, timeout_ms, payload_size, header = frame
-                if is_known(type_code):
+                if is_known(type_code) and type_code != Progress.type_code:
                     self._stream.drop(PREFIX_SIZE + len(header))
                     self._payload_left = payload_size
                     return Received(decode(type_code, header), request_id, timeout_ms, payload_size)
+            while self.caller is None and self._take_progress(deadline):
+                pass
             head = decode_prefix(self._stream.take(PREFIX_SIZE, deadline))
             header = self._stream.take(head.header_size, deadline)
             head.check_header(header)
@@ -185,6 +194,33 @@ class Channel:
             raise _with_address(error, self.address) from None
         self._payload_left = head.payload_size
         return Received(message, head.request_id, head.timeout_ms, head.payload_size)
+
+    def wait_reply(self, until: Deadline, deadline: Deadline) -> bool:
+        """Return whether a reply has begun to arrive by `until`. `Progress` frames are passed to `deadline`."""
+        while self._stream.wait_readable(until, deadline):
+            if not self._take_progress(deadline):
+                return True
+        return False
+
+    def _take_progress(self, deadline: Deadline) -> bool:
+        """Wait for the next frame; if it is a `Progress`, consume it and return True."""
+        prefix = self._stream.take(PREFIX_SIZE, deadline)
+        if prefix[TYPE_CODE] != _PROGRESS:
+            self._stream.drop(-PREFIX_SIZE)
+            return False
+        head = decode_prefix(prefix)
+        head.check_header(header := self._stream.take(head.header_size, deadline))
+        progress = expect(decode(head.type_code, header), Progress)
+        deadline.delivered(progress.size, max(1, progress.elapsed_ms) / 1000)
+        return True
+
+    def payload_timeout(self, request: Received, stall_s: float) -> StallTimeout:
+        """Return the timeout for receiving a request's payload. It reports progress to a sender that asks for that."""
+        now_s, on_slow = time.monotonic(), self._send_progress if request.request_id >= PROGRESS_ID_MIN else None
+        return StallTimeout(now_s + stall_s, stall_s, on_slow, now_s)
+
+    def _send_progress(self, size: int, seconds: float) -> None:
+        self.send(Progress(size, round(seconds * 1000)), Deadline.after(PROGRESS_TIMEOUT_S))
 
     def receive_request(self, deadline: Deadline) -> Received:
         """Wait for the next request. Unlike `receive`, answer an unknown message type with `unsupported` and go on.
@@ -253,6 +289,7 @@ class Channel:
             piece = scratch[: min(size, SKIP_PIECE_SIZE)]
             self.receive_into(piece, deadline)
             size -= len(piece)
+            deadline.received(0)
 
     def take_descriptor(self) -> int:
         """Return the file descriptor attached to the last message (Unix sockets only). The caller then owns it."""
@@ -293,10 +330,10 @@ class Channel:
         """
         timeout_ms = max(0, math.ceil((deadline.at_s - time.monotonic()) * 1000))
         request = encode_frame(message.type_code, encode(message), request_id=request_id, timeout_ms=timeout_ms)
-        frame = whole_frame(self._stream.exchange(request, wait_s))
+        frame = whole_frame(self._stream.exchange(request, deadline, wait_s))
         if frame is None:
             return None
-        type_code, answered_id, _, payload_size, header = frame
+        type_code, answered_id, _, payload_size, header = frame  # a `Progress` fails the next checks by its ID
         is_kind = type_code == kind.type_code or (kind is Message and type_code != ErrorReply.type_code)
         if not is_kind or answered_id != request_id or payload_size != len(payload):
             return None
@@ -441,7 +478,9 @@ def _run_handshake(stream: SocketStream, handshake: Handshake, deadline: Deadlin
     if hello := handshake.start():
         stream.send(hello, deadline)
     while not handshake.is_done:
-        if answer := handshake.receive(bytes(stream.take(handshake.needed, deadline))):
+        answer = handshake.receive(bytes(stream.take(handshake.needed, deadline)))
+        deadline.restart()
+        if answer:
             stream.send(answer, deadline)
 
 
@@ -453,7 +492,13 @@ def _closing_on_error(stream: SocketStream, handshake: Handshake) -> Iterator[No
     except DfsError as error:
         is_lost = isinstance(error, ConnectionFailed) and stream.is_broken
         stream.close()
-        raise handshake.end_of_stream(stream.address) if is_lost else _with_address(error, stream.address) from None
+        if not is_lost:
+            raise _with_address(error, stream.address) from None
+        error = handshake.end_of_stream(stream.address)
+        if stream.proxy and handshake.may_know_other_hello:  # nothing has arrived
+            why = f"the proxy {stream.proxy} cannot reach it; is the daemon running?"
+            error = ConnectionFailed(f"cannot connect to {stream.address}: {why}", address=stream.address)
+        raise error from None
     except BaseException:
         stream.close()
         raise

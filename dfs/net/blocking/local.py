@@ -43,8 +43,8 @@ class LocalStream(SocketStream):
 
     is_local = True
 
-    def __init__(self, sock: socket.socket, address: str) -> None:
-        super().__init__(sock, address)
+    def __init__(self, sock: socket.socket, address: str, proxy: str = "") -> None:
+        super().__init__(sock, address, proxy)
         self._descriptor: int | None = None
 
     def endpoint(self, *, is_ours: bool) -> str:

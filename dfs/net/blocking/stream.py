@@ -2,6 +2,7 @@
 
 Waiting happens inside the send and receive system calls. SO_RCVTIMEO and SO_SNDTIMEO are set to `KERNEL_WAIT_MAX_S`, or
 to a fraction of the remaining time if that is shorter. A typical call therefore costs only one send and one receive.
+Each incomplete transfer is reported to its deadline, so that a `StallTimeout` expires only if no byte moves.
 """
 
 from __future__ import annotations
@@ -18,12 +19,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from dfs.checksum import Buffer
-from dfs.clock import Deadline
+from dfs.clock import NOW, Deadline
 from dfs.config import split_address
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, DiskFailed
 from dfs.net.resolver import NAMES
 from dfs.net.security.handshake import TLS_FIRST_BYTE
 from dfs.net.sockets import (
+    PartialRecord,
     connect_error,
     connect_timeout_s,
     endpoint_text,
@@ -58,6 +60,7 @@ _NO_WAITS: Final = (math.inf, 0.0)  # an empty range: no timeout has been set ye
 _FILE_ERRORS = frozenset({errno.EIO, errno.EINVAL, errno.ESTALE, errno.EOVERFLOW})
 _NO_SEND_FILE = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})  # fall back to read and send
 _READ_PIECE_SIZE: Final = 256 * 1024  # bytes read and sent at a time with TLS, or without sendfile
+Poll = Callable[[Deadline, Deadline], object]  # takes note of the progress that the peer has reported
 Got = TypeVar("Got", int, bytes)  # the result of a receive call: a byte count or the bytes
 
 
@@ -70,8 +73,9 @@ class SocketStream:
 
     is_local = False  # whether this is a Unix socket, which has no TLS
 
-    def __init__(self, sock: socket.socket, address: str) -> None:
+    def __init__(self, sock: socket.socket, address: str, proxy: str = "") -> None:
         self.address = address
+        self.proxy = proxy
         self.is_broken = False
         self.is_closed = False
         self.is_encrypted = False
@@ -86,11 +90,13 @@ class SocketStream:
         self._close_lock = threading.RLock()  # reentrant: a finalizer may end a transfer during `close`
 
     @classmethod
-    def connect(cls, address: str, deadline: Deadline, *, is_bulk: bool) -> SocketStream:
+    def connect(cls, address: str, deadline: Deadline, *, is_bulk: bool, proxy: str = "") -> SocketStream:
         """Return a connected stream; raise `ConnectionFailed` or `DeadlineExceeded`.
 
         Each resolved address gets a share of the time, so that an unresponsive one does not block the others.
         """
+        if proxy:
+            return cls._connect_through(proxy, address, deadline)
         host, port = split_address(address)
         failure: DfsError | None = None
         candidates = resolve_address(address, deadline)
@@ -117,11 +123,23 @@ class SocketStream:
                 return cls(sock, address)
         raise failure or ConnectionFailed(f"cannot connect to {address}: it has no network address", address=address)
 
+    @classmethod
+    def _connect_through(cls, proxy: str, address: str, deadline: Deadline) -> SocketStream:
+        from dfs.net.blocking.proxy import connect_through  # noqa: PLC0415 - most clients have no proxy
+
+        sock = connect_through(proxy, address, deadline)
+        with contextlib.suppress(OSError):  # the first transfer reports a lost connection
+            tune(sock, is_bulk=False)
+        deadline.restart()
+        return cls(sock, address, proxy)
+
     def endpoint(self, *, is_ours: bool) -> str:
         """Return the name of the local or the remote end of the connection, in a form that both sides agree on.
 
         If the peer has already disconnected, close the stream and raise `ConnectionFailed`.
         """
+        if self.proxy and not is_ours:
+            return endpoint_text(split_address(self.address))
         try:
             return endpoint_text(self._socket.getsockname() if is_ours else self._socket.getpeername())
         except OSError as error:
@@ -145,6 +163,7 @@ class SocketStream:
             while not session.binding:
                 data = self.peek(deadline)
                 self.drop(len(data))
+                deadline.restart()
                 self.send(session.negotiate(data), deadline)
         except TlsFailed as error:
             raise tls_handshake_error(error) from None
@@ -162,45 +181,57 @@ class SocketStream:
 
     # --- sending --------------------------------------------------------------------------------------
 
-    def send(self, data: Buffer, deadline: Deadline, flags: int = 0) -> None:
-        """Send all of `data`."""
+    def send(self, data: Buffer, deadline: Deadline, flags: int = 0, poll: Poll | None = None) -> None:
+        """Send all of `data`. If that takes several system calls, `poll(NOW, deadline)` is called between them."""
         view: Buffer = data
         left = len(data)
         while left:
             self._arm(SEND_TIMEOUT, deadline, "sending to")
             try:
                 sent = self._socket.send(view, flags)
-            except BlockingIOError:
-                continue  # the socket timeout expired; check the deadline
+            except BlockingIOError as error:  # the socket timeout expired
+                self._blocked(error, deadline, poll)
+                continue
             except (OSError, ValueError) as error:
                 raise self._lost(error) from None
             left -= sent
             if left:
                 view = memoryview(view)[sent:]
+                self._blocked(None, deadline, poll)
 
-    def send_pair(self, head: bytes, body: memoryview, deadline: Deadline) -> None:
+    def _blocked(self, error: BlockingIOError | None, deadline: Deadline, poll: Poll | None) -> None:
+        """Note the progress of an incomplete send. None means that it has transferred a part."""
+        if error is None or isinstance(error, PartialRecord):
+            deadline.restart()
+        if poll is not None:
+            poll(NOW, deadline)
+
+    def send_pair(self, head: bytes, body: memoryview, deadline: Deadline, poll: Poll | None = None) -> None:
         """Send `head` followed by `body`, in a single system call if the socket buffer has room."""
-        sent = self._send_once((head, body), (), deadline)
+        sent = self._send_once((head, body), (), deadline, poll)
         if sent < len(head):
-            self.send(head[sent:], deadline, MSG_MORE)
+            self.send(head[sent:], deadline, MSG_MORE, poll)
             sent = len(head)
         if sent < len(head) + len(body):
-            self.send(body[sent - len(head) :], deadline)
+            self._blocked(None, deadline, poll)
+            self.send(body[sent - len(head) :], deadline, 0, poll)
 
     def send_descriptor(self, data: bytes, fd: int, deadline: Deadline) -> None:
         """Send `data` over a Unix socket, with the file descriptor `fd` attached to its first byte."""
-        sent = self._send_once((data,), descriptor_extras(fd), deadline)
+        sent = self._send_once((data,), descriptor_extras(fd), deadline, None)
         self.send(data[sent:], deadline)
 
-    def _send_once(self, pieces: Sequence[Buffer], extras: Sequence[tuple[int, int, bytes]], deadline: Deadline) -> int:
+    def _send_once(
+        self, pieces: Sequence[Buffer], extras: Sequence[tuple[int, int, bytes]], deadline: Deadline, poll: Poll | None
+    ) -> int:
         """Send a prefix of `pieces` with the ancillary data `extras`, and return its length, which is at least 1."""
         while True:
             self._arm(SEND_TIMEOUT, deadline, "sending to")
             try:
                 if sent := self._socket.sendmsg(pieces, extras):
                     return sent
-            except BlockingIOError:
-                pass  # the socket timeout expired; check the deadline
+            except BlockingIOError as error:  # the socket timeout expired
+                self._blocked(error, deadline, poll)
             except (OSError, ValueError) as error:
                 raise self._lost(error) from None
 
@@ -218,6 +249,8 @@ class SocketStream:
                 raise self._ended_early(end - offset)
             self.send(piece, deadline)
             offset += len(piece)
+            if offset < end:
+                deadline.restart()
 
     def _sendfile(self, fd: int, offset: int, end: int, deadline: Deadline) -> int:
         """Send as much as sendfile supports, and return the offset reached."""
@@ -238,6 +271,8 @@ class SocketStream:
                 if not sent:
                     raise self._ended_early(end - offset)
                 offset += sent
+                if offset < end:
+                    deadline.restart()
         finally:
             if not self.is_closed:
                 self._set_blocking(True)
@@ -262,6 +297,8 @@ class SocketStream:
             self._start, self._end = 0, unread
             while self._end < size:
                 self._end += self._receive(partial(self._receive_some, self._buffer[self._end :]), deadline)
+                if self._end < size:
+                    deadline.restart()
         start = self._start
         self._start += size
         return self._buffer[start : self._start]
@@ -273,7 +310,7 @@ class SocketStream:
             self._end = self._receive(partial(self._receive_some, self._buffer), deadline)
         return self._buffer[self._start : self._end]
 
-    def exchange(self, request: bytes, wait_s: float) -> memoryview:
+    def exchange(self, request: bytes, deadline: Deadline, wait_s: float) -> memoryview:
         """Send a small request on an idle stream and return the result of one receive, without consuming it.
 
         This is the fast path for `send` followed by `wait_readable`. The result is empty at EOF, or if nothing arrives
@@ -290,7 +327,7 @@ class SocketStream:
         except (OSError, ValueError) as error:
             raise self._lost(error) from None
         if sent < len(request):
-            self.send(request[sent:], Deadline.after(wait_s))
+            self.send(request[sent:], deadline)
         try:
             self._end = self._socket.recv_into(self._buffer)
             self._has_ended = not self._end
@@ -301,7 +338,7 @@ class SocketStream:
         return self._buffer[: self._end]
 
     def drop(self, size: int) -> None:
-        """Consume `size` bytes of the read-ahead buffer."""
+        """Consume `size` bytes of the read-ahead buffer. A negative size gives back the result of `take`."""
         self._start += size
 
     def fill(self, buffer: memoryview, deadline: Deadline) -> None:
@@ -311,9 +348,13 @@ class SocketStream:
         if got:
             buffer[:got] = self._buffer[self._start : self._start + got]
             self._start += got
+        noted = 0
         while got < size:
             rest = buffer[got:] if got else buffer
             got += self._receive(partial(self._receive_some, rest, MSG_WAITALL), deadline, is_flowing=True)
+            if got < size:
+                deadline.received(got - noted)
+                noted = got
 
     def receive(self, size: int, deadline: Deadline) -> bytes:
         """Return the next `size` bytes. A single receive usually suffices, and avoids zeroing a buffer first."""
@@ -322,7 +363,8 @@ class SocketStream:
         self._start += len(pieces[0])
         while left:
             pieces.append(self._receive(partial(self._socket.recv, left, MSG_WAITALL), deadline, is_flowing=True))
-            left -= len(pieces[-1])
+            if left := left - len(pieces[-1]):
+                deadline.received(len(pieces[-1]))
         return pieces[-1] if len(pieces[-1]) == size else b"".join(pieces)
 
     def _receive(self, ask: Callable[[], Got], deadline: Deadline, *, is_flowing: bool = False) -> Got:
@@ -340,6 +382,9 @@ class SocketStream:
                 self._arm(RECEIVE_TIMEOUT, deadline, "waiting for")
             try:
                 got = ask()
+            except PartialRecord:
+                deadline.restart()
+                continue
             except BlockingIOError:
                 continue  # the socket timeout expired; check the deadline
             except (OSError, ValueError) as error:
@@ -360,8 +405,11 @@ class SocketStream:
         """Return the socket's file descriptor for polling, or -1 if it is closed."""
         return self._socket.fileno()
 
-    def wait_readable(self, deadline: Deadline) -> bool:
-        """Return whether data or EOF arrived before the deadline. The data is read ahead."""
+    def wait_readable(self, deadline: Deadline, transfer: Deadline = NOW) -> bool:
+        """Return whether data or EOF arrived before the deadline. The data is read ahead.
+
+        Bytes that do not complete a TLS record restart `transfer`.
+        """
         if self._start < self._end or self._has_ended or self.is_closed:
             return True
         self._start = self._end = 0
@@ -374,7 +422,9 @@ class SocketStream:
                     if not shortest_s <= wait_s <= longest_s:
                         self._limit_waits(RECEIVE_TIMEOUT, wait_s)
                 self._end = self._receive_some(self._buffer, flags)
-            except BlockingIOError:
+            except BlockingIOError as error:
+                if isinstance(error, PartialRecord):
+                    transfer.restart()
                 if flags:
                     return False
             except (OSError, ValueError) as error:

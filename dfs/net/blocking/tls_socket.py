@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from dfs.checksum import Buffer
 from dfs.net.security.tls import RECORD_SIZE, RETIRE_SIZE, TlsSession
+from dfs.net.sockets import PartialRecord
 from dfs.system.sockets import MSG_DONTWAIT, MSG_MORE, TimedSocket
 
 PIECE_SIZE: Final = 16 * RECORD_SIZE  # bytes encrypted or received at a time; bounds each connection's TLS buffers
@@ -48,7 +49,7 @@ class TlsSocket(TimedSocket):
         sent = _send(self, records, flags if size == len(data) else flags | MSG_MORE)
         if sent < len(records):
             self._unsent = memoryview(records)[sent:]
-            raise BlockingIOError
+            raise PartialRecord
         self._unsent = b""
         return size
 
@@ -68,7 +69,7 @@ class TlsSocket(TimedSocket):
         self._received_size += session.feed(records)
         if got := session.read_into(buffer):
             return got
-        raise BlockingIOError
+        raise PartialRecord
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
         buffer = memoryview(bytearray(min(size, PIECE_SIZE)))

@@ -1,10 +1,14 @@
-"""Messages that a listening port answers itself, on masters and chunk servers alike."""
+"""Messages that a listening port answers or sends itself, on masters and chunk servers alike."""
 
 from __future__ import annotations
 
+from typing import Final
+
 from dfs.net.messages.base import Message, message
 
-__all__ = ["GetTransportStatus", "TransportStatus"]
+__all__ = ["PROGRESS_ID_MIN", "GetTransportStatus", "Progress", "TransportStatus"]
+
+PROGRESS_ID_MIN: Final = 2**64 - 2**48  # a request with an ID from this one on asks for `Progress` frames
 
 
 @message(0x0760)
@@ -28,3 +32,11 @@ class TransportStatus(Message, frozen=True, array_like=True):
     key_secrets: tuple[int, ...] = ()  # the numbers of the secrets that are valid only for access keys
     secrets_age_s: float = 0.0  # the time since the node's secrets changed, at least
     known_level: int = -1  # the cluster's feature level as this node knows it; 0 if it does not, -1 from older nodes
+
+
+@message(0x0762)
+class Progress(Message, frozen=True, array_like=True):
+    """A request is still arriving: the node has received `size` more bytes in `elapsed_ms`. It has request ID 0."""
+
+    size: int
+    elapsed_ms: int

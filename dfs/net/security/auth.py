@@ -70,6 +70,7 @@ class ClusterKey:
     ring: KeyRing = field(repr=False)
     hellos: HelloFormats = field(default_factory=HelloFormats, repr=False)
     access_key: AccessKey | None = field(default=None, repr=False)  # None for a holder of the cluster secret
+    proxy: str = field(default="", repr=False)  # the SOCKS5 proxy through which a client connects
 
     @classmethod
     def from_secret(cls, secret: bytes, cluster: str, *, encrypt: bool = False) -> ClusterKey:

@@ -18,7 +18,7 @@ from dfs.chunk.storage.replicas import Space
 from dfs.chunk.tails.log import JOURNAL_START, TAIL_SUFFIX, TailFile, TailLog, TailStart
 from dfs.chunk.tails.open_tail import Forward, OpenTail, PendingAck
 from dfs.chunk.tails.service import TAIL_DIRECTORY, TAIL_PAYLOAD_MAX, TailService, receive_records
-from dfs.clock import SYSTEM_CLOCK, Deadline
+from dfs.clock import NOW, SYSTEM_CLOCK, Deadline
 from dfs.errors import (
     ChunkCorrupt,
     ChunkNotFound,
@@ -126,14 +126,14 @@ def test_records_are_verified_on_arrival_and_the_payload_is_drained(sizes: tuple
     good = RecordGroup(A, 1, 1, sizes, tuple(map(crc32c, records)))
     channel = PayloadChannel(payload)
     data = bytearray(len(payload))
-    receive_records(cast(Channel, channel), (good,), memoryview(data))
+    receive_records(cast(Channel, channel), (good,), memoryview(data), NOW)
     assert data == payload
     assert channel.sizes == pieces
     for wrong in range(len(sizes)):
         crcs = [crc ^ (index == wrong) for index, crc in enumerate(good.crcs)]
         channel = PayloadChannel(payload)
         with pytest.raises(ChunkCorrupt, match="checksum"):
-            receive_records(cast(Channel, channel), (RecordGroup(A, 1, 1, sizes, tuple(crcs)),), memoryview(data))
+            receive_records(cast(Channel, channel), (RecordGroup(A, 1, 1, sizes, tuple(crcs)),), memoryview(data), NOW)
         assert channel.rest == b"", "the connection can be used for the next request"
 
 
@@ -145,6 +145,9 @@ class ReplyChannel(PayloadChannel):
     def __init__(self, payload: bytes) -> None:
         super().__init__(payload)
         self.answers: list[Message] = []
+
+    def payload_timeout(self, _request: Received, stall_s: float) -> Deadline:
+        return Deadline.after(stall_s)
 
     def send(self, message: Message, _deadline: Deadline, **_wait_for_next_beat: object) -> None:
         self.answers.append(message)
