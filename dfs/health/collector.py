@@ -74,7 +74,7 @@ def observe(
         seen = replace(seen, pings=_ping(client, seen, with_members(config, seen.members), pinged))
     if config is not None and Extra.RAFT_PORTS in extras:
         ports = {master.name: master.raft_address for master in with_members(config, seen.members).masters}
-        seen = replace(seen, raft_errors=_connect(ports))
+        seen = replace(seen, raft_errors=_connect(ports, client.access.proxy))
     if Extra.PROBES in extras:
         seen = replace(seen, probe_failures=_probe(client, seen))
     if seen.cluster is not None and Extra.ENCRYPTION in extras and not client.access.uses_key:
@@ -151,12 +151,12 @@ def _probe(client: DfsClient, seen: Observation) -> dict[str, str]:
     return client.inspection.probe(addresses, PROBE_TIMEOUT_S)
 
 
-def _connect(addresses: Mapping[str, str]) -> dict[str, DfsError]:
+def _connect(addresses: Mapping[str, str], proxy: str) -> dict[str, DfsError]:
     """Try to connect to each address; return the errors by node name."""
 
     def connect(address: str) -> DfsError | None:
         try:
-            SocketStream.connect(address, Deadline.after(NODE_TIMEOUT_S), is_bulk=False).close()
+            SocketStream.connect(address, Deadline.after(NODE_TIMEOUT_S), is_bulk=False, proxy=proxy).close()
         except DfsError as error:
             return error
         return None

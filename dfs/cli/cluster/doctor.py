@@ -17,10 +17,11 @@ from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli, default_config
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.config import BYTE_ORDER_MARKS, ClusterConfig, load_config
-from dfs.errors import ConfigError, DfsError
+from dfs.errors import ConfigError, ConnectionFailed, DfsError
 from dfs.feature_level import LEVEL_OBJECTS
 from dfs.health.checks.machine import diagnose_config, diagnose_machine, diagnose_secret
 from dfs.health.checks.masters import MASTER_DISK
+from dfs.health.checks.servers import check_reach
 from dfs.health.codes import Code, Level
 from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import diagnose
@@ -31,6 +32,7 @@ from dfs.local.machine import inspect_machine, is_writable_by_others
 from dfs.net.messages import KeyRights
 from dfs.net.security.auth import ClusterKey
 from dfs.s3.setting_survey import survey_settings
+from dfs.system.host import IS_LINUX
 
 _COLOUR: Final = {Level.OK: "good", Level.WARN: "doubtful", Level.FAIL: "bad"}
 _NODE_DOWN: Final = frozenset(
@@ -118,9 +120,8 @@ def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
             yield _unstarted_finding(config)
             offline = True  # a different cluster may be listening on its addresses
         elif path is None:
-            yield problem(
-                Code.CONFIG_UNUSABLE, "cluster.ini", error.message, "commands cannot find a cluster", "`dfs up`"
-            )
+            todo = "`dfs up`" if IS_LINUX else "`dfs login KEY_FILE`"
+            yield problem(Code.CONFIG_UNUSABLE, "cluster.ini", error.message, "commands cannot find a cluster", todo)
             return
         else:
             why = "daemons cannot start and clients cannot find the cluster"
@@ -140,17 +141,20 @@ def _run_checks(cli: Cli, *, offline: bool) -> Iterator[Finding]:
 
 
 def _check_access_key(cli: Cli, where: str, *, offline: bool) -> Iterator[Finding]:
-    """Check a user's key file and whether the cluster accepts it. All other checks need the cluster secret."""
+    """Check a user's key file and whether the cluster accepts it, and that this machine reaches the nodes."""
     try:
         access = cli.access()[0]
-        yield skipped(
-            "key", where, f"a valid key file for cluster {access.cluster!r}; nodes are not checked with a key"
-        )
+        limit = "nodes are not checked with --offline" if offline else "a key checks only that nodes can be reached"
+        yield skipped("key", where, f"a valid key file for cluster {access.cluster!r}; {limit}")
         if not offline:
             key = cli.client.keys.own()
             yield ok(
                 "key", key.name, f"accepted by the cluster: {', '.join(KeyRights(key.rights).names)} in {key.root}"
             )
+            yield from _check_reach(cli)
+    except ConnectionFailed as error:
+        todo = "check the network of this machine; see `dfs help connect`"
+        yield problem(Code.KEY_UNUSABLE, where, error.message, "commands cannot use the cluster", todo)
     except DfsError as error:
         yield problem(
             Code.KEY_UNUSABLE,
@@ -159,6 +163,14 @@ def _check_access_key(cli: Cli, where: str, *, offline: bool) -> Iterator[Findin
             "commands cannot use the cluster",
             "ask the cluster's administrator",
         )
+
+
+def _check_reach(cli: Cli) -> Iterator[Finding]:
+    """Report the nodes that this machine cannot reach. The health of the cluster is the administrator's concern."""
+    seen = observe(cli.client, None, Extra.PROBES)
+    if seen.error is not None:
+        raise seen.error
+    yield from check_reach(seen)
 
 
 def _unstarted() -> ClusterConfig | None:

@@ -12,7 +12,7 @@ from dfs.formatting import count_text, duration_text, names_text
 from dfs.health.checks.nodes import unreported_log_reason
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
-from dfs.health.observation import Observation, is_intentionally_offline, is_running, start_text
+from dfs.health.observation import Observation, is_intentionally_offline, is_running, may_be_offline, start_text
 from dfs.net.parts import DiskReport, ServerStatus
 from dfs.net.probes import LARGE_PACKETS
 
@@ -117,6 +117,26 @@ def _check_probes(server: ServerStatus, own_failure: str) -> Iterator[Finding]:
     yield problem(
         code, f"{name} ({server.info.address})", what, why, todo, summary=f"chunk server {name} {what}", node=name
     )
+
+
+def check_reach(seen: Observation) -> Iterator[Finding]:
+    """Report the nodes that the holder of an access key cannot reach, given an observation with probes."""
+    why, ask = "reads and writes from this machine may be slow or fail", "ask the cluster's administrator"
+    for master in seen.unresponsive:
+        todo = f"unless it is down, {_FIREWALL_HINT}"
+        yield problem(Code.NODE_UNREACHABLE, master.address, "this master does not answer", why, todo)
+    reached_count = 0
+    for server in seen.servers:
+        name, address = server.info.name, server.info.address
+        if name in seen.probe_failures:
+            for finding in _check_probes(server, seen.probe_failures[name]):
+                yield replace(finding, todo=f"{finding.todo}; from another network, see `dfs help connect`")
+        elif is_running(server) and not (may_be_offline(server) or server.probe_failure):
+            reached_count += 1
+        elif not may_be_offline(server):
+            yield problem(Code.NODE_UNREACHABLE, f"{name} ({address})", "the leader cannot reach it", why, ask)
+    if reached_count:
+        yield ok("ports", "this machine", f"reaches {reached_count} of {count_text(len(seen.servers), 'chunk server')}")
 
 
 def _check_hanging_disk(server: ServerStatus) -> Iterator[Finding]:
