@@ -31,6 +31,7 @@ DESCRIPTIONS: Final = {
     "local_reads": "yes or no: read chunk files directly from chunk servers on this machine",
     "hedged_reads": "yes or no: ask a second replica when the first is slow",
     "rack": "the rack of this machine; replicas in it are read first",
+    "proxy": "socks5://HOST:PORT: reach the cluster through this proxy, such as `ssh -D`",
     "output": "text or json",
 }
 HELP: Final = """\

@@ -34,7 +34,7 @@ def default_config() -> Path:
     import platformdirs
 
     try:
-        return Path(platformdirs.user_data_dir("dfs")) / "cluster.ini"
+        return Path(platformdirs.user_data_dir("dfs", appauthor=False)) / "cluster.ini"
     except RuntimeError:  # HOME is unset and the user has no passwd entry
         raise ConfigError(f"there is no home directory for a default cluster.ini; {new_cluster_hint()}") from None
 

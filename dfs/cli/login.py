@@ -33,7 +33,7 @@ def login_command(cli: Cli, file: str) -> None:
     else:
         found = KeyFile.load(Path(file), check_mode=False)  # a downloaded file is rarely private
     key, settings = found.key, cli.settings
-    access = ClusterAccess(key.cluster, found.masters, key=key)
+    access = ClusterAccess(key.cluster, found.masters, key=key, proxy=settings.proxy or "")
     with DfsClient(access, timeout_s=cli.timeout_s or settings.timeout_s or TIMEOUT_S) as client:
         record = client.keys.own()
 

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from concurrent.futures import wait as wait_futures
 from dataclasses import dataclass
+from functools import partial
 from itertools import repeat
 
 from dfs import errors
@@ -26,9 +27,10 @@ from dfs.checksum import Buffer, crc32c
 from dfs.client.calls.attributes import creator
 from dfs.client.parallel import begin
 from dfs.client.plan import backoff_s, patience_s, pick
-from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard
+from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, next_request_id
+from dfs.client.rpc.link import QUEUE_DELAY_S
 from dfs.client.rpc.masters import Masters
-from dfs.clock import Deadline, random_fraction
+from dfs.clock import Deadline, StallTimeout, random_fraction
 from dfs.errors import DfsError
 from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.log import get_logger
@@ -257,7 +259,7 @@ class Appender:
         try:
             self._open(_FailedTail(), Deadline.after(self._timeout_s))  # the reply also gives the maximum batch size
             while batch := self._next_batch():
-                reply = self._send(batch, Deadline.after(self._timeout_s))
+                reply = self._send(batch, StallTimeout(time.monotonic() + self._timeout_s, self._timeout_s))
                 self._finish(batch, reply)
         except DfsError as error:
             self._fail_all(error, batch)
@@ -358,15 +360,24 @@ class Appender:
     ) -> m.AppendRecordsReply:
         size, request = sum(group.lengths), m.AppendRecords(target.handle, target.token, group)
         is_joined = size < len(records) * PIECE_SIZE_MIN or len(records) < 2
+
+        def on_slow(moved: int, seconds: float) -> None:
+            deadline.restart()
+            self.pool.link.record_slow(target.head, moved, seconds)
+
         with self.pool.channel(target.head, deadline.no_later_than(CONNECT_TIMEOUT_S), bulk=True) as channel:
-            sending, self._is_in_doubt = deadline.no_later_than(APPEND_TIMEOUT_S), True
+            now_s = time.monotonic()
+            stall_s = APPEND_TIMEOUT_S + (QUEUE_DELAY_S if now_s < self.pool.link.slow_until_s else 0.0)
+            sending = StallTimeout(min(deadline.at_s, now_s + stall_s), min(self._timeout_s, stall_s), on_slow)
+            self._is_in_doubt = True
             if is_joined:
                 payload = records[0] if len(records) == 1 else b"".join(records)
-                channel.send(request, sending, payload=payload)
+                channel.send(request, sending, request_id=next_request_id(), payload=payload)
             else:
-                channel.send(request, sending, payload_size=size)
+                channel.send(request, sending, request_id=next_request_id(), payload_size=size)
                 for record in records:
                     channel.send_bytes(record, sending)
+                    sending.restart()
             return expect(channel.receive(sending).message, m.AppendRecordsReply)
 
     def _open(
@@ -491,7 +502,9 @@ class TailSource:
         handle, token = self._tail.handle, self._tail.token
         request = m.ReadTail(handle, token, offset - self.base, size_max, round(wait_s * 1000))
         connect = Deadline.after(patience_s(CONNECT_TIMEOUT_S, self._timeout_s))
-        deadline = Deadline.after(patience_s(REPLY_TIMEOUT_S, self._timeout_s) + wait_s)
+        link = self._pool.link
+        stall_s = patience_s(REPLY_TIMEOUT_S + (QUEUE_DELAY_S if link.is_slow else 0.0), self._timeout_s)
+        deadline = StallTimeout(time.monotonic() + stall_s + wait_s, stall_s, partial(link.record_slow, self._address))
         try:
             with self._pool.channel(self._address, connect, bulk=True) as channel:
                 channel.send(request, deadline)

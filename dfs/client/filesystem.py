@@ -613,9 +613,8 @@ class DfsClient(NamespaceCalls):
     def as_key(self, key: m.KeyRecord) -> DfsClient:
         """Return a new client with the same settings that acts as an access key. This needs the cluster secret."""
         file = self.keys.key_file(key)
-        return type(self)(
-            ClusterAccess(self.access.cluster, file.masters, key=file.key, root=key.root), **self._core.options
-        )
+        access = ClusterAccess(self.access.cluster, file.masters, key=file.key, root=key.root, proxy=self.access.proxy)
+        return type(self)(access, **self._core.options)
 
     @property
     def admin(self) -> ClusterAdmin:

@@ -16,7 +16,7 @@ from typing import Any, Final
 import platformdirs
 
 from dfs import paths
-from dfs.config import REPLICATION_MAX, decode_text
+from dfs.config import REPLICATION_MAX, decode_text, split_proxy
 from dfs.errors import ConfigError, DfsError
 from dfs.formatting import shell_quote
 from dfs.system.files import Sync, publish_file
@@ -36,7 +36,7 @@ def settings_path(environ: Mapping[str, str]) -> Path:
     if explicit:
         return Path(explicit).expanduser()
     try:
-        directory = Path(platformdirs.user_config_dir("dfs"))
+        directory = Path(platformdirs.user_config_dir("dfs", appauthor=False))
     except RuntimeError:  # no HOME and no passwd entry, as in a container
         return NO_HOME_DIRECTORY / FILE_NAME
     return (directory if directory.is_absolute() else NO_HOME_DIRECTORY) / FILE_NAME
@@ -62,6 +62,7 @@ class Settings:
     hedged_reads: bool = True
     rack: str | None = None
     key_file: str | None = None
+    proxy: str | None = None
     unknown: dict[str, Any] = field(default_factory=dict)  # keys of other versions, preserved on save
 
     def __post_init__(self) -> None:
@@ -145,6 +146,13 @@ def _is_timeout(value: object) -> bool:
     return value is None or (type(value) in (int, float) and 0 < value <= TIMEOUT_S_MAX)  # type: ignore[operator]
 
 
+def _is_proxy(value: object) -> bool:
+    try:
+        return value is None or (isinstance(value, str) and bool(split_proxy(value)))
+    except ConfigError:
+        return False
+
+
 def _is_yes_or_no(value: object) -> bool:
     return isinstance(value, bool)
 
@@ -163,6 +171,7 @@ _RULES: Final[dict[str, tuple[Callable[[object], bool], str]]] = {
     "local_reads": (_is_yes_or_no, "yes or no"),
     "hedged_reads": (_is_yes_or_no, "yes or no"),
     "rack": (_is_text_or_unset, "the name of a rack"),
+    "proxy": (_is_proxy, "a SOCKS5 proxy without a password, such as socks5://127.0.0.1:1080"),
     "output": (lambda value: value is None or value in OUTPUTS, f"one of {', '.join(OUTPUTS)}"),
 }
 KEYS: Final = tuple(_RULES)

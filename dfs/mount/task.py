@@ -33,7 +33,7 @@ class Task(NamedTuple):
         """
         source = self.access
         access = {"cluster": source.cluster, "masters": source.masters, "old_clients": source.old_clients}
-        access["encrypt"] = source.encrypt
+        access |= {"encrypt": source.encrypt, "proxy": source.proxy}
         if source.key_file is None:
             access["secret_file"] = str(source.secret_file)
         else:
@@ -57,6 +57,7 @@ class Task(NamedTuple):
                 secret_file,
                 key_file=key_file,
                 encrypt=access.get("encrypt", False),
+                proxy=access.get("proxy", ""),
             ),
             known["path"],
             Path(known["folder"]),

@@ -8,7 +8,9 @@ from collections.abc import Callable
 from typing import Final
 
 from dfs.client.parallel import begin
+from dfs.clock import Deadline
 from dfs.errors import Overloaded
+from dfs.system.signals import WAIT_SLICE_S
 
 WORKERS: Final = 8  # concurrent files; small files are bound by the servers' fsync latency, not by the client
 QUEUE_MAX: Final = 64  # queued tasks; keeps the tree walk just ahead of the workers
@@ -47,8 +49,9 @@ class Workers:
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
         """Stop the workers, waiting briefly for running tasks to notice."""
         self._stop.set()
+        deadline = Deadline.after(STOP_WAIT_S)
         for thread in self._threads:
-            thread.join(STOP_WAIT_S)
+            thread.join(deadline.remaining_s())
         if kind is Stopped:  # `check` has interrupted the caller's own thread
             self._raise_fatal()
 
@@ -68,7 +71,8 @@ class Workers:
         for _ in self._threads:
             self._put(None)
         for thread in self._threads:
-            thread.join()
+            while thread.is_alive():
+                thread.join(WAIT_SLICE_S)
         self._raise_fatal()
 
     def _put(self, task: Callable[[], None] | None) -> bool:

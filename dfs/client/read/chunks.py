@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 from weakref import WeakSet
 
@@ -27,7 +28,8 @@ from dfs.client.plan import Decoder, Located, MissingReplicas, Relocate, ServerH
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas
 from dfs.client.read.requests import Asked, ChunkRead, RangeReading, Slice, check_range, inline_content
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, stalled
-from dfs.clock import Deadline, random_fraction
+from dfs.client.rpc.link import QUEUE_DELAY_S
+from dfs.clock import Deadline, StallTimeout, random_fraction
 from dfs.errors import DfsError, Retry
 from dfs.ids import ChunkHandle, id_text
 from dfs.log import get_logger
@@ -39,8 +41,7 @@ from dfs.net.sockets import OWN_ADDRESS_AGE_S, is_own_address
 READ_STALL_S = 5.0  # fail over after this long without data; doubles after each round in which all replicas fail
 READ_STALL_GROWTH_MAX = 8
 FIRST_AGE_S: Final = 1.0  # how long the preferred replica of an extent is cached
-SLOW_LINK_S = 60.0  # later reads expect a slow link for this long, instead of finding it by timeouts again
-READ_TIME_S = 600.0  # the deadline sent to the server for a whole read; the client uses the stall timeout
+READ_TIME_S = 600.0  # how long a server waits for this client to receive more of a reply
 AHEAD_TIME_S = 30.0  # the same for readahead; a reader that resumes later sends a new request
 VERIFY_TIMEOUT_S = 5.0  # for a server to verify a suspect replica; it continues after the client stops waiting
 RELOCATE_TIMEOUT_S = 1.0  # for a lookup before a read, which can also proceed with the known locations
@@ -89,6 +90,7 @@ class ReplicaReader:
         is_hedged: bool = True,
     ) -> None:
         """Create a reader. `rack` is the client's rack ("" if unknown); `is_hedged` enables hedged reads."""
+        self.link = pool.link
         self._pool = pool
         self._health = health
         self._missing = MissingReplicas()
@@ -99,7 +101,6 @@ class ReplicaReader:
         self._hedging = Hedging() if is_hedged else None
         self._distances: dict[str, int] = {}  # cache by address
         self._distances_until_s = 0.0
-        self._slow_link_until_s = 0.0
         self._lock = threading.Lock()
         self._owner = ForkGuard()
         self.counts = ReadCounts()
@@ -112,14 +113,21 @@ class ReplicaReader:
         progress for the timeout.
         """
         self._owner.check()
-        reading.expects_slow_link = time.monotonic() < self._slow_link_until_s
+        reading.record_slow, began_s = self.record_slow, time.monotonic()
         try:
             self._read(reading, relocate, path)
         finally:
-            if reading.was_link_slow:
-                self._slow_link_until_s = time.monotonic() + SLOW_LINK_S
             if reading.asked is not None:
                 reading.asked.channel.close()
+        if self.link.slow_until_s and reading.server is not None:
+            self.link.record_finished(reading.plan.length, time.monotonic() - began_s)
+
+    def record_slow(self, server: ServerInfo, size: int, seconds: float) -> bool:
+        """Record the speed of a slow reply. Return whether the server may be the cause; then others are preferred."""
+        self.link.record_slow(server.address, size, seconds)
+        if may_blame := self.link.may_blame(server.address):
+            self.stalled(server)
+        return may_blame
 
     def _read(self, reading: ChunkRead, relocate: Relocate, path: str) -> None:
         if reading.extent.content:
@@ -185,7 +193,8 @@ class ReplicaReader:
 
     def stall_s(self, rounds: int = 0) -> float:
         """Return how long a replica may send nothing before it is abandoned, after all have failed `rounds` times."""
-        return patience_s(READ_STALL_S * min(2**rounds, READ_STALL_GROWTH_MAX), self._timeout_s)
+        delay_s = QUEUE_DELAY_S if time.monotonic() < self.link.slow_until_s else 0.0
+        return patience_s(READ_STALL_S * min(2**rounds, READ_STALL_GROWTH_MAX) + delay_s, self._timeout_s)
 
     def read_range(self, located: Located, offset: int, view: memoryview, *, relocate: Relocate, path: str) -> None:
         """Fill `view` with the chunk's bytes at `offset`, with the same guarantees as `read`.
@@ -212,7 +221,8 @@ class ReplicaReader:
             error = None
             try:
                 request = ReadRanges(extent.handle, extent.token, (offset,), (len(view),), type(server) is Decoder)
-                deadline = Deadline(now_s + wait_s + self.stall_s())
+                stall_s = self.stall_s()
+                deadline = StallTimeout(now_s + wait_s + stall_s, stall_s, partial(self.record_slow, server))
                 reply = channel.ask(request, ReadRangesReply, deadline, wait_s=wait_s, payload=view)
                 if reply is not None:
                     if hedging is not None:  # for a small read, the total latency approximates the first-byte latency
@@ -285,7 +295,7 @@ class ReplicaReader:
         self._owner.check()
         bad = self._health.bad(time.monotonic())
         for server in replicas:
-            if server.server_id not in bad and is_own_address(server.address):
+            if server.server_id not in bad and not self._pool.proxy and is_own_address(server.address):
                 replica = self._local.find(server, extent)
                 if replica is not None:
                     return replica
@@ -353,7 +363,7 @@ class ReplicaReader:
         distance = self._distances.get(server.address)
         if distance is None:
             is_near = bool(self._rack) and server.rack == self._rack
-            distance = 0 if is_own_address(server.address) else 2 - is_near
+            distance = 0 if not self._pool.proxy and is_own_address(server.address) else 2 - is_near
             self._distances[server.address] = distance
         return distance
 
@@ -414,7 +424,7 @@ class ReplicaReader:
         until = Deadline(asked.at_s + min(reading.stall_s, self._hedging.patience_s(size)))
         is_late = not asked.channel.wait_readable(until)
         self._hedging.answered(size, time.monotonic() - asked.at_s)
-        if not is_late:
+        if not is_late or self.link.is_slow:  # a duplicate would only take bandwidth from the other replies
             return None
         hedge_server = next((hedge_server for hedge_server in alternatives if hedge_server.is_alive), None)
         return hedge_server if hedge_server is not None and self._hedging.take() else None

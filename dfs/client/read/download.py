@@ -296,8 +296,11 @@ class Download:
                 return len(task)
             if is_hole(task.extent):
                 meter.advance(task.length)  # the range is already zero in the new file and stays sparse
-            else:
+            elif task.length <= m.STORE_SIZE_MAX:
                 self._read_pieces(version, task, write, cancellation)
+            else:
+                with self._reader.link.stream(cancellation.check):
+                    self._read_pieces(version, task, write, cancellation)
             return task.length
 
         tasks = _tasks(version, start, end, PAYLOAD_SIZE_MAX)

@@ -10,8 +10,10 @@ This is a fast path. Late or invalid replies fall back to `ReplicaReader.read`.
 from __future__ import annotations
 
 import io
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from dfs.checksum import BLOCK_SIZE, CRC_SIZE, block_count, first_bad_block
@@ -20,7 +22,7 @@ from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, Relocate
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.requests import Asked, BlockReading, IntoMemory, check_blocks, corrupt
-from dfs.clock import Deadline
+from dfs.clock import Deadline, StallTimeout
 from dfs.errors import DeadlineExceeded, DfsError
 from dfs.net.blocking.channel import expect
 from dfs.net.messages import ReadChunkReply
@@ -44,13 +46,15 @@ class _Answer:
     position: int
     asked: Asked | None  # the outstanding request, if any
     stall_s: float  # fail over after this long without data
+    reader: ReplicaReader
     checksums: bytes = b""  # of all blocks; set when the reply header arrives
     content: bytes = b""  # the whole range, if it was read on the slow path
 
     def receive(self, asked: Asked, size: int) -> bytes:
         """Receive and verify the next blocks; raise on a timeout or a checksum mismatch."""
         extent, address = self.located.extent, asked.server.address
-        deadline = Deadline.after(self.stall_s)
+        on_slow = partial(self.reader.record_slow, asked.server)
+        deadline = StallTimeout(time.monotonic() + self.stall_s, self.stall_s, on_slow)
         if self.checksums:
             data = asked.channel.receive_bytes(size, deadline)
         else:
@@ -94,7 +98,7 @@ class ReadAhead:
         self._stream = stream
         self._relocate = relocate
         self._path = path
-        self._answer_size, self._answer_size_max = ANSWER_SIZE_MIN, ANSWER_SIZE_MAX
+        self._answer_size = ANSWER_SIZE_MIN
         self._answer: _Answer | None = None
         self._next: _Answer | None = None
         self._tail: Iterator[memoryview] | None = None
@@ -186,10 +190,11 @@ class ReadAhead:
         wanted = min(extent.length, self._sealed_end - located.offset)
         stop = min(extent.chunk_offset + wanted, start + self._answer_size)
         share = ANSWERS_SIZE_MAX // max(1, len(self._reader.ahead))  # limits the load and memory use on the servers
-        self._answer_size = min(self._answer_size_max, share, 2 * self._answer_size)
+        is_slow = time.monotonic() < self._reader.link.slow_until_s  # the reader may not want all that is requested
+        self._answer_size = min(ANSWER_SIZE_MIN if is_slow else ANSWER_SIZE_MAX, share, 2 * self._answer_size)
         end = min(extent.chunk_length, stop + -stop % BLOCK_SIZE)
         asked = self._reader.ask(located, start, end - start)
-        return _Answer(located, start, end, start, asked, self._reader.stall_s())
+        return _Answer(located, start, end, start, asked, self._reader.stall_s(), self._reader)
 
     def _blocks(self, answer: _Answer, size: int) -> bytes:
         """Return the next verified blocks of a reply."""
@@ -208,8 +213,7 @@ class ReadAhead:
             try:
                 data = answer.receive(answer.asked, size)
             except DfsError as error:  # the slow path retries, and reports a persistent error
-                if isinstance(error, DeadlineExceeded):  # the network may be slow, so use smaller requests
-                    self._answer_size = self._answer_size_max = ANSWER_SIZE_MIN
+                if isinstance(error, DeadlineExceeded):
                     self._reader.stalled(answer.asked.server)
                 answer.abandon()
                 data = self._read(answer, size)

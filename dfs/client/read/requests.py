@@ -5,7 +5,9 @@ A read tracks the bytes it has verified, so that after a failure another replica
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -24,8 +26,9 @@ from dfs.checksum import (
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ReadPlan
 from dfs.client.read.local_replicas import LocalReplica
-from dfs.clock import NOW, Deadline
-from dfs.errors import ChunkCorrupt, Conflict, DfsError, ProtocolError, StaleReplica
+from dfs.clock import NOW, Deadline, StallTimeout
+from dfs.errors import ChunkCorrupt, Conflict, ConnectionFailed, DfsError, ProtocolError, StaleReplica
+from dfs.formatting import size_text
 from dfs.ids import id_text
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
@@ -33,7 +36,6 @@ from dfs.net.parts import CRC_HIDDEN, LocatedExtent, ServerInfo
 
 PIECE_SIZE = 1024 * 1024  # bytes received and verified at a time; the measured optimum, and a bound on memory
 LOCAL_PIECE_SIZE = 256 * 1024  # the same for local reads; verified while still in the CPU cache
-FAILURES_BEFORE_SLOW_LINK = 2  # replicas; the timeout of a read must leave time for one more
 
 
 def inline_content(extent: LocatedExtent) -> memoryview:
@@ -151,8 +153,7 @@ class _ChunkRead:
     """The progress and failures of one chunk read. `server` is the server tried last."""
 
     stall_s = 0.0  # fail over after this long without data
-    expects_slow_link = False  # because of an earlier read
-    was_link_slow = False  # data has arrived steadily, but for longer than `stall_s`
+    record_slow: Callable[[ServerInfo, int, float], bool]  # that of the `ReplicaReader`
     deadline = NOW  # for the next progress from any server
 
     def __init__(self, plan: ReadPlan, cancellation: Cancellation, asked: Asked | None = None) -> None:
@@ -171,16 +172,19 @@ class _ChunkRead:
         """Whether the extent is a hole, which reads as zeros and has no replicas."""
         return not any(self.extent.handle)
 
-    def _fill(self, channel: Channel, view: memoryview) -> None:
-        """Receive data within one stall timeout or, if the link may be slow, within one for each block."""
-        deadline = Deadline.after(self.stall_s)
-        if not self.expects_slow_link and len(self.reasons) < min(FAILURES_BEFORE_SLOW_LINK, len(self.replicas)):
-            channel.receive_into(view, deadline)
-            return
-        for start in range(0, len(view), BLOCK_SIZE):
-            self.cancellation.check()
-            channel.receive_into(view[start : start + BLOCK_SIZE], Deadline.after(self.stall_s))
-        self.was_link_slow |= deadline.has_passed
+    def _timeout(self) -> StallTimeout:
+        """Return the timeout for receiving one buffer."""
+        at_s = time.monotonic() + self.stall_s
+        return StallTimeout(at_s, self.stall_s, partial(self._on_slow, at_s))
+
+    def _on_slow(self, late_at_s: float, size: int, seconds: float) -> None:
+        """Abandon the first replica if it is late with a buffer, unless the link is known to be the cause."""
+        assert self.server is not None
+        self.cancellation.check()
+        may_blame = self.record_slow(self.server, size, seconds)
+        if may_blame and not self.reasons and len(self.replicas) > 1 and time.monotonic() > late_at_s:
+            address = self.server.address
+            raise ConnectionFailed(f"{address} sends only {size_text(round(size / seconds))}/s", address=address)
 
     def check_covered(self) -> None:
         """Raise unless the token covers the planned bytes. An access key receives zeros outside its extent."""
@@ -215,7 +219,7 @@ class BlockReading(_ChunkRead):
         return m.ReadChunk(self.extent.handle, self.extent.token, self._position, self.left, must_decode=must_decode)
 
     def receive(self, channel: Channel) -> None:
-        """Receive the server's reply to `request`. Data that was verified is kept even if later data is corrupt."""
+        """Receive the server's reply to `request`. Verified blocks are kept even if the rest fails."""
         start, end = self._position, self.plan.block_end
         received = channel.receive(Deadline.after(self.stall_s))
         reply = expect(received.message, m.ReadChunkReply)
@@ -225,16 +229,20 @@ class BlockReading(_ChunkRead):
             position = self._position
             size = min(PIECE_SIZE, end - position)
             view = self._destination.window(position, size)
-            self._fill(channel, view)
+            timeout, failure = self._timeout(), None
+            try:
+                channel.receive_into(view, timeout)
+            except DfsError as error:
+                size, failure = timeout.size - timeout.size % BLOCK_SIZE, error
             first = (position - start) // BLOCK_SIZE * CRC_SIZE
-            bad = first_bad_block(view, reply.checksums[first : first + block_count(size) * CRC_SIZE])
+            bad = first_bad_block(view[:size], reply.checksums[first : first + block_count(size) * CRC_SIZE])
             if bad is not None:
-                if bad:
-                    self._destination.accept(position, view[: bad * BLOCK_SIZE])
-                    self._position += bad * BLOCK_SIZE
-                raise corrupt(self.extent, channel.address, self._position)
-            self._destination.accept(position, view)
-            self._position += size
+                size, failure = bad * BLOCK_SIZE, corrupt(self.extent, channel.address, position + bad * BLOCK_SIZE)
+            if size:
+                self._destination.accept(position, view[:size])
+                self._position += size
+            if failure is not None:
+                raise failure
 
     def read_inline(self) -> None:
         """Complete the read from the chunk data that a master sent with the file's metadata (an inline chunk)."""
@@ -314,7 +322,7 @@ class RangeReading(_ChunkRead):
         if received.payload_size != size or len(reply.edges) != len(slices) * EDGES_SIZE:
             raise _wrong_size(channel.address, size, received.payload_size)
         data = slices[0].view if len(slices) == 1 else memoryview(bytearray(size))
-        self._fill(channel, data)
+        channel.receive_into(data, self._timeout())
         position = listed = 0
         for number, part in enumerate(slices):
             if len(slices) > 1:

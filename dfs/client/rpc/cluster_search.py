@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -17,6 +18,7 @@ from dfs import config as configuration
 from dfs.client.settings import Settings
 from dfs.errors import ConfigError
 from dfs.paths import configured_path
+from dfs.system.host import IS_LINUX
 
 if TYPE_CHECKING:
     from dfs.client.rpc.connections import ClusterAccess
@@ -83,6 +85,8 @@ def system_cluster_hint(named: str | None, environ: Mapping[str, str], settings:
 
 def no_cluster() -> ConfigError:
     """Return the error for a missing cluster configuration, with instructions."""
+    if not IS_LINUX:
+        return ConfigError("no cluster is known; run `dfs login FILE` with a key file, or see `dfs help connect`")
     directory = configuration.SYSTEM_CONFIG.parent
     is_closed = directory.is_dir() and not os.access(directory, os.X_OK)
     more = f"; this machine has a cluster in {directory}, which only its owner and group may read" if is_closed else ""
@@ -100,14 +104,15 @@ def find_access(
     """Return the access parameters and default timeout of the first cluster in the search order."""
     from dfs.client.rpc.connections import ClusterAccess  # noqa: PLC0415 - avoids importing the network code
 
+    proxy = settings.proxy or ""
     if (key_file := find_key_file(named_key_file, named_config, environ, settings)) is not None:
-        return ClusterAccess.from_key_file(key_file), TIMEOUT_S
+        return replace(ClusterAccess.from_key_file(key_file), proxy=proxy), TIMEOUT_S
     if (config := find_config(named_config, environ, settings, notify)) is not None:
         found = configuration.load_config(config)
-        return ClusterAccess.from_config(found), found.client_timeout_s
+        return replace(ClusterAccess.from_config(found), proxy=proxy), found.client_timeout_s
     if settings.masters and settings.cluster and settings.secret_file:
         secret_file = configured_path(settings.secret_file)
-        return ClusterAccess(settings.cluster, settings.masters, secret_file), TIMEOUT_S
+        return ClusterAccess(settings.cluster, settings.masters, secret_file, proxy=proxy), TIMEOUT_S
     if settings.masters or settings.cluster or settings.secret_file:
         raise ConfigError(
             f"the settings `masters`, `cluster` and `secret_file` must be set together, but some are missing in"

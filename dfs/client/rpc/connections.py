@@ -9,15 +9,17 @@ from __future__ import annotations
 import itertools
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from dfs.client.plan import MASTERS_MAX
+from dfs.client.rpc.link import QUEUE_DELAY_S, Link
 from dfs.client.settings import Settings
-from dfs.clock import NOW, SYSTEM_CLOCK, Clock, Deadline
-from dfs.config import ClusterConfig
+from dfs.clock import NOW, SYSTEM_CLOCK, Clock, Deadline, StallTimeout
+from dfs.config import ClusterConfig, split_proxy
 from dfs.errors import (
     IDLE_CLOSED,
     AuthenticationFailed,
@@ -32,9 +34,10 @@ from dfs.errors import (
 )
 from dfs.net.blocking.channel import Channel
 from dfs.net.key_file import KeyFile
-from dfs.net.messages import ErrorReply, Message
+from dfs.net.messages import PROGRESS_ID_MIN, ErrorReply, Message
 from dfs.net.security.access_key import AccessKey
 from dfs.net.security.auth import ClusterKey
+from dfs.system.host import after_fork
 
 CONNECT_TIMEOUT_S = 2.0  # for a chunk server; short, because other replicas exist
 IDLE_PER_ADDRESS_MAX = 8  # idle connections to one server
@@ -59,6 +62,8 @@ class ChannelPool:
 
     def __init__(self, key: ClusterKey, clock: Clock = SYSTEM_CLOCK, *, key_file: Path | None = None) -> None:
         """If the access key in `key` is refused, the pool looks for a newer generation of it in `key_file`."""
+        self.link = Link()
+        self.proxy = key.proxy
         self._key = key
         self._key_file = key_file
         self._clock = clock
@@ -108,6 +113,9 @@ class ChannelPool:
         """
         if (channel := self.take_idle(address, bulk=bulk)) is not None:
             return channel
+        step_s = deadline.remaining_s()  # for each round trip of the handshake
+        step_s += QUEUE_DELAY_S if step_s and self.link.is_slow else 0.0
+        deadline = StallTimeout(time.monotonic() + step_s, step_s)
         channel = self._connect(address, deadline, bulk)
         try:
             if verify is not None:
@@ -132,7 +140,7 @@ class ChannelPool:
     def has_newer_key(self, refused: ClusterKey | None) -> bool:
         """Reload the key file after a node has refused a key, and return whether new connections use another key."""
         if (rotated := _rotated(self._key.access_key, self._key_file)) is not None:
-            self._key = ClusterKey.from_access_key(rotated)
+            self._key = replace(ClusterKey.from_access_key(rotated), proxy=self.proxy)
             self._close_idle()
         return refused is not None and self._key is not refused
 
@@ -210,7 +218,7 @@ def _rotated(key: AccessKey | None, key_file: Path | None) -> AccessKey | None:
     return found if (found.cluster, found.id) == (key.cluster, key.id) and found.generation > key.generation else None
 
 
-next_request_id = itertools.count(1).__next__
+next_request_id = itertools.count(PROGRESS_ID_MIN).__next__
 
 
 def exchange(channel: Channel, message: Message, deadline: Deadline) -> Message:
@@ -263,6 +271,8 @@ class ClusterAccess:
     The credential is `secret_file` (the cluster secret), `key_file` (an access key; see `from_key_file`) or `key` (an
     access key in memory, which cannot be pickled). `root` is the directory to which the access key is confined. After
     a key is rotated, a running client reads the new secret from `key_file`.
+
+    With `proxy`, such as `socks5://127.0.0.1:1080`, all connections go through that SOCKS5 proxy.
     """
 
     cluster: str
@@ -273,8 +283,11 @@ class ClusterAccess:
     key: AccessKey | None = None
     root: str = "/"
     encrypt: bool = False  # dial TLS first; without it, TLS is used once a node refuses plaintext
+    proxy: str = ""
 
     def __post_init__(self) -> None:
+        if self.proxy:
+            split_proxy(self.proxy)
         if (self.secret_file is None) == (self.key_file is None and self.key is None):
             raise ConfigError(f"give either secret_file, or key_file or key, for cluster {self.cluster!r}")
         if not self.masters:
@@ -303,13 +316,13 @@ class ClusterAccess:
     def load_key(self) -> ClusterKey:
         """Read the credential and return the keys for opening connections; raise `ConfigError`."""
         if self.secret_file is not None:
-            return ClusterKey.load(self.secret_file, self.cluster, encrypt=self.encrypt)
+            return replace(ClusterKey.load(self.secret_file, self.cluster, encrypt=self.encrypt), proxy=self.proxy)
         key = KeyFile.load(self.key_file).key if self.key is None and self.key_file is not None else self.key
         assert key is not None
         if key.cluster != self.cluster:
             where = f" in {self.key_file}" if self.key_file else ""
             raise ConfigError(f"the access key{where} belongs to cluster {key.cluster!r}, not to {self.cluster!r}")
-        return ClusterKey.from_access_key(key)
+        return replace(ClusterKey.from_access_key(key), proxy=self.proxy)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -349,7 +362,7 @@ def _forked() -> None:
     _forks += 1
 
 
-os.register_at_fork(after_in_child=_forked)
+after_fork(_forked)
 
 
 class ForkGuard:

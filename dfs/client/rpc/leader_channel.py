@@ -37,7 +37,7 @@ class LeaderChannel:
     async def ask(self, message: m.Message, reply: type[T]) -> T | None:
         """Return the leader's reply, or raise its `NotFound`. Return None for any other outcome."""
         channel, leader = self._channel, self._masters.current_leader()
-        if leader is None:
+        if leader is None or self._key.proxy:  # only the blocking transport supports a proxy
             return None
         if channel is None or channel.address != leader or channel.is_broken:
             self._reconnect(leader)

@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -27,8 +28,9 @@ from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.connections import ChannelPool, ForkGuard, exchange, next_request_id, receive_answer, send_call
 from dfs.client.rpc.handshake_queue import HandshakeQueue
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send, chain
+from dfs.client.rpc.link import QUEUE_DELAY_S
 from dfs.client.rpc.master_addresses import MasterAddresses
-from dfs.clock import Deadline, boot_s, random_fraction
+from dfs.clock import Deadline, StallTimeout, boot_s, random_fraction
 from dfs.config import way_to_start
 from dfs.errors import (
     IDLE_CLOSED,
@@ -256,7 +258,7 @@ class Masters:
             if deadline.has_passed:
                 break
             try:
-                return self.ask(address, message, reply, deadline.no_later_than(self._attempt_timeout_s))
+                return self.ask(address, message, reply, self._timeout(address, self._attempt_timeout_s, deadline))
             except (DeadlineExceeded, ConnectionFailed):
                 with self._lock:
                     self._unresponsive_until_s[address] = time.monotonic() + UNRESPONSIVE_S
@@ -303,10 +305,8 @@ class Masters:
             or (channel := self._pool.take_idle(address)) is None
         ):
             return None
-        attempt, poll_interval_s = (
-            deadline.no_later_than(self._attempt_timeout_s),
-            self._attempt_timeout_s / LEADER_POLL_DIVISOR,
-        )
+        attempt = self._timeout(address, self._attempt_timeout_s, deadline)
+        poll_interval_s = self._attempt_timeout_s / LEADER_POLL_DIVISOR
         poll_at, request_id = attempt.no_later_than(poll_interval_s), next_request_id()
         try:
             answer = channel.ask(message, m.Message, attempt, wait_s=poll_interval_s, request_id=request_id)
@@ -320,6 +320,12 @@ class Masters:
             return _InFlight(address, channel, request_id, attempt, poll_at)
         self._pool.give(address, channel)
         return answer
+
+    def _timeout(self, address: str, timeout_s: float, deadline: Deadline) -> StallTimeout:
+        """Return the timeout of one attempt. It outlasts the deadline only while its request or reply is moving."""
+        now_s, link = time.monotonic(), self._pool.link
+        timeout_s += QUEUE_DELAY_S if now_s < link.slow_until_s else 0.0
+        return StallTimeout(min(deadline.at_s, now_s + timeout_s), timeout_s, partial(link.record_slow, address))
 
     # --- one round --------------------------------------------------------------------------------------
 
@@ -383,11 +389,12 @@ class Masters:
         timeout_s = attempt_timeout_s(self._attempt_timeout_s, timeouts)
         asked, history.asked = history.asked, None
         is_sent = asked is not None
+        attempt: Deadline
         try:
             if asked is None:
                 connect_s = min(timeout_s, attempt_timeout_s(CONNECT_TIMEOUT_S, timeouts))
                 channel = self._take_channel(address, connect_s, deadline)
-                attempt, is_sent = deadline.no_later_than(timeout_s), True
+                attempt, is_sent = self._timeout(address, timeout_s, deadline), True
             else:
                 channel, attempt = asked.channel, asked.attempt
             with self._pool.lent(address, channel):
@@ -439,9 +446,9 @@ class Masters:
         request_id = send_call(channel, message, attempt) if asked is None else asked.request_id
         poll_interval_s = self._attempt_timeout_s / LEADER_POLL_DIVISOR
         poll_at = attempt.no_later_than(poll_interval_s) if asked is None else asked.poll_at
-        while not channel.wait_readable(poll_at):
+        while not channel.wait_reply(poll_at, attempt):
             attempt.check(f"waiting for master {address}")
-            if self._has_other_leader(address, attempt):
+            if not self._pool.link.is_slow and self._has_other_leader(address, attempt):  # polls would time out
                 raise DeadlineExceeded(f"master {address} did not reply, and another master is the leader")
             poll_at = attempt.no_later_than(poll_interval_s)
         return receive_answer(channel, message, request_id, attempt)

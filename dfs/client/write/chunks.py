@@ -6,7 +6,7 @@ parallel. Either way, a write returns only when all servers have the chunk on di
 belong to no file and are garbage collected (docs/internals/extents.md).
 
 A write has no overall deadline. A server that stalls is abandoned early enough to try another within the caller's
-timeout.
+timeout. The first server reports the bytes that it receives slowly, because buffers hide them from the client.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from msgspec.structs import replace
 from dfs.checksum import block_checksums, combine_blocks
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ServerHealth, patience_s, servers_to_exclude
-from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, close_reason, stalled
-from dfs.clock import Deadline
+from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, close_reason, next_request_id, stalled
+from dfs.clock import NOW, Deadline, StallTimeout
 from dfs.errors import ChainBroken, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded, ProtocolError
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
@@ -37,6 +37,8 @@ from dfs.small_data import FAN_OUT_SIZE_MAX
 WRITE_STALL_S = 15.0  # fail after this long without progress; longer than the timeouts within a chain
 FINISH_TIMEOUT_S = 10.0  # for fsync and publishing the replica, plus `sync_s` of its length
 FINISH_SPEED_MIN = 4 * 1024 * 1024  # bytes per second that the slowest disk is expected to fsync
+
+OnSlow = Callable[[int, float], None]  # as in `StallTimeout`
 
 log = get_logger(__name__)
 
@@ -85,6 +87,7 @@ class ChunkWriter:
 
     def __init__(self, pool: ChannelPool, health: ServerHealth, timeout_s: float = math.inf) -> None:
         """Create a writer. `timeout_s` is the caller's limit on time without progress."""
+        self.link = pool.link
         self._pool = pool
         self._health = health
         self._timeout_s = timeout_s
@@ -94,13 +97,19 @@ class ChunkWriter:
     ) -> NewChunk:
         """Make one attempt to store a chunk; raise `ChunkNotWritten` on failure. Errors of `source` propagate.
 
-        `reached` is called with the number of bytes sent so far.
+        `reached` is called with the number of bytes sent so far, and with 0 when a server reports slow progress.
         """
+        began_s = time.monotonic()
+
+        def on_slow(size: int, seconds: float) -> None:
+            self.link.record_slow(target.chain[0].address, size, seconds)
+            reached(0)
+
         try:
             if source.length > FAN_OUT_SIZE_MAX:
-                chunk = self._write_along_chain(target, source, reached, cancellation)
+                chunk = self._write_along_chain(target, source, reached, cancellation, on_slow)
             else:
-                chunk = self._write_fan_out(target, source, cancellation)
+                chunk = self._write_fan_out(target, source, cancellation, on_slow)
         except ChunkNotWritten as failure:
             cancellation.check()
             now_s = time.monotonic()
@@ -109,11 +118,18 @@ class ChunkWriter:
             head = target.chain[0].address
             log.warning("chunk_not_written", handle=target.handle, head=head, reason=failure.error.message)
             raise
+        if self.link.slow_until_s:
+            self.link.record_finished(chunk.length, time.monotonic() - began_s)
         reached(chunk.length)
         return chunk
 
     def _write_along_chain(
-        self, target: WriteTarget, source: ChunkSource, reached: Callable[[int], None], cancellation: Cancellation
+        self,
+        target: WriteTarget,
+        source: ChunkSource,
+        reached: Callable[[int], None],
+        cancellation: Cancellation,
+        on_slow: OnSlow,
     ) -> NewChunk:
         rest = tuple(server.address for server in target.chain[1:])
         stall_s = self._patience_s(WRITE_STALL_S)
@@ -129,19 +145,22 @@ class ChunkWriter:
             else:
                 with _chain_errors(target, stall_s):
                     channel.send(m.WriteChunk(target.handle, target.token, rest), Deadline.after(stall_s))
-                last, data = _send_pieces(channel, target, source, reached, cancellation, stall_s), None
+                last, data = _send_pieces(channel, target, source, reached, cancellation, stall_s, on_slow), None
             finish_s = self._patience_s(FINISH_TIMEOUT_S) + sync_s(source.length)
-            finish = Deadline.after(finish_s)  # the servers divide this time among themselves
+            finish = StallTimeout(time.monotonic() + finish_s, finish_s, on_slow)  # the servers divide this time
             with _chain_errors(target, finish_s, channel):
-                channel.send(last, finish, payload=data)
+                channel.send(last, finish, request_id=next_request_id(), payload=data)
                 servers = expect(channel.receive(finish).message, m.WriteChunkReply).servers
                 _check_servers(servers, target)
         return NewChunk(target.handle, source.length, last.crc, servers, receipt=target.receipt)
 
-    def _write_fan_out(self, target: WriteTarget, source: ChunkSource, cancellation: Cancellation) -> NewChunk:
+    def _write_fan_out(
+        self, target: WriteTarget, source: ChunkSource, cancellation: Cancellation, on_slow: OnSlow
+    ) -> NewChunk:
         request, data = _in_one_message(target, (), source)
         connect = Deadline.after(self._patience_s(CONNECT_TIMEOUT_S))
-        finish = Deadline.after(self._patience_s(FINISH_TIMEOUT_S))
+        finish_s = self._patience_s(FINISH_TIMEOUT_S)
+        finish = StallTimeout(time.monotonic() + finish_s, finish_s, on_slow)
         channels: list[Channel] = []
         duplicate = replace(request, is_duplicate=True)
         with ExitStack() as stack:  # on failure, closes the channels that still have a reply pending
@@ -151,7 +170,8 @@ class ChunkWriter:
                     stack.callback(channel.close)
                     channels.append(channel)
                     try:
-                        channel.send(request if server is target.chain[0] else duplicate, finish, payload=data)
+                        message = request if server is target.chain[0] else duplicate
+                        channel.send(message, finish, request_id=next_request_id(), payload=data)
                     except ConnectionFailed as error:
                         raise close_reason(channel, error) from None
             with cancellation.watched(*channels):
@@ -193,8 +213,9 @@ def _send_pieces(
     reached: Callable[[int], None],
     cancellation: Cancellation,
     stall_s: float,
+    on_slow: OnSlow,
 ) -> m.FinishChunk:
-    """Send a chunk's data, allowing `stall_s` per buffer; return the `FinishChunk` message to send next."""
+    """Send a chunk's data, allowing `stall_s` without progress; return the `FinishChunk` message to send next."""
     checksums = bytearray()
     sent = 0
     for piece in source.pieces():
@@ -202,10 +223,11 @@ def _send_pieces(
         listed = block_checksums(piece)
         checksums += listed
         with _chain_errors(target, stall_s, channel):
-            if channel.wait_readable(Deadline(0.0)):  # a reply this early can only be an error
-                expect(channel.receive(Deadline.after(stall_s)).message, m.WriteChunkReply)
+            timeout = StallTimeout(time.monotonic() + stall_s, stall_s, on_slow)
+            if channel.wait_reply(NOW, timeout):  # a reply this early can only be an error
+                expect(channel.receive(timeout).message, m.WriteChunkReply)
                 raise ProtocolError(f"{channel.address} acknowledged a chunk before all of its data was sent")
-            channel.send(m.WriteData(listed), Deadline.after(stall_s), payload=piece)
+            channel.send(m.WriteData(listed), timeout, request_id=next_request_id(), payload=piece)
         sent += len(piece)
         reached(sent)
     return m.FinishChunk(sent, combine_blocks(checksums, sent))

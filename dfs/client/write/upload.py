@@ -39,6 +39,7 @@ Batch = m.CommitMany | m.CommitTogether | m.WriteBack | m.ApplyPull  # those tha
 NO_CALL = CallId(SessionId(b""), 0, 0)  # placeholder until the commit is sent
 CHUNK_TRIES_MIN = 6  # minimum number of chains tried before failing early
 RESTART_S = 10.0  # keep retrying for this long when all chunk servers refuse, as during a restart
+KEPT_AFTER_S = 10.0  # a small chunk that takes this long could outlast its allocation, so it gets keepalives too
 GIVEN_UP = "given_up"  # detail of a Conflict: the upload expired before its commit
 INLINE = "inline"  # detail of a LimitExceeded: the masters accept no more inline chunks
 CHECK_FIRST_SIZE = 1024 * 1024  # bytes; a larger upload first checks the path and the quota
@@ -275,7 +276,10 @@ class Upload(Caller):
         holes: list[range] = []
 
         def store(part: _Part) -> NewChunk:
-            return self.store_part(part, path, allocator, meter.part(), cancellation)
+            if not isinstance(opened, SourceFile) or part.length <= m.STORE_SIZE_MAX:
+                return self.store_part(part, path, allocator, meter.part(), cancellation)
+            with self._writer.link.stream(cancellation.check):
+                return self.store_part(part, path, allocator, meter.part(), cancellation)
 
         with open_source(source) as opened:
             if isinstance(opened, SourceFile):
@@ -336,6 +340,8 @@ class Upload(Caller):
         def advanced(position: int) -> None:
             nonlocal advanced_s
             advanced_s = time.monotonic()
+            if advanced_s - began_s > KEPT_AFTER_S:
+                allocator.keep(0, waits=True)
             reached(position)
 
         while True:

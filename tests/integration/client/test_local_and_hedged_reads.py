@@ -163,7 +163,7 @@ def test_uncached_ranges_are_read_through_the_server(
 
     with cluster.client(reads=LOCAL) as client:
         data = stored(client, "/file", CHUNK)
-        monkeypatch.setattr("dfs.client.read.local_replicas.os.preadv", half_in_memory)
+        monkeypatch.setattr("dfs.client.read.local_replicas.read_with_flags", half_in_memory)
         assert content(client, "/file") == data
         with client.open("/file") as file:
             assert file.read_at(100, 100) == data[100:200]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 import os
 import random
 import threading
@@ -17,7 +18,7 @@ from dfs.checksum import BLOCK_SIZE
 from dfs.client import DfsClient, ReadRules, plan
 from dfs.client.plan import Located
 from dfs.client.read import local_replicas as local_reads
-from dfs.client.read import readahead, requests
+from dfs.client.read import readahead
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.local_replicas import LocalReplica
 from dfs.client.read.requests import Asked
@@ -405,53 +406,16 @@ def test_readahead_shrinks_with_more_concurrent_streams(
     assert not client._reader.ahead
 
 
-class Overdue(Deadline, frozen=True):
-    """Has always passed, although a socket still waits for it."""
-
-    @property
-    def has_passed(self) -> bool:
-        return True
-
-
-def test_a_link_that_carries_one_block_per_timeout_is_waited_for(
+def test_readahead_stays_small_on_a_slow_link(
     shared: MemoryCluster, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    late, receive_into = [], Channel.receive_into
-
-    def receive_slowly(channel: Channel, buffer: memoryview, deadline: Deadline) -> None:
-        if len(buffer) > BLOCK_SIZE:
-            late.append(channel.address)
-            raise DeadlineExceeded("too much for this network")
-        receive_into(channel, buffer, deadline)
-
-    monkeypatch.setattr(Channel, "receive_into", receive_slowly)
-    monkeypatch.setattr(requests, "Deadline", Overdue)
-    with shared.client(reads=TRANSPORTS["network"]) as client:
-        with client.open("/data") as file:
-            ranges = [(5, 2 * BLOCK_SIZE), (3 * BLOCK_SIZE + 7, 100)]
-            assert file.read_ranges(ranges) == [content[offset : offset + size] for offset, size in ranges]
-        assert late
-        late.clear()
-        assert b"".join(client.read("/data")) == content
-        assert not late, "later reads expect the slow link"
-
-
-def test_readahead_shrinks_on_a_slow_network(
-    shared: MemoryCluster, content: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    late, receive = [], readahead._Answer.receive
-
-    def receive_slowly(answer: readahead._Answer, asked: Asked, size: int) -> bytes:
-        if size > BLOCK_SIZE:
-            late.append(size)
-            raise DeadlineExceeded("too much for this network")
-        return receive(answer, asked, size)
-
+    lengths, ask = [], ReplicaReader.ask
     monkeypatch.setattr(readahead, "ANSWER_SIZE_MIN", BLOCK_SIZE)
-    monkeypatch.setattr(readahead._Answer, "receive", receive_slowly)
+    monkeypatch.setattr(ReplicaReader, "ask", lambda *how: (lengths.append(how[-1]), ask(*how))[1])
     with shared.client(reads=TRANSPORTS["network"]) as client:
-        assert read_sequentially(client, "/data", BLOCK_SIZE * 4) == content
-    assert 1 <= len(late) <= 2, "the oversized request, and the one already in flight"
+        client._reader.link.slow_until_s = math.inf
+        assert read_sequentially(client, "/data", BLOCK_SIZE) == content
+    assert max(lengths) == BLOCK_SIZE
 
 
 @both_credentials

@@ -13,6 +13,7 @@ import pytest
 
 from dfs.client.appender import Appender
 from dfs.client.rpc.connections import ChannelPool
+from dfs.client.rpc.link import Link
 from dfs.client.rpc.masters import Masters
 from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, InvalidArgument, Overloaded
 from dfs.ids import ChunkHandle, ServerId
@@ -34,6 +35,7 @@ class Cluster:
         self.may_answer.set()
         self.failure: DfsError | None = None
         self.length = 0
+        self.link = Link()
         self._request: AppendRecords | None = None
 
     def call(self, *_: object) -> OpenTailReply:
@@ -44,7 +46,7 @@ class Cluster:
         assert bulk
         yield self
 
-    def send(self, request: AppendRecords, *_: object, payload: bytes) -> None:
+    def send(self, request: AppendRecords, *_: object, request_id: int, payload: bytes) -> None:
         assert sum(request.group.lengths) == len(payload)
         self._request = request
 

@@ -163,8 +163,12 @@ def test_slow_upload_survives_several_server_failures(monkeypatch: pytest.Monkey
             raise ChunkNotWritten(ConnectionFailed("it was restarted"), ())
         return "stored"
 
-    allocator = cast(Any, SimpleNamespace(inline_size_max=0, take=lambda _: None, keep=lambda _: None))
+    kept = []
+    allocator = cast(
+        Any, SimpleNamespace(inline_size_max=0, take=lambda _: None, keep=lambda _, **how: kept.append(how))
+    )
     masters, writer = cast(Any, (SimpleNamespace(fails_early=True), SimpleNamespace(write=write)))
     upload = Upload(masters, cast(Any, None), 30.0, writer, *cast(Any, (None, 1)))
     part = cast(Any, SimpleNamespace(offset=0, length=60_000))
     assert upload.store_part(part, "/file", allocator, lambda _: None, Cancellation()) == cast(Any, "stored")
+    assert {"waits": True} in kept, "a small chunk that takes long needs keepalives too"

@@ -55,7 +55,7 @@ def test_empty_read_on_cache_miss_is_not_corruption(
     local: LocalReplicas, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Linux 5.9 and 5.10 return 0 on a cache miss with RWF_NOWAIT. A real end of file still means corruption."""
-    monkeypatch.setattr(os, "preadv", lambda *_arguments: 0)
+    monkeypatch.setattr("dfs.client.read.local_replicas.read_with_flags", lambda *_arguments: 0)
     replica, buffer = found(local), memoryview(bytearray(len(DATA)))
     assert not replica.read(0, buffer)
     assert not replica.is_damaged

@@ -1,0 +1,92 @@
+"""What a client knows about the speed of its network link, and the limit on concurrent streams that follows from it.
+
+Only transfers that take long report their speed, so a fast link costs nothing. docs/internals/slow-links.md has the
+reasons.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+SLOW_S: Final = 60.0  # the link counts as slow for this long after the last report of a slow transfer
+CONFIRM_S: Final = 3.0  # a second report must follow the first within this time; a single one may be due to a pause
+FAST_SPEED: Final = 1024 * 1024  # bytes per second; a transfer of at least this size and speed shows a fast link
+STREAM_SPEED: Final = 256 * 1024  # bytes per second of a slow link for each stream
+STREAMS_MIN: Final = 2  # one fills the link while the other waits for a reply
+PROBE_S: Final = 4.0  # the first streams have this long to show a slow link before more are started
+QUEUE_DELAY_S: Final = 8.0  # added to timeouts on a slow link, where each packet waits in the queue of a modem
+POLL_S: Final = 0.1  # how often a waiting stream checks for cancellation
+
+
+class Link:
+    """Thread-safe; one for each client. `slow_until_s` is a monotonic time, which fast paths compare directly."""
+
+    def __init__(self) -> None:
+        self.slow_until_s = 0.0
+        self._reported_s = -math.inf
+        self._slow_servers: set[str] = set()
+        self._probe_until_s = math.inf  # set by the first stream
+        self._streams_max = STREAMS_MIN
+        self._stream_count = 0
+        self._waiting: deque[object] = deque()
+        self._changed = threading.Condition()
+
+    @property
+    def is_slow(self) -> bool:
+        return time.monotonic() < self.slow_until_s
+
+    def may_blame(self, address: str) -> bool:
+        """Return whether only this server has been slow, so that it may be the cause instead of the link."""
+        return self.is_slow and self._slow_servers == {address}
+
+    def record_slow(self, address: str, size: int, seconds: float) -> None:
+        """Record that a transfer with a node is still in progress, and has moved `size` bytes in `seconds`."""
+        with self._changed:
+            now_s, before_s, self._reported_s = time.monotonic(), self._reported_s, time.monotonic()
+            if now_s >= self.slow_until_s:
+                self._slow_servers.clear()
+                if now_s - before_s > CONFIRM_S:
+                    return
+            self._slow_servers.add(address)
+            self.slow_until_s = now_s + SLOW_S
+            self._streams_max = max(STREAMS_MIN, int(size / seconds * self._stream_count / STREAM_SPEED))
+
+    def record_finished(self, size: int, seconds: float) -> None:
+        """Record a complete transfer. This is needed only while the link is slow."""
+        if size >= FAST_SPEED * max(1.0, seconds):
+            self.slow_until_s = 0.0
+
+    @contextmanager
+    def stream(self, check: Callable[[], None]) -> Iterator[None]:
+        """Wait in order of arrival until the link has room for another stream. `check` may raise to end the wait.
+
+        The stream must not depend on another one, or on the program that supplies or consumes its data.
+        """
+        turn = object()
+        with self._changed:
+            self._probe_until_s = min(self._probe_until_s, time.monotonic() + PROBE_S)
+            self._waiting.append(turn)
+            try:
+                while self._waiting[0] is not turn or self._is_full():
+                    check()
+                    self._changed.wait(POLL_S)
+            finally:
+                self._waiting.remove(turn)
+                self._changed.notify_all()
+            self._stream_count += 1
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._stream_count, self._probe_until_s = self._stream_count - 1, 0.0
+                self._changed.notify_all()
+
+    def _is_full(self) -> bool:
+        is_limited = time.monotonic() < max(self.slow_until_s, self._probe_until_s)
+        return is_limited and self._stream_count >= self._streams_max
