@@ -32,7 +32,8 @@ TIMEOUT_S: Final = 10.0
 DEVICE: Final = "delay0"
 QUEUE_LENGTH: Final = 10_000  # packets per device; more than TCP keeps in flight, so none is dropped
 PACKET_SIZE_MAX: Final = 66_000  # with its struct virtio_net_hdr
-_DESTINATION: Final = slice(26, 30)  # the IPv4 address, after that header
+VIRTIO_HEADER_SIZE: Final = 10
+DESTINATION: Final = slice(26, 30)  # the IPv4 address, after that header
 _TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0  # linux/if_tun.h
 _FLAGS: Final = 0x0001 | 0x1000 | 0x4000  # IFF_TUN, IFF_NO_PI, IFF_VNET_HDR
 _OFFLOADS: Final = 0x1 | 0x2  # TUN_F_CSUM, TUN_F_TSO4
@@ -44,7 +45,7 @@ T = TypeVar("T")
 def delayed(hosts: Sequence[Host], target_s: float) -> Iterator[None]:
     """Make the round-trip time between any two hosts `target_s`, including the overhead of the relay."""
     with ExitStack() as stack:
-        devices = {socket.inet_aton(host.address): stack.enter_context(_device(host, hosts)) for host in hosts}
+        devices = {socket.inet_aton(host.address): stack.enter_context(tun_device(host, hosts)) for host in hosts}
         context = multiprocessing.get_context("fork")
         delay_s = context.RawValue(ctypes.c_double, target_s / 2)
         relay = context.Process(target=_relay, args=(devices, delay_s, os.getpid()))
@@ -82,12 +83,12 @@ def _inside(host: Host, create: Callable[[], T]) -> T:
 
 
 @contextmanager
-def _device(host: Host, hosts: Sequence[Host]) -> Iterator[int]:
+def tun_device(host: Host, hosts: Sequence[Host], *, is_offloaded: bool = True) -> Iterator[int]:
     """Route the packets of `host` for the other hosts into a new TUN device, and yield its descriptor."""
     fd = _inside(host, lambda: os.open("/dev/net/tun", os.O_RDWR))
     try:
         fcntl.ioctl(fd, _TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), _FLAGS))
-        fcntl.ioctl(fd, _TUNSETOFFLOAD, _OFFLOADS)
+        fcntl.ioctl(fd, _TUNSETOFFLOAD, _OFFLOADS if is_offloaded else 0)
         commands = [f"link set {DEVICE} txqueuelen {QUEUE_LENGTH} up", f"address add {host.address}/32 dev {DEVICE}"]
         commands += [f"route add {other.address}/32 dev {DEVICE}" for other in hosts if other != host]
         subprocess.run(["ip", "-n", host.namespace, "-batch", "-"], input="\n".join(commands), text=True, check=True)
@@ -106,7 +107,7 @@ def _relay(devices: Mapping[bytes, int], delay_s: ctypes.c_double, parent: int) 
         wait_s = max(0.0, held[0][0] - time.monotonic()) if held else TIMEOUT_S
         for fd in select.select(descriptors, (), (), wait_s)[0]:  # poll and epoll round up to milliseconds
             packet = os.read(fd, PACKET_SIZE_MAX)
-            if (destination := devices.get(packet[_DESTINATION])) is not None:
+            if (destination := devices.get(packet[DESTINATION])) is not None:
                 held.append((time.monotonic() + delay_s.value, destination, packet))
         while held and held[0][0] <= time.monotonic():
             _, destination, packet = held.popleft()

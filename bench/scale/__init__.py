@@ -14,6 +14,7 @@ BENCHMARKS: Final = {
     "erasure": "space, master memory and read speed with erasure coding",
     "extents": "CPU time of commands on a file with many extents",
     "hard_disks": "a chunk server's cold start and large puts on emulated hard disks",
+    "home_link": "`dfs sync` over slow links, directly and through `ssh -D`",
     "idle_mounts": "the speed of one writer with and without many idle mounts",
     "linear": "a master's CPU time per item with few and with many files",
     "many_files": "storing millions of small files in a real cluster, and restarting it",
