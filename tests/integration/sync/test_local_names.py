@@ -114,6 +114,8 @@ def fetch(client, way, target):
 def check_downloads(client, way, target, tree, kind):
     if way == "get_files":  # it creates no parents
         tree = dict.fromkeys(tree)
+    if way == "glob":  # fsspec drops the directory of a single match
+        tree = {**tree, "z": None}
     store(client, tree)
     before = remote_state(client)
     every = {path[3:] for path, status in client.walk("/t") if status.kind is Kind.FILE}
@@ -136,6 +138,7 @@ def check_downloads(client, way, target, tree, kind):
 @settings(max_examples=int(os.environ.get("SEEDS", "4")), deadline=None, suppress_health_check=list(HealthCheck))
 @given(tree=TREES, kind=st.sampled_from([APFS, LOWER_CASE, FAT]))
 @example(tree=TWINS, kind=LOWER_CASE)
+@example(tree={"Ab": None}, kind=LOWER_CASE)
 @example(tree={"LongerName": None, "LONGER~1": None, "C:x": {"a": None}, "a": None, "A": {"a": None}}, kind=FAT)
 def test_two_entries_never_become_one(client, tmp_path, way, tree, kind):
     with tempfile.TemporaryDirectory(dir=tmp_path) as root, foreign_disk(root, kind):

@@ -87,8 +87,13 @@ def foreign_disk(root, kind):
 
         return call
 
+    class FileIO(io.FileIO):
+        def __init__(self, path, *arguments, **options):
+            super().__init__(resolved(path) if is_below(path) else path, *arguments, **options)
+
     wrappers = {getattr(os, name): wrap(name, getattr(os, name), at) for name, at in (LOOKING | CREATING).items()}
     wrappers[io.open] = wrap("open", io.open, (0,))
+    wrappers[io.FileIO] = FileIO
     by_id = {id(function): wrapper for function, wrapper in wrappers.items()}
     with pytest.MonkeyPatch.context() as patch:
         for module in (os, io, builtins, *(one for name, one in list(sys.modules.items()) if name.startswith("dfs."))):
