@@ -28,6 +28,7 @@ from dfs.client.keys import Keys
 from dfs.client.legacy.compaction import merge_extents
 from dfs.client.legacy.repacking import Repacking
 from dfs.client.local_files import local_error
+from dfs.client.local_names import name_error, raise_skipped, refused_paths
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.objects import ObjectTree
 from dfs.client.packs import Failures, HeldItem, Packer, PackEvents, PackItem, pack_item
@@ -576,10 +577,15 @@ class DfsClient(NamespaceCalls):
 
         Each local file appears atomically and is then reported to `fetched`, possibly from another thread. For a
         directory, an empty local directory is created. The first error is raised after all other files are downloaded.
+
+        Of targets that the local disk does not distinguish, such as `A` and `a`, only one is downloaded.
         """
-        local = {paths.normalise(path): Path(target) for path, target in targets.items()}
+        wanted = {paths.normalise(path): os.fspath(target) for path, target in targets.items()}
+        refused = refused_paths(wanted.values())
+        local = {path: Path(target) for path, target in wanted.items() if target not in refused}
         fetcher = ManyFetcher(self._reader, self._locate_files, partial(self.get, overwrite=overwrite), local, fetched)
         fetcher.run(overwrite=overwrite)
+        raise_skipped([name_error(path, refused[target]) for path, target in wanted.items() if target in refused])
 
     def _locate_files(self, batch: Sequence[str]) -> m.LocateManyReply:
         return self._look(m.LocateFiles(tuple(batch), self._stale_ms), m.LocateManyReply)
