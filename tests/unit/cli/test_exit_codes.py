@@ -487,6 +487,7 @@ def test_commands_of_other_tools_get_a_hint(run: Run) -> None:
         ("restart", "`dfs down NODE && dfs up NODE`"),
         ("logs", "`run_dir`"),
         ("dir", "`dfs ls`"),
+        ("stop", "`dfs down`"),
         ("upload", "`dfs put"),
         ("distcp", "`dfs sync`"),
         ("getfacl", "chmod"),
