@@ -153,8 +153,9 @@ class LocalCluster:
         with locked(self.config.run_dir):
             self._stop([name], STOP_GRACE_S)
 
-    def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
-        """Send a signal to a node and, if the signal is fatal, wait for it to exit. Safe against pid reuse."""
+    def kill(self, name: str, number: signal.Signals | None = None) -> None:
+        """Send a signal (default: SIGKILL) to a node and, if it is fatal, wait for the exit. Safe against pid reuse."""
+        number = number or signal.SIGKILL
         self._check(name)
         identity = ProcessIdentity.load(self.pid_path(name))
         if identity is None or not identity.send(number):

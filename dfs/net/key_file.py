@@ -240,6 +240,6 @@ def _root(text: str) -> str:
 def _time_ms(text: str) -> int:
     if text.lower() == "never":
         return 0
-    time = datetime.fromisoformat(text)
-    _require(time.tzinfo is not None and time.timestamp() >= 1)
-    return min(int(time.timestamp()) * 1000, EXPIRES_MAX_MS)
+    moment = datetime.fromisoformat(text)
+    _require(moment.tzinfo is not None and moment.timestamp() >= 1)
+    return min(int(moment.timestamp()) * 1000, EXPIRES_MAX_MS)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -27,6 +26,7 @@ from dfs.formatting import shell_quote
 from dfs.ids import ID_SIZE, ServerId, id_text, new_server_id
 from dfs.log import get_logger
 from dfs.startup.data_mounts import NEW_DISK_FILE, STAMP_FILE, install_command, owner_names
+from dfs.system.descriptors import lock_file
 from dfs.system.file_handle import file_handle
 from dfs.system.files import PRIVATE_MODE, Sync, make_directory, replace_file, sync_directory
 
@@ -199,7 +199,7 @@ def _reason(path: Path, error: OSError) -> str:
 def _lock(found: DataDirectory) -> None:
     found.lock_fd = os.open(found.path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        fcntl.flock(found.lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(found.lock_fd)
     except BlockingIOError:
         owner = os.pread(found.lock_fd, 32, 0).decode("ascii", "replace").strip()
         found.release()
