@@ -17,7 +17,7 @@ PYTEST = $(BIN)/python -m pytest -q --dist loadscope --no-loadscope-reorder \
 	$(addprefix --ignore=,$(STATIC_TESTS)) $(if $(ARGS)$(AREA),,--junitxml=$(JUNIT)/$@.xml)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long test-full durations programs compat flaky sim sim-raft chaos swarm deployment container kubernetes tools fuzz report check format docs bench performance newest clean
+.PHONY: help demo test test-long test-full durations programs compat flaky sim sim-raft chaos swarm deployment container kubernetes tools windows fuzz report check format docs bench performance newest clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-11s %s\n' "$$word" "$$text"; done
@@ -81,6 +81,9 @@ kubernetes: $(VENV)/.dev ## as root, test the Helm chart under S3 load on a one-
 
 tools: $(VENV)/.run ## as root, run the manual's recipes for exports, restic, rclone and LUKS, or only ARGS=samba
 	@$(BIN)/python -m tests.support.tools.run $(ARGS)
+
+windows: $(VENV)/.dev ## install Wine, a Windows Python and the wheel, and run the client's contract tests with them
+	@$(BIN)/python -m tests.support.windows $(VENV)/windows $(ARGS)
 
 fuzz: $(VENV)/.run ## run coverage-guided fuzzing on every parser for SECONDS=60 each, or only TARGET=frames
 	@$(INSTALL) -e '.[fuzz]'

@@ -22,6 +22,7 @@ LONG = (
     "tests/chaos/",
     "tests/compat/",
     "tests/contract/test_chunk_store.py",
+    "tests/contract/test_client_systems.py",
     "tests/contract/test_net_drivers.py",
     "tests/contract/test_replicated_log.py",
     "tests/differential/",

@@ -1,4 +1,4 @@
-"""The CLI and the library with streams, terminals, shells and a system other than Linux."""
+"""The CLI and the library with streams, terminals and shells."""
 
 from __future__ import annotations
 
@@ -29,7 +29,6 @@ from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.timeout(240)
 LARGE = random.Random(1).randbytes(3 << 20)
-WITHOUT_LINUX = Path(__file__).parents[2] / "support" / "frontends" / "without_linux.py"
 
 
 @pytest.fixture(scope="module")
@@ -241,41 +240,6 @@ def test_fsck_explains_files_that_share_a_chunk_with_a_higher_goal(client: DfsCl
     assert dfs("fsck", "/packed/0", code=1).stderr == ""
     dfs("setrep", "1", "/packed/0")
     dfs("fsck", "/packed")
-
-
-# --- a client that is not Linux (simulated)
-
-
-def without_linux(line: str) -> bytes:
-    done = subprocess.run([sys.executable, "-P", WITHOUT_LINUX, *line.split()], capture_output=True, check=False)
-    assert (done.returncode, b"Traceback" in done.stderr) == (0, False), (line, done.stderr)
-    return done.stdout
-
-
-def test_client_needs_no_linux_only_interface() -> None:
-    Path("tree").mkdir()
-    Path("tree/small").write_bytes(b"small")
-    Path("tree/large").write_bytes(LARGE)
-    for line in (
-        "put -r tree /portable",
-        "ls -l /portable",
-        "append --lines tree/small /log",
-        "get /portable/large large",
-        "get -f /portable/large large",
-        "get -r -p /portable got",
-        "getmerge /portable merged",
-        "admin export export.json",
-        "lock /body true",
-        "fsck --verify /portable",
-        "status",
-        "sync tree dfs:/synced",
-        "sync dfs:/synced synced",
-    ):
-        without_linux(line)
-    assert without_linux("cat /portable/large") == Path("large").read_bytes() == LARGE
-    assert Path("merged").read_bytes() == LARGE + b"small"
-    assert {path.name: path.read_bytes() for path in Path("got").iterdir()} == {"small": b"small", "large": LARGE}
-    assert not list(Path().glob(".*")), "temporary files were left behind"
 
 
 def test_keepalive_is_tuned_without_tcp_keepidle(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,17 +1,20 @@
-"""Run the CLI with Linux-only interfaces removed, as a simulation of a macOS client.
+"""Run the CLI or a program with Linux-only interfaces removed, as a simulation of a macOS client.
 
-Usage: python without_linux.py ARGUMENT...
+Usage: python without_linux.py ARGUMENT..., or python without_linux.py -c PROGRAM ARGUMENT...
 """
 
 from __future__ import annotations
 
+import ctypes
 import errno
+import importlib
 import mmap
 import os
 import select
 import signal
 import socket
 import sys
+import sysconfig
 import time
 from typing import Any
 
@@ -26,6 +29,8 @@ LINUX_ONLY = {
     mmap: "MADV_HUGEPAGE MAP_POPULATE",
     select: "epoll POLLRDHUP",
 }
+LINUX_ONLY_IN_LIBC = {"statx", "name_to_handle_at", "memfd_create", "prctl", "mallopt", "setns", "sync_file_range"}
+NEED_REAL_PLATFORM = ("asyncio", "urllib.request", "uuid")  # on macOS, they import modules that Linux lacks
 
 
 def refuse_linux_paths(event: str, arguments: tuple[Any, ...]) -> None:
@@ -44,7 +49,19 @@ def refuse(name: object) -> None:
         raise OSError(errno.ENOENT, os.strerror(errno.ENOENT), name)
 
 
-def main() -> None:
+def pretend_to_be_macos() -> None:
+    for name in NEED_REAL_PLATFORM:
+        importlib.import_module(name)
+    sysconfig.get_config_vars()
+    sys.platform = "darwin"
+    real_function = ctypes.CDLL.__getitem__
+
+    def function(library: ctypes.CDLL, name: str) -> Any:
+        if name in LINUX_ONLY_IN_LIBC:
+            raise AttributeError(name)
+        return real_function(library, name)
+
+    ctypes.CDLL.__getitem__ = function
     for module, names in LINUX_ONLY.items():
         for name in names.split():
             vars(module).pop(name, None)
@@ -56,6 +73,14 @@ def main() -> None:
 
     os.stat = stat  # type: ignore[assignment]
     sys.addaudithook(refuse_linux_paths)
+
+
+def main() -> None:
+    pretend_to_be_macos()
+    if sys.argv[1:2] == ["-c"]:
+        sys.argv[:3], program = ["-c"], sys.argv[2]
+        exec(program, {"__name__": "__main__"})
+        return
     from dfs.cli.main import main as run  # the imports are part of the test
 
     run()

@@ -126,6 +126,21 @@ def test_unlocked_leftovers_are_removed_without_o_tmpfile(tmp_path: Path, monkey
     assert names(tmp_path) == [".f.part", "f"]
 
 
+@pytest.mark.parametrize("directory_count", [1, 20])
+def test_names_listed_for_leftovers_are_linear_in_the_files(tmp_path, monkeypatch, directory_count) -> None:
+    without_unnamed_files(monkeypatch)
+    listdir, listed = os.listdir, list[str]()
+    for number in range(directory_count):
+        (tmp_path / str(number)).mkdir()
+    leftover = tmp_path / "0" / ".380.0123456789ab.part"
+    leftover.touch()
+    monkeypatch.setattr(os, "listdir", lambda path: listed.extend(found := listdir(path)) or found)
+    for number in range(400):
+        write_new(tmp_path / str(number % directory_count) / str(number), memoryview(b"x"), overwrite=False)
+    assert 0 < len(listed) <= 3 * 400
+    assert not leftover.exists()
+
+
 def test_temporary_removed_as_leftover_is_recreated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     without_unnamed_files(monkeypatch)
     flock, taken = fcntl.flock, list[str]()

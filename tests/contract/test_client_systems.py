@@ -1,0 +1,321 @@
+"""The client behaves alike on Linux, on a simulated macOS and, with `make windows`, on Windows under Wine.
+
+The cluster runs on Linux and requires TLS. The user has an access key, unless a test needs the secret.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import shutil
+import signal
+import stat
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+
+from dfs.cli.registry import NEED_LINUX, NEED_UNIX
+from dfs.config import MIB
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.frontends.client_systems import PORTABLE_NAMES, WINDOWS_VARIABLE, Pc, wine_server
+
+pytestmark = pytest.mark.timeout(240)
+SYSTEMS = ["windows"] if WINDOWS_VARIABLE in os.environ else ["macos", pytest.param("linux", marks=pytest.mark.full)]
+TRAPS = b"line\nline\r\n\x1a\x00\xff\r"  # what a text mode would change or stop at
+LARGE = TRAPS + random.Random(1).randbytes(3 * MIB)
+TREE = {"empty": b"", "small": TRAPS, "large": LARGE, "Grüße/日本語 🙂.txt": TRAPS, "a/b/%PATH% ~ [1]": b"odd"}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _wine():
+    with wine_server(Path(os.environ[WINDOWS_VARIABLE])) if WINDOWS_VARIABLE in os.environ else nullcontext():
+        yield
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    settings = {"encrypt": "yes", "replication": "1"}
+    with ClusterUnderTest(tmp_path_factory.mktemp("systems"), masters=1, chunk_servers=1, settings=settings) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def key(cluster):
+    return create_key(cluster)
+
+
+@pytest.fixture(params=SYSTEMS)
+def pc(request, tmp_path):
+    (tmp_path / "pc").mkdir()
+    return Pc(request.param, tmp_path / "pc")
+
+
+@pytest.fixture
+def remote(cluster, key, pc):
+    """A Linux client. The PC uses the key, and its current directory is the empty /home/t."""
+    (pc.home / "key").write_bytes(key)
+    (pc.home / "key").chmod(0o600)
+    (pc.home / "metadata.json").write_text(json.dumps({"cwd": "/home/t", "key_file": pc.path(pc.home / "key")}))
+    with cluster.client() as client:
+        client.make_directory("/home/t")
+        yield client
+        client.rename("/home/t", f"/home/{pc.home.parent.name}")
+
+
+def create_key(cluster: ClusterUnderTest) -> bytes:
+    done = cluster.run_cli("key", "create", "pc", "--path", "/home", "--rights", "read,list,write")
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def write_tree(root: Path, files: dict[str, bytes]) -> None:
+    for name, content in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_bytes(content)
+
+
+def read_tree(root: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+def test_basic_commands(pc, key):
+    write_tree(pc.home, {"downloaded.key": key, "large": LARGE, "ü.txt": TRAPS})
+    pc.dfs("login downloaded.key")
+    pc.dfs("mkdir 日本")
+    pc.dfs("cd 日本")
+    assert pc.dfs("pwd").decode() == "/home/日本\n"
+    pc.dfs("put large ü.txt .")
+    pc.dfs("append ü.txt ü.txt")
+    assert pc.dfs("ls").decode() == "large\nü.txt\n"
+    assert "── ü.txt\n" in pc.dfs("tree").decode()
+    (pc.home / "back").mkdir()
+    pc.dfs("get large ü.txt back")
+    assert read_tree(pc.home / "back") == {"large": LARGE, "ü.txt": TRAPS * 2}
+    pc.dfs("rm -r /home/日本")
+    pc.dfs("ls /home/日本", code=3)
+
+
+def test_trees_are_identical_after_a_round_trip(pc, remote):
+    write_tree(pc.home / "tree", TREE)
+    pc.dfs("put -r tree put")
+    pc.dfs("get -r put got")
+    pc.dfs("sync tree dfs:/home/t/synced")
+    pc.dfs("sync dfs:/home/t/synced synced")
+    assert read_tree(pc.home / "got") == read_tree(pc.home / "synced") == TREE
+    assert {name: remote.read_file(f"/home/t/synced/{name}")[1] for name in TREE} == TREE
+
+
+@pytest.mark.full
+def test_sync_transfers_only_changes(pc, remote):
+    many = {f"many/{number}": b"%d\n" % number for number in range(300)}
+    write_tree(pc.home / "tree", TREE | many)
+    up, down = "sync -a -v --delete tree dfs:/home/t/tree", "sync -a -v --delete dfs:/home/t/tree back"
+    for line in (up, down):
+        assert b"small" in pc.dfs(line)
+        assert b"small" not in pc.dfs(line)
+    (pc.home / "tree" / "large").write_bytes(LARGE[1:])
+    shutil.rmtree(pc.home / "tree" / "many")
+    for line in (up, down):
+        pc.dfs(line)
+    assert read_tree(pc.home / "back") == read_tree(pc.home / "tree")
+    assert not remote.stat("/home/t/tree/small").mode & stat.S_IWOTH
+
+
+def test_library_and_fsspec(pc, remote):
+    (pc.home / "large").write_bytes(LARGE)
+    pc.program("""
+from contextlib import nullcontext
+from pathlib import Path
+import fsspec
+from dfs.client import DfsClient
+
+data = Path("large").read_bytes()
+with DfsClient.connect() as client:
+    client.put(Path("large"), "/home/t/put")
+    with client.open("/home/t/written", "wb") as file:
+        file.write(data)
+    client.get("/home/t/written", Path("got"))
+    client.append_record("/home/t/log", data[:20])
+with fsspec.open("dfs:///home/t/put") as source, fsspec.open("dfs:///home/t/copy", "wb") as target:
+    target.write(source.read())
+fsspec.filesystem("dfs").get("/home/t/copy", "copy")
+fsspec.filesystem("dfs").put("copy", "/home/t/last")
+""")
+    assert (pc.home / "got").read_bytes() == remote.read_file("/home/t/last")[1] == LARGE
+    assert remote.read_file("/home/t/log")[1] == LARGE[:20]
+
+
+@pytest.mark.full
+def test_pipes_carry_bytes_unchanged(pc, remote):
+    pc.dfs("put - piped", stdin=LARGE)
+    pc.dfs("append - piped", stdin=TRAPS)
+    assert remote.read_file("/home/t/piped")[1] == pc.dfs("cat piped") == pc.dfs("get piped -") == LARGE + TRAPS
+    assert pc.dfs(f"tail -c {len(TRAPS)} piped") == TRAPS
+    with pc.start(*pc.command, "cat", "piped") as process:
+        process.stdout.read(1)
+        process.stdout.close()
+        assert (process.stderr.read(), process.wait()) == (b"", 141)
+
+
+@pytest.mark.full
+def test_remote_arguments_are_not_expanded_locally(pc, remote):
+    write_tree(pc.home, {"a.txt": b"", "b.txt": b""})
+    pc.dfs("mkdir %PATH% $PATH ./~")
+    remote.put(b"x", "/home/t/c.txt")
+    assert pc.dfs("cat *.txt") == b"x"
+    assert pc.dfs("ls").split() == [b"$PATH", b"%PATH%", b"c.txt", b"~"]
+    if pc.system == "windows":  # its shells leave wildcards to the program
+        pc.dfs("put *.txt %PATH%")
+        assert pc.dfs("ls %PATH%") == b"a.txt\nb.txt\n"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("line", ["get -r tree out/in", "sync dfs:/home/t/tree out/in"])
+def test_hostile_names_stay_in_the_target_and_apart(pc, remote, line):
+    names = ["C:x", "..\\up", "a\\b", "CON", "nul.txt", "dot", "dot.", "space ", "x:stream", "twin", "TWIN", "good"]
+    for name in names:
+        remote.put(name.encode(), f"/home/t/tree/{name}", parents=True)
+    (pc.home / "out").mkdir()
+    said = pc.dfs(line, code=int(pc.system == "windows"))
+    stored = read_tree(pc.home / "out")
+    assert all(path == f"in/{content.decode()}" for path, content in stored.items())
+    assert len(stored) == (3 if pc.system == "windows" else len(names))
+    assert pc.system != "windows" or all(name in said for name in (b"C:x", b"CON", b"dot."))
+    pc.dfs("sync --delete out/in dfs:/home/t/tree")
+    assert [remote.read_file(f"/home/t/tree/{name}")[1].decode() for name in names] == names
+
+
+@pytest.mark.full
+def test_attributes_have_safe_values(pc, remote):
+    write_tree(pc.home, {"tree/file": b"x"})
+    pc.dfs("put -r -p tree tree")
+    for path, mode in (("/home/t/tree", 0o755), ("/home/t/tree/file", 0o644)):
+        status = remote.stat(path)
+        assert (status.mode & 0o777, status.uid) == (mode, 65534 if pc.system == "windows" else os.getuid())
+    remote.chmod("/home/t/tree/file", 0o444)
+    for line in ("get -p tree/file file", "get -f -p tree/file file", "sync -a dfs:/home/t/tree back"):
+        pc.dfs(line)
+    remote.put(LARGE, "/home/t/tree/file", overwrite=True)
+    remote.utime("/home/t/tree/file", (0, -1e9))
+    for line in ("get -f tree/file file", "sync -a dfs:/home/t/tree back"):
+        pc.dfs(line)
+    assert (pc.home / "file").read_bytes() == (pc.home / "back" / "file").read_bytes() == LARGE
+    assert b"1938-04-2" in pc.dfs("ls -l tree")
+    assert b"1938-04-24" in pc.dfs("stat --json tree/file")
+
+
+@pytest.mark.full
+def test_key_files_are_private(pc, key):
+    pc.dfs("login -", stdin=key)
+    (saved,) = pc.home.glob("metadata.keys/*")
+    assert not saved.stat().st_mode & (0o007 if pc.system == "windows" else 0o077)  # Wine maps SYSTEM to the group
+    saved.chmod(0o644)  # Wine presents this as an ACL that admits Everyone
+    assert (b"run: icacls" if pc.system == "windows" else b"run: chmod 600") in pc.dfs("ls", code=6)
+    pc.dfs("logout")
+    assert not saved.exists()
+
+
+def test_system_has_the_portable_names_and_its_usual_settings_directory(pc):
+    program = """
+import json, sys
+from dfs.client.settings import settings_path
+names = json.loads(sys.argv[1])
+print([name for module in names for name in names[module].split() if not hasattr(__import__(module), name)])
+print(settings_path({}).as_posix())
+"""
+    missing, path = pc.program(program, json.dumps(PORTABLE_NAMES)).decode().splitlines()
+    directory = {"linux": ".config", "macos": "Library/Application Support", "windows": "AppData/Local"}[pc.system]
+    assert (missing, path.endswith(f"/{directory}/dfs/metadata.json")) == ("[]", True), path
+
+
+def test_every_command_has_help(pc):
+    program = """
+import click
+from dfs.cli.group import cli
+def visit(command, context):
+    assert command.get_help(context)
+    for name in command.list_commands(context) if isinstance(command, click.Group) else ():
+        visit(below := command.get_command(context, name), click.Context(below, context, name))
+visit(cli, click.Context(cli))
+"""
+    pc.program(program)
+    assert b"dfs put" in pc.dfs("help tutorial")
+
+
+@pytest.mark.parametrize("names", [["up"], pytest.param(sorted(NEED_LINUX), marks=pytest.mark.full)], ids=len)
+@pytest.mark.parametrize("pc", SYSTEMS[:1], indirect=True)
+def test_commands_that_need_linux_say_so_and_start_nothing(pc, names, isolated_home):
+    operands = {"mount": "x", "umount": "x", "master": "--name m", "chunk": "--name c", "serve": "x", "init": "x"}
+    operands |= {"admin import": "/dev/null", "chaos report": "."}
+    for name in [*names, *(NEED_UNIX if pc.system == "windows" and len(names) > 1 else ())]:
+        (line,) = pc.dfs(f"{name} {operands.get(name, '')}", code=1).decode().splitlines()
+        assert line.startswith(f"dfs: {name}: this command needs Linux")
+    assert not [*pc.home.iterdir(), *isolated_home.iterdir()]
+
+
+@pytest.mark.full
+def test_other_commands_work_with_the_secret(pc, cluster):
+    pc.environ["DFS_CONFIG"] = pc.path(cluster.config_path)
+    write_tree(pc.home, {"large": LARGE, "small": TRAPS})
+    lines = """
+        mkdir /other; cd /other; put large small .; ls -lR; find . -name s*; stat small; du -h; df -h; count .;
+        test -f small; checksum --sha256 large; setfattr -n user.a -v b small; getfattr small; head small;
+        cp small copy; mv copy moved; touch new; chmod 600 new; chown 5:6 new; chgrp 7 new; ln -s small link;
+        truncate -s 9 new; concat new moved; compact new; setrep 1 new; erasure ls; quota ls;
+        snapshot create /other one; snapshot ls; rm new; trash ls; undelete new; mkdir d; rmdir d;
+        getmerge small large merged; moveFromLocal merged .; append --lines small log; status; fsck --verify /other;
+        explain large; key ls; secret status; key create other --path /other --rights read,list -o new.key;
+        --key-file new.key ls /other; key revoke other; admin masters; admin checkpoint; admin backup;
+        admin backup --list; admin backup --verify; admin report; admin export export.json;
+        admin settings save site.json; admin settings apply site.json; admin delegations; config; completion bash;
+        version; help sync; --help; snapshot rm /other one; cd /; rm -r /other
+    """
+    for line in lines.split(";"):
+        pc.dfs(line.replace("create other", f"create {pc.system}").replace("revoke other", f"revoke {pc.system}"))
+    child = ["cmd", "/c", "exit 7"] if pc.system == "windows" else ["sh", "-c", "exit 7"]
+    pc.run(*pc.command, "lock", "/lock", "--", *child, code=7)
+    with pc.start(*pc.command, "doctor") as doctor:  # its verdict depends on this machine
+        report, errors = doctor.communicate()
+    assert (b" OK, " in report, errors) == (True, b"")
+
+
+@pytest.mark.full
+def test_interrupted_upload_stores_nothing(pc, remote):
+    with pc.start(*pc.python, "-c", "from dfs.cli.main import main; main()", "put", "-", "half") as process:
+        process.stdin.write(LARGE)
+        process.stdin.flush()
+        process.send_signal(signal.SIGINT)
+        assert process.wait() == 130
+    assert not remote.exists("/home/t/half")
+
+
+@pytest.mark.full
+def test_upload_survives_a_killed_leader(pc, tmp_path):
+    with ClusterUnderTest(tmp_path, chunk_servers=3, settings={"encrypt": "yes"}) as cluster:
+        pc.dfs("login -", stdin=create_key(cluster))
+        with pc.start(*pc.command, "put", "-", "file") as process:
+            process.stdin.write(LARGE * 2)
+            wait_until(lambda: bool(cluster.replicas("c1")), 60, "the first chunk")
+            cluster.kill(cluster.leader())
+            assert (process.communicate(LARGE * 2)[1], process.returncode) == (b"", 0)
+        assert pc.dfs("cat file") == LARGE * 4
+
+
+@pytest.mark.full
+def test_file_above_4_gib(pc, tmp_path):
+    offsets, size = (0, 2**31 - 9, 2**32 - 9, 2**32 + 8 * MIB), 2**32 + 8 * MIB + len(LARGE)
+    with (pc.home / "huge").open("wb") as file:
+        for offset in offsets:
+            file.seek(offset)
+            file.write(LARGE)
+    settings = {"replication": "1", "fsync": "no"}
+    with ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, chunk_size=64 * MIB, settings=settings) as cluster:
+        pc.environ["DFS_CONFIG"] = pc.path(cluster.config_path)
+        pc.dfs("put huge /huge")
+        pc.dfs("get /huge back")
+        assert pc.dfs(f"tail -c {len(LARGE)} /huge") == LARGE
+    assert (pc.home / "back").stat().st_size == size
+    with (pc.home / "huge").open("rb") as original, (pc.home / "back").open("rb") as copy:
+        assert all(original.read(MIB) == copy.read(MIB) for _ in range(0, size, MIB))
