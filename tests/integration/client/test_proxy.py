@@ -20,30 +20,25 @@ from dfs.local.ports import free_ports
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest
 from tests.support import ssh
 from tests.support.chaos.namespaces import Namespaces, is_permitted
-from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.slow_proxy import SlowProxy
 
 DATA = os.urandom(3 * MIB)
 
 
-@both_credentials
-def test_all_connections_use_the_proxy_also_after_pickling(tmp_path):
-    with MemoryCluster(tmp_path) as cluster, SlowProxy() as proxy:
-        with DfsClient(replace(cluster.access(), proxy=proxy.url)) as client:
-            client.put(DATA, "/file")
-            assert client.read_file("/file")[1] == DATA
-            assert min(proxy.accepted.values()) > len(DATA)
-            if client.access.uses_key:
-                return
-            with (
-                pickle.loads(pickle.dumps(client)) as copy,
-                client.as_key(client.keys.create("k", "/", "read")) as user,
-            ):
-                for other in (copy, user):
-                    before = proxy.accepted["down"]
-                    assert other.read_file("/file")[1] == DATA
-                    assert proxy.accepted["down"] - before > len(DATA)
+def test_all_connections_use_the_proxy_also_after_pickling_and_with_a_key(tmp_path):
+    with (
+        MemoryCluster(tmp_path) as cluster,
+        SlowProxy() as proxy,
+        DfsClient(replace(cluster.access(), proxy=proxy.url)) as client,
+        pickle.loads(pickle.dumps(client)) as copy,
+        client.as_key(client.keys.create("pc", "/", "read,list,write")) as user,
+    ):
+        for each in (client, copy, user):
+            proxy.accepted.clear()
+            each.put(DATA, "/file", overwrite=True)
+            assert each.read_file("/file")[1] == DATA
+            assert min(proxy.accepted["up"], proxy.accepted["down"]) > len(DATA)
 
 
 def test_the_proxy_resolves_host_names(tmp_path):

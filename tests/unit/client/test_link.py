@@ -46,8 +46,9 @@ def report_twice(link, address="a:1", size=1000):
 
 
 def test_two_streams_probe_the_link_for_a_limited_time(clock):
+    link = Link()
     with ExitStack() as stack:
-        assert admitted(link := Link(), stack) == 2
+        assert admitted(link, stack) == 2
         clock.now_s += PROBE_S
         assert admitted(link, stack) == 20
 
@@ -61,8 +62,9 @@ def test_the_first_finished_stream_ends_the_probe(clock):
 
 @pytest.mark.parametrize(("speed", "more"), [(1000, 0), (STREAM_SPEED, 0), (3 * STREAM_SPEED, 4)])
 def test_a_slow_link_gets_streams_by_its_speed(clock, speed, more):
+    link = Link()
     with ExitStack() as stack:
-        assert admitted(link := Link(), stack) == 2
+        assert admitted(link, stack) == 2
         clock.now_s += PROBE_S
         report_twice(link, size=speed)
         assert admitted(link, stack) == more
