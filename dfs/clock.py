@@ -84,19 +84,30 @@ class StallTimeout(Deadline, frozen=False, gc=True):  # type: ignore[misc]  # ms
 
     `on_slow(size, seconds)` is called at intervals of at least `SLOW_REPORT_S` while the transfer lasts and moves. The
     first interval begins at `since_s`, or else with the first bytes, so that a peer that stops is not reported as slow.
+    When the deadline has passed, `check` lets `excuse(deadline)` return a later one.
     """
 
     stall_s: float
     on_slow: Callable[[int, float], object] | None = None
+    excuse: Callable[[float], float] | None = None
     since_s: float = 0.0
+    excused_s: float = 0.0  # by how much `excuse` has postponed the deadline since the last progress
     size: int = 0  # all bytes given to `received`
     reported_size: int = 0
 
+    def check(self, doing: str) -> float:
+        if self.excuse is not None and time.monotonic() >= self.at_s:
+            due_s = self.at_s - self.excused_s
+            self.excused_s = max(0.0, self.excuse(due_s) - due_s)
+            force_setattr(self, "at_s", due_s + self.excused_s)
+        return Deadline.check(self, doing)
+
     def restart(self) -> None:
         force_setattr(self, "at_s", max(self.at_s, time.monotonic() + self.stall_s))
+        self.excused_s = 0.0
 
     def received(self, size: int) -> None:
-        now_s = time.monotonic()
+        now_s, self.excused_s = time.monotonic(), 0.0
         force_setattr(self, "at_s", max(self.at_s, now_s + self.stall_s))
         self.size += size
         if not self.since_s:

@@ -29,6 +29,7 @@ from bench.workloads.mount import is_mountable
 from dfs.config import MIB
 from dfs.errors import DfsError
 from dfs.testing.cluster import ClusterUnderTest
+from tests.support import ssh
 from tests.support.frontends.s3 import new_credentials, running_gateway
 
 ROOT = Path(__file__).parent.parent.parent
@@ -242,6 +243,14 @@ def test_hard_disk_benchmark_times_both_sides(tmp_path: Path) -> None:
     for figure in ("start after kill -9: ", "4 concurrent puts, baseline", "4 concurrent puts, this checkout"):
         assert figure in output
     assert list(tmp_path.glob("dfs-*")) == []
+
+
+@pytest.mark.skipif(not (ssh.is_available() and is_permitted()), reason="requires root, namespaces and OpenSSH")
+def test_home_link_benchmark_measures_both_paths_in_both_directions() -> None:
+    command = [sys.executable, "-m", "bench", "scale", "home_link", "--mbit=20", "--size=300000", "--seconds=0"]
+    rows = [line.split("|") for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines()[2:]]
+    assert len(rows) == 4
+    assert all(float(row[6]) > 1 for row in rows)
 
 
 def test_coded_chunk_takes_at_most_500_bytes_of_master_memory() -> None:

@@ -28,7 +28,6 @@ from dfs.client.calls.attributes import creator
 from dfs.client.parallel import begin
 from dfs.client.plan import backoff_s, patience_s, pick
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, next_request_id
-from dfs.client.rpc.link import QUEUE_DELAY_S
 from dfs.client.rpc.masters import Masters
 from dfs.clock import Deadline, StallTimeout, random_fraction
 from dfs.errors import DfsError
@@ -366,9 +365,8 @@ class Appender:
             self.pool.link.record_slow(target.head, moved, seconds)
 
         with self.pool.channel(target.head, deadline.no_later_than(CONNECT_TIMEOUT_S), bulk=True) as channel:
-            now_s = time.monotonic()
-            stall_s = APPEND_TIMEOUT_S + (QUEUE_DELAY_S if now_s < self.pool.link.slow_until_s else 0.0)
-            sending = StallTimeout(min(deadline.at_s, now_s + stall_s), min(self._timeout_s, stall_s), on_slow)
+            at_s = min(deadline.at_s, time.monotonic() + APPEND_TIMEOUT_S)
+            sending = StallTimeout(at_s, min(self._timeout_s, APPEND_TIMEOUT_S), on_slow, self.pool.link.excuse)
             self._is_in_doubt = True
             if is_joined:
                 payload = records[0] if len(records) == 1 else b"".join(records)
@@ -502,9 +500,10 @@ class TailSource:
         handle, token = self._tail.handle, self._tail.token
         request = m.ReadTail(handle, token, offset - self.base, size_max, round(wait_s * 1000))
         connect = Deadline.after(patience_s(CONNECT_TIMEOUT_S, self._timeout_s))
-        link = self._pool.link
-        stall_s = patience_s(REPLY_TIMEOUT_S + (QUEUE_DELAY_S if link.is_slow else 0.0), self._timeout_s)
-        deadline = StallTimeout(time.monotonic() + stall_s + wait_s, stall_s, partial(link.record_slow, self._address))
+        link, stall_s = self._pool.link, patience_s(REPLY_TIMEOUT_S, self._timeout_s)
+        deadline = StallTimeout(
+            time.monotonic() + stall_s + wait_s, stall_s, partial(link.record_slow, self._address), link.excuse
+        )
         try:
             with self._pool.channel(self._address, connect, bulk=True) as channel:
                 channel.send(request, deadline)

@@ -28,7 +28,6 @@ from dfs.client.plan import Decoder, Located, MissingReplicas, Relocate, ServerH
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas
 from dfs.client.read.requests import Asked, ChunkRead, RangeReading, Slice, check_range, inline_content
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, stalled
-from dfs.client.rpc.link import QUEUE_DELAY_S
 from dfs.clock import Deadline, StallTimeout, random_fraction
 from dfs.errors import DfsError, Retry
 from dfs.ids import ChunkHandle, id_text
@@ -113,7 +112,7 @@ class ReplicaReader:
         progress for the timeout.
         """
         self._owner.check()
-        reading.record_slow, began_s = self.record_slow, time.monotonic()
+        reading.record_slow, reading.excuse, began_s = self.record_slow, self.link.excuse, time.monotonic()
         try:
             self._read(reading, relocate, path)
         finally:
@@ -123,9 +122,12 @@ class ReplicaReader:
             self.link.record_finished(reading.plan.length, time.monotonic() - began_s)
 
     def record_slow(self, server: ServerInfo, size: int, seconds: float) -> bool:
-        """Record the speed of a slow reply. Return whether the server may be the cause; then others are preferred."""
+        """Record the speed of a slow reply. Return whether the server may be the cause; then others are preferred.
+
+        Behind a proxy it is never blamed, because the proxy would still deliver megabytes of an abandoned reply.
+        """
         self.link.record_slow(server.address, size, seconds)
-        if may_blame := self.link.may_blame(server.address):
+        if may_blame := not self._pool.proxy and self.link.may_blame(server.address):
             self.stalled(server)
         return may_blame
 
@@ -193,8 +195,7 @@ class ReplicaReader:
 
     def stall_s(self, rounds: int = 0) -> float:
         """Return how long a replica may send nothing before it is abandoned, after all have failed `rounds` times."""
-        delay_s = QUEUE_DELAY_S if time.monotonic() < self.link.slow_until_s else 0.0
-        return patience_s(READ_STALL_S * min(2**rounds, READ_STALL_GROWTH_MAX) + delay_s, self._timeout_s)
+        return patience_s(READ_STALL_S * min(2**rounds, READ_STALL_GROWTH_MAX), self._timeout_s)
 
     def read_range(self, located: Located, offset: int, view: memoryview, *, relocate: Relocate, path: str) -> None:
         """Fill `view` with the chunk's bytes at `offset`, with the same guarantees as `read`.
@@ -222,7 +223,9 @@ class ReplicaReader:
             try:
                 request = ReadRanges(extent.handle, extent.token, (offset,), (len(view),), type(server) is Decoder)
                 stall_s = self.stall_s()
-                deadline = StallTimeout(now_s + wait_s + stall_s, stall_s, partial(self.record_slow, server))
+                deadline = StallTimeout(
+                    now_s + wait_s + stall_s, stall_s, partial(self.record_slow, server), self.link.excuse
+                )
                 reply = channel.ask(request, ReadRangesReply, deadline, wait_s=wait_s, payload=view)
                 if reply is not None:
                     if hedging is not None:  # for a small read, the total latency approximates the first-byte latency

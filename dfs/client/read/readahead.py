@@ -54,7 +54,7 @@ class _Answer:
         """Receive and verify the next blocks; raise on a timeout or a checksum mismatch."""
         extent, address = self.located.extent, asked.server.address
         on_slow = partial(self.reader.record_slow, asked.server)
-        deadline = StallTimeout(time.monotonic() + self.stall_s, self.stall_s, on_slow)
+        deadline = StallTimeout(time.monotonic() + self.stall_s, self.stall_s, on_slow, self.reader.link.excuse)
         if self.checksums:
             data = asked.channel.receive_bytes(size, deadline)
         else:

@@ -26,7 +26,7 @@ from dfs.checksum import (
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ReadPlan
 from dfs.client.read.local_replicas import LocalReplica
-from dfs.clock import NOW, Deadline, StallTimeout
+from dfs.clock import NOW, StallTimeout
 from dfs.errors import ChunkCorrupt, Conflict, ConnectionFailed, DfsError, ProtocolError, StaleReplica
 from dfs.formatting import size_text
 from dfs.ids import id_text
@@ -154,6 +154,7 @@ class _ChunkRead:
 
     stall_s = 0.0  # fail over after this long without data
     record_slow: Callable[[ServerInfo, int, float], bool]  # that of the `ReplicaReader`
+    excuse: Callable[[float], float]  # that of its `Link`
     deadline = NOW  # for the next progress from any server
 
     def __init__(self, plan: ReadPlan, cancellation: Cancellation, asked: Asked | None = None) -> None:
@@ -173,9 +174,9 @@ class _ChunkRead:
         return not any(self.extent.handle)
 
     def _timeout(self) -> StallTimeout:
-        """Return the timeout for receiving one buffer."""
+        """Return the timeout for receiving a header or one buffer."""
         at_s = time.monotonic() + self.stall_s
-        return StallTimeout(at_s, self.stall_s, partial(self._on_slow, at_s))
+        return StallTimeout(at_s, self.stall_s, partial(self._on_slow, at_s), self.excuse)
 
     def _on_slow(self, late_at_s: float, size: int, seconds: float) -> None:
         """Abandon the first replica if it is late with a buffer, unless the link is known to be the cause."""
@@ -221,7 +222,7 @@ class BlockReading(_ChunkRead):
     def receive(self, channel: Channel) -> None:
         """Receive the server's reply to `request`. Verified blocks are kept even if the rest fails."""
         start, end = self._position, self.plan.block_end
-        received = channel.receive(Deadline.after(self.stall_s))
+        received = channel.receive(self._timeout())
         reply = expect(received.message, m.ReadChunkReply)
         check_blocks(self.extent, channel.address, (start, end), reply, received.payload_size)
         while self._position < end:
@@ -314,7 +315,7 @@ class RangeReading(_ChunkRead):
         return m.ReadRanges(self.extent.handle, self.extent.token, offsets, lengths, must_decode)
 
     def receive(self, channel: Channel) -> None:
-        received = channel.receive(Deadline.after(self.stall_s))
+        received = channel.receive(self._timeout())
         reply = expect(received.message, m.ReadRangesReply)
         slices, length = self._next(), self.extent.chunk_length
         size = sum(len(part.view) for part in slices)

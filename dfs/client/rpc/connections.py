@@ -114,8 +114,8 @@ class ChannelPool:
         if (channel := self.take_idle(address, bulk=bulk)) is not None:
             return channel
         step_s = deadline.remaining_s()  # for each round trip of the handshake
-        step_s += QUEUE_DELAY_S if step_s and self.link.is_slow else 0.0
-        deadline = StallTimeout(time.monotonic() + step_s, step_s)
+        step_s += QUEUE_DELAY_S if step_s and self.link.is_slow else 0.0  # a TCP connect cannot be prolonged later
+        deadline = StallTimeout(time.monotonic() + step_s, step_s, None, self.link.excuse)
         channel = self._connect(address, deadline, bulk)
         try:
             if verify is not None:

@@ -19,8 +19,9 @@ CONFIRM_S: Final = 3.0  # a second report must follow the first within this time
 FAST_SPEED: Final = 1024 * 1024  # bytes per second; a transfer of at least this size and speed shows a fast link
 STREAM_SPEED: Final = 256 * 1024  # bytes per second of a slow link for each stream
 STREAMS_MIN: Final = 2  # one fills the link while the other waits for a reply
-PROBE_S: Final = 4.0  # the first streams have this long to show a slow link before more are started
-QUEUE_DELAY_S: Final = 8.0  # added to timeouts on a slow link, where each packet waits in the queue of a modem
+PROBE_S: Final = 15.0  # the first streams have this long to show a slow link before more are started
+QUEUE_DELAY_S: Final = 10.0  # how long bytes may wait in the queues of a slow link after the last report
+EXCUSE_MAX_S: Final = 60.0  # how long a transfer waits for its turn beyond its timeout, while others move
 POLL_S: Final = 0.1  # how often a waiting stream checks for cancellation
 
 
@@ -40,6 +41,10 @@ class Link:
     @property
     def is_slow(self) -> bool:
         return time.monotonic() < self.slow_until_s
+
+    def excuse(self, due_s: float) -> float:
+        """Return the time until which a transfer that was due at `due_s` may be queued behind the client's others."""
+        return min(self._reported_s + QUEUE_DELAY_S, due_s + EXCUSE_MAX_S) if self.is_slow else due_s
 
     def may_blame(self, address: str) -> bool:
         """Return whether only this server has been slow, so that it may be the cause instead of the link."""

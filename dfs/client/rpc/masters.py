@@ -28,7 +28,6 @@ from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.connections import ChannelPool, ForkGuard, exchange, next_request_id, receive_answer, send_call
 from dfs.client.rpc.handshake_queue import HandshakeQueue
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send, chain
-from dfs.client.rpc.link import QUEUE_DELAY_S
 from dfs.client.rpc.master_addresses import MasterAddresses
 from dfs.clock import Deadline, StallTimeout, boot_s, random_fraction
 from dfs.config import way_to_start
@@ -322,10 +321,9 @@ class Masters:
         return answer
 
     def _timeout(self, address: str, timeout_s: float, deadline: Deadline) -> StallTimeout:
-        """Return the timeout of one attempt. It outlasts the deadline only while its request or reply is moving."""
-        now_s, link = time.monotonic(), self._pool.link
-        timeout_s += QUEUE_DELAY_S if now_s < link.slow_until_s else 0.0
-        return StallTimeout(min(deadline.at_s, now_s + timeout_s), timeout_s, partial(link.record_slow, address))
+        """Return the timeout of one attempt. It outlasts the deadline only while bytes are moving."""
+        at_s, link = min(deadline.at_s, time.monotonic() + timeout_s), self._pool.link
+        return StallTimeout(at_s, timeout_s, partial(link.record_slow, address), link.excuse)
 
     # --- one round --------------------------------------------------------------------------------------
 

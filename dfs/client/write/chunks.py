@@ -38,7 +38,7 @@ WRITE_STALL_S = 15.0  # fail after this long without progress; longer than the t
 FINISH_TIMEOUT_S = 10.0  # for fsync and publishing the replica, plus `sync_s` of its length
 FINISH_SPEED_MIN = 4 * 1024 * 1024  # bytes per second that the slowest disk is expected to fsync
 
-OnSlow = Callable[[int, float], None]  # as in `StallTimeout`
+Timeout = Callable[[float], StallTimeout]  # starts a timeout that allows this many seconds without progress
 
 log = get_logger(__name__)
 
@@ -105,11 +105,14 @@ class ChunkWriter:
             self.link.record_slow(target.chain[0].address, size, seconds)
             reached(0)
 
+        def timeout(stall_s: float) -> StallTimeout:
+            return StallTimeout(time.monotonic() + stall_s, stall_s, on_slow, self.link.excuse)
+
         try:
             if source.length > FAN_OUT_SIZE_MAX:
-                chunk = self._write_along_chain(target, source, reached, cancellation, on_slow)
+                chunk = self._write_along_chain(target, source, reached, cancellation, timeout)
             else:
-                chunk = self._write_fan_out(target, source, cancellation, on_slow)
+                chunk = self._write_fan_out(target, source, cancellation, timeout)
         except ChunkNotWritten as failure:
             cancellation.check()
             now_s = time.monotonic()
@@ -129,7 +132,7 @@ class ChunkWriter:
         source: ChunkSource,
         reached: Callable[[int], None],
         cancellation: Cancellation,
-        on_slow: OnSlow,
+        timeout: Timeout,
     ) -> NewChunk:
         rest = tuple(server.address for server in target.chain[1:])
         stall_s = self._patience_s(WRITE_STALL_S)
@@ -145,9 +148,9 @@ class ChunkWriter:
             else:
                 with _chain_errors(target, stall_s):
                     channel.send(m.WriteChunk(target.handle, target.token, rest), Deadline.after(stall_s))
-                last, data = _send_pieces(channel, target, source, reached, cancellation, stall_s, on_slow), None
+                last, data = _send_pieces(channel, target, source, reached, cancellation, stall_s, timeout), None
             finish_s = self._patience_s(FINISH_TIMEOUT_S) + sync_s(source.length)
-            finish = StallTimeout(time.monotonic() + finish_s, finish_s, on_slow)  # the servers divide this time
+            finish = timeout(finish_s)  # the servers divide this time among themselves
             with _chain_errors(target, finish_s, channel):
                 channel.send(last, finish, request_id=next_request_id(), payload=data)
                 servers = expect(channel.receive(finish).message, m.WriteChunkReply).servers
@@ -155,12 +158,11 @@ class ChunkWriter:
         return NewChunk(target.handle, source.length, last.crc, servers, receipt=target.receipt)
 
     def _write_fan_out(
-        self, target: WriteTarget, source: ChunkSource, cancellation: Cancellation, on_slow: OnSlow
+        self, target: WriteTarget, source: ChunkSource, cancellation: Cancellation, timeout: Timeout
     ) -> NewChunk:
         request, data = _in_one_message(target, (), source)
         connect = Deadline.after(self._patience_s(CONNECT_TIMEOUT_S))
-        finish_s = self._patience_s(FINISH_TIMEOUT_S)
-        finish = StallTimeout(time.monotonic() + finish_s, finish_s, on_slow)
+        finish = timeout(self._patience_s(FINISH_TIMEOUT_S))
         channels: list[Channel] = []
         duplicate = replace(request, is_duplicate=True)
         with ExitStack() as stack:  # on failure, closes the channels that still have a reply pending
@@ -213,7 +215,7 @@ def _send_pieces(
     reached: Callable[[int], None],
     cancellation: Cancellation,
     stall_s: float,
-    on_slow: OnSlow,
+    timeout: Timeout,
 ) -> m.FinishChunk:
     """Send a chunk's data, allowing `stall_s` without progress; return the `FinishChunk` message to send next."""
     checksums = bytearray()
@@ -223,11 +225,11 @@ def _send_pieces(
         listed = block_checksums(piece)
         checksums += listed
         with _chain_errors(target, stall_s, channel):
-            timeout = StallTimeout(time.monotonic() + stall_s, stall_s, on_slow)
-            if channel.wait_reply(NOW, timeout):  # a reply this early can only be an error
-                expect(channel.receive(timeout).message, m.WriteChunkReply)
+            sending = timeout(stall_s)
+            if channel.wait_reply(NOW, sending):  # a reply this early can only be an error
+                expect(channel.receive(sending).message, m.WriteChunkReply)
                 raise ProtocolError(f"{channel.address} acknowledged a chunk before all of its data was sent")
-            channel.send(m.WriteData(listed), timeout, request_id=next_request_id(), payload=piece)
+            channel.send(m.WriteData(listed), sending, request_id=next_request_id(), payload=piece)
         sent += len(piece)
         reached(sent)
     return m.FinishChunk(sent, combine_blocks(checksums, sent))

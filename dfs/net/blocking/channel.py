@@ -217,7 +217,7 @@ class Channel:
     def payload_timeout(self, request: Received, stall_s: float) -> StallTimeout:
         """Return the timeout for receiving a request's payload. It reports progress to a sender that asks for that."""
         now_s, on_slow = time.monotonic(), self._send_progress if request.request_id >= PROGRESS_ID_MIN else None
-        return StallTimeout(now_s + stall_s, stall_s, on_slow, now_s)
+        return StallTimeout(now_s + stall_s, stall_s, on_slow, since_s=now_s)
 
     def _send_progress(self, size: int, seconds: float) -> None:
         self.send(Progress(size, round(seconds * 1000)), Deadline.after(PROGRESS_TIMEOUT_S))

@@ -465,7 +465,7 @@ class SocketStream:
         """Set the socket timeout for the next call; raise `DeadlineExceeded` if the deadline has passed."""
         wait_s = deadline.at_s - time.monotonic()
         if wait_s <= 0:
-            self._check(deadline, doing)
+            wait_s = self._check(deadline, doing)
         shortest_s, longest_s = self._waits_s[option]
         if not shortest_s <= wait_s <= longest_s:
             self._limit_waits(option, wait_s)
@@ -493,9 +493,9 @@ class SocketStream:
         except OSError as error:
             raise self._lost(error) from None
 
-    def _check(self, deadline: Deadline, doing: str) -> None:
+    def _check(self, deadline: Deadline, doing: str) -> float:
         try:
-            deadline.check(f"{doing} {self.address}")
+            return deadline.check(f"{doing} {self.address}")
         except DeadlineExceeded as error:
             self.is_broken = True
             error.details["address"] = self.address

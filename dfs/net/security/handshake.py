@@ -46,7 +46,7 @@ NONCE_SIZE: Final = 32
 PROOF_SIZE: Final = 32
 VERSION_MIN: Final = 1  # the oldest supported frame version
 VERSION_MAX: Final = VERSION
-HANDSHAKE_TIMEOUT_S: Final = 10.0  # a peer that has not authenticated by then is disconnected
+HANDSHAKE_TIMEOUT_S: Final = 30.0  # then a peer is disconnected; three round trips of a congested ssh tunnel must fit
 TLS_FIRST_BYTE: Final = 0x16  # a TLS connection starts with a handshake record, a plaintext one with "D"
 REFUSAL_SIZE_MAX: Final = 2048  # bytes of the reason for refusing an access key
 

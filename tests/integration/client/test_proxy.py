@@ -68,6 +68,21 @@ def test_an_invalid_proxy_is_refused(url, tmp_path):
         ClusterAccess("test", ("a:1",), tmp_path, proxy=url)
 
 
+def test_doctor_with_a_key_reports_a_chunk_server_that_only_this_machine_cannot_reach(tmp_path):
+    with MemoryCluster(tmp_path) as cluster, cluster.client() as admin:
+        admin.keys.key_file(admin.keys.create("pc", "/", "read")).write(tmp_path / "pc.key")
+        command = [sys.executable, "-P", "-m", "dfs", "--key-file", str(tmp_path / "pc.key"), "doctor", "--json"]
+        environ = {**os.environ, "DFS_SETTINGS": str(tmp_path / "metadata.json")}
+        for stopped, failed in ((None, []), ("c2", ["server_unreachable_from_client"])):
+            if stopped:
+                cluster.chunk_server(stopped).stop()  # the leader does not notice
+            done = subprocess.run(command, env=environ, capture_output=True, check=False)
+            findings = json.loads(done.stdout)["findings"]
+            assert [it["code"] for it in findings if it["level"] == "FAIL"] == failed
+            assert findings[-1]["what"] == f"reaches {3 - len(failed)} of 3 chunk servers"
+            assert done.returncode == len(failed)
+
+
 @pytest.mark.full
 @pytest.mark.timeout(300)
 def test_put_get_failover_and_doctor_through_real_ssh(tmp_path):

@@ -154,13 +154,39 @@ def test_a_read_leaves_one_slow_server_and_keeps_its_blocks(cluster, first_port)
     with cluster.client() as near:
         near.put(DATA, "/file")
     with behind(cluster, 50 * KIB, slow_ports={first_port}) as (proxy, client):
+        client._core.pool.proxy = ""  # the proxy stands for a slow server here
         assert b"".join(client.read("/file")) == DATA
         assert len(DATA) < proxy.accepted["down"] < 2 * len(DATA) - 64 * KIB, "the second server sent only the rest"
 
 
+@pytest.mark.no_pauses(reason="a pause is a stall")
+def test_a_request_waits_for_its_turn_while_another_transfer_moves(cluster, first_port, monkeypatch):
+    """`ssh` queues the replies of all connections behind each other."""
+    with cluster.client() as near:
+        near.put(DATA, "/file")
+    with behind(cluster, None, 2.0, {first_port}) as (proxy, client):
+        assert client.read_file("/file")[1] == DATA  # connects
+        link, excuses, excuse = client._reader.link, [], client._reader.link.excuse
+        proxy.flowing.clear()
+
+        def excuse_after_progress(due_s):
+            for _ in range(2):
+                link.record_slow("another:1", 1000, 1.0)
+            excuses.append(due_s)
+            proxy.flowing.set()
+            return excuse(due_s)
+
+        monkeypatch.setattr(link, "excuse", excuse_after_progress)
+        link.slow_until_s, targets = math.inf, len(proxy.targets)
+        assert client.read_file("/file")[1] == DATA
+        assert excuses
+        assert len(proxy.targets) == targets, "no other replica was tried"
+
+
 @pytest.mark.parametrize("direction", ["up", "down"])
 def test_a_transfer_fails_when_the_link_stops(cluster, direction, monkeypatch):
-    monkeypatch.setattr("dfs.client.rpc.connections.QUEUE_DELAY_S", 0.0)
+    for module in ("connections", "link"):
+        monkeypatch.setattr(f"dfs.client.rpc.{module}.QUEUE_DELAY_S", 1.0)
     with cluster.client() as near:
         near.put(DATA, "/file")
     with behind(cluster, 50 * KIB, timeout_s=1.0) as (proxy, client), ThreadPoolExecutor(1) as pool:

@@ -96,3 +96,13 @@ def test_a_server_is_blamed_only_while_no_other_is_slow(clock):
     report_twice(link, "b:1")
     assert not link.may_blame("a:1")
     assert not link.may_blame("b:1")
+
+
+def test_a_late_transfer_is_excused_while_others_move_but_not_forever(clock):
+    link, due_s = Link(), clock.now_s
+    assert link.excuse(due_s) == due_s
+    report_twice(link)
+    assert link.excuse(due_s) == clock.now_s + module.QUEUE_DELAY_S
+    clock.now_s += module.EXCUSE_MAX_S
+    report_twice(link)
+    assert link.excuse(due_s) == clock.now_s
