@@ -222,7 +222,7 @@ def test_local_cluster_ini_hint_comes_first_and_names_the_users_cluster(
 def test_cluster_works_without_a_home_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def refuse(_name: str) -> str:
+    def refuse(_name: str, **_options: object) -> str:
         raise RuntimeError("could not determine the home directory")
 
     monkeypatch.setattr("platformdirs.user_config_dir", refuse)
