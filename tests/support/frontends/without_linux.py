@@ -15,6 +15,7 @@ import signal
 import socket
 import sys
 import sysconfig
+import tempfile
 import time
 from typing import Any
 
@@ -54,6 +55,7 @@ def pretend_to_be_macos() -> None:
         importlib.import_module(name)
     sysconfig.get_config_vars()
     sys.platform = "darwin"
+    tempfile._O_TMPFILE_WORKS = False  # it was determined at import
     real_function = ctypes.CDLL.__getitem__
 
     def function(library: ctypes.CDLL, name: str) -> Any:
