@@ -202,6 +202,7 @@ def test_journal_rewrites_what_a_failed_fsync_left_in_the_page_cache(monkeypatch
         disk, system, _ = make_disk(seed)
         monkeypatch.setattr(raft_journal, "os", system)
         monkeypatch.setattr("dfs.system.files.os", system)
+        monkeypatch.setattr("dfs.system.descriptors.os", system)
         monkeypatch.setattr(records, "file_handle", system.file_handle)
         monkeypatch.setattr(raft_journal, "threading", SimpleNamespace(Thread=_InstantThread, Lock=threading.Lock))
         directory: Any = disk.root() / "log"
