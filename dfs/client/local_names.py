@@ -100,11 +100,12 @@ class LocalNames:
         return found
 
     def _invalid(self, directory: str, names: Collection[str]) -> dict[str, str]:
-        base = self._path(directory) if file_names.IS_WINDOWS else None
+        base = self._path(directory)
+        is_deep = len(os.fspath(base)) > file_names.SHORT_PATH_MAX
         return {
             name: reason
             for name in names
-            if (reason := name_problem(name) or (base and path_problem(base / to_local(name))))
+            if (reason := name_problem(name) or (path_problem(base / to_local(name)) if is_deep else ""))
         }
 
     def _try_names(self, directory: str, new: list[str], listed: Collection[str], found: Matches) -> None:
@@ -112,7 +113,7 @@ class LocalNames:
         if not (may_collide(new) or any(map(windows_problem, new)) or any(map(is_short_name, new))):
             return
         counts, is_foreign = Counter(map(folded, new)), self.is_foreign(directory)
-        if any(map(is_short_name, new)):  # the long names come first, because they get the aliases
+        if is_foreign and any(map(is_short_name, new)):  # the long names come first, because they get the aliases
             tried = sorted([*sorted(listed), *new], key=is_short_name)
         else:
             tried = [name for name in new if counts[folded(name)] > 1 or (is_foreign and windows_problem(name))]

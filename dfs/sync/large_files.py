@@ -151,6 +151,8 @@ def download_large(client: DfsClient, path: str, target: Path, progress: Progres
                 take_over(file.fileno(), target)
                 set_local(partial_file, read)
                 descriptors.replace(partial_file, target)
+                file.close()
+                set_local(target, read)  # Windows may have set the time when the file was closed
                 return status
             partial_file.unlink()
     except BlockingIOError:

@@ -60,7 +60,8 @@ class SyncNames:
                 if not keeps_spelling:  # the listing does not tell which twin was stored
                     first = max(group, key=lambda name: self._is_copy(directory, source[name], existing))
                 if first != listed:
-                    is_other = keeps_spelling and not self._is_copy(directory, source[first], existing)
+                    is_copy = existing.type is not Type.DIRECTORY and self._is_copy(directory, source[first], existing)
+                    is_other = keeps_spelling and not is_copy  # a directory may be the copy of a former twin
                     if self._is_excluded(directory, listed, existing) and (keeps_spelling or listed in source):
                         refused[first] = f"{twin_reason(listed)}, which is excluded"
                     elif is_other and not options.deletes:

@@ -32,7 +32,10 @@ if sys.platform == "win32":
     SHARED_TEMPORARY_DIRECTORY = Path(os.environ.get("TEMP") or os.environ.get("LOCALAPPDATA", ""))
 
     def entry_status(entry: os.DirEntry[str]) -> os.stat_result:
-        return os.lstat(entry)  # a listing has no inode number, and an outdated size for hard links and open files
+        try:
+            return os.lstat(entry)  # a listing has no inode number, and an outdated size for hard links and open files
+        except FileNotFoundError:  # also for a long path or a trailing dot; such a file must fail, not be omitted
+            return entry.stat(follow_symlinks=False)
 
     def file_mode(status: os.stat_result) -> int:
         return stat.S_IFLNK | 0o777 if status.st_reparse_tag == stat.IO_REPARSE_TAG_MOUNT_POINT else status.st_mode

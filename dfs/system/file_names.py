@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import Final
 
 IS_WINDOWS = sys.platform == "win32"
-WINDOWS_PATH_MAX: Final = 238  # MAX_PATH of 260, less the NUL and the 21 characters that a temporary name adds
+WINDOWS_PATH_MAX: Final = 223  # MAX_PATH of 260, less the NUL and the 36 characters that a temporary name adds
+UNIX_PATH_MAX: Final = 4095 if sys.platform == "linux" else 987  # bytes; PATH_MAX of 1024, likewise
+SHORT_PATH_MAX: Final = 0 if IS_WINDOWS else (UNIX_PATH_MAX - 256) // 4  # characters that leave room for any name
 
 _FORBIDDEN: Final = re.compile(r'[\x00-\x1f"*/:<>?\\|]')
 _NOT_UTF8: Final = re.compile("[\U0010fe80-\U0010feff]")  # see `dfs.paths`
@@ -52,6 +54,8 @@ def path_problem(path: Path) -> str:
         is_long = len(text.encode("utf-16-le", "surrogatepass")) > 2 * WINDOWS_PATH_MAX and text[:4] != "\\\\?\\"
         if is_long and not getattr(ctypes.windll.ntdll, "RtlAreLongPathsEnabled", int)() & 0xFF:
             return "the path is too long; enable long paths in Windows, or choose a shorter target"
+    elif len(os.fsencode(path)) > UNIX_PATH_MAX:
+        return "the local path would be too long; choose a shorter target"
     return ""
 
 

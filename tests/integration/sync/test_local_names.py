@@ -203,14 +203,16 @@ def test_change_of_case_in_the_cluster_keeps_the_file(client, disk, flags):
     store(client, {"docs": {"a": None}})
     run(client, "sync", "dfs:/t", disk, code=0)
     client.rename("/t/docs/a", "/t/docs/A")
-    client.rename("/t/docs", "/t/Docs")
+    name = "Docs" if flags == "--delete" else "docs"  # a directory is renamed only with that option
+    if name != "docs":
+        client.rename("/t/docs", f"/t/{name}")
     assert "fetched 0 files" in run(client, "sync", flags, "dfs:/t", disk, code=0).output
     keeps_spelling = LocalNames(disk).disk("").keeps_spelling
-    assert local_files(disk) == {"Docs/A" if keeps_spelling else "docs/a": "docs/a"}
+    assert local_files(disk) == {f"{name}/A" if keeps_spelling else "docs/a": "docs/a"}
     (disk / "docs/a").write_text("an edit")
     run(client, "sync", flags, disk, "dfs:/t", code=0)
-    assert set(remote_state(client)) == {"/t/Docs", "/t/Docs/A"}
-    assert client.read_file("/t/Docs/A")[1] == b"an edit"
+    assert set(remote_state(client)) == {f"/t/{name}", f"/t/{name}/A"}
+    assert client.read_file(f"/t/{name}/A")[1] == b"an edit"
 
 
 def test_local_change_of_case_reaches_the_cluster(client, tmp_path):
@@ -332,3 +334,27 @@ def test_file_renamed_to_its_twin_does_not_replace_it(client, tmp_path):
         (tmp_path / "t/a").rename(tmp_path / "t/A")
         run(client, "sync", "--delete", tmp_path / "t", "dfs:/t", code=0)
     assert remote_state(client) == before
+
+
+def test_directory_does_not_merge_with_the_copy_of_its_former_twin(client, tmp_path):
+    store(client, {"Docs": {"x": None}, "docs": {"y": None}, "z": None})
+    with foreign_disk(tmp_path, APFS):
+        run(client, "sync", "dfs:/t", tmp_path / "t", code=1)
+        client.rename("/t/docs", "/t/other")
+        run(client, "sync", "dfs:/t", tmp_path / "t", code=1)
+        assert os.listdir(tmp_path / "t/docs") == ["y"]  # noqa: PTH208
+        run(client, "sync", "--delete", "dfs:/t", tmp_path / "t", code=0)
+        assert os.listdir(tmp_path / "t/Docs") == ["x"]  # noqa: PTH208
+
+
+def test_path_that_is_too_long_stays_in_the_cluster(client, tmp_path):
+    client.put(b"x", path := "/t/" + "/".join([*["d" * 200] * 19, "f" * 255]), parents=True)
+    run(client, "sync", "dfs:/t", tmp_path / "t", code=1)
+    run(client, "sync", "--delete", tmp_path / "t", "dfs:/t", code=0)
+    assert client.exists(path)
+
+
+def test_name_like_a_short_name_is_not_probed_on_linux(client, tmp_path, monkeypatch):
+    store(client, {"IMG_1~2.JPG": None, "other": None})
+    monkeypatch.setattr(LocalNames, "_scratch", lambda *_: pytest.fail("probed"))
+    run(client, "sync", "dfs:/t", tmp_path / "t", code=0)
