@@ -10,6 +10,7 @@ the request to a second replica. A budget keeps hedging from doubling the load o
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from bisect import bisect_left
@@ -27,7 +28,7 @@ from dfs.client.parallel import Cancellation
 from dfs.client.plan import Decoder, Located, MissingReplicas, Relocate, ServerHealth, backoff_s, patience_s
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas
 from dfs.client.read.requests import Asked, ChunkRead, RangeReading, Slice, check_range, inline_content
-from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, stalled
+from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, stalled, too_slow
 from dfs.clock import Deadline, StallTimeout, random_fraction
 from dfs.errors import DfsError, Retry
 from dfs.ids import ChunkHandle, id_text
@@ -112,7 +113,7 @@ class ReplicaReader:
         progress for the timeout.
         """
         self._owner.check()
-        reading.record_slow, reading.excuse, began_s = self.record_slow, self.link.excuse, time.monotonic()
+        reading.timeout, began_s = self.timeout, time.monotonic()
         try:
             self._read(reading, relocate, path)
         finally:
@@ -121,15 +122,23 @@ class ReplicaReader:
         if self.link.slow_until_s and reading.server is not None:
             self.link.record_finished(reading.plan.length, time.monotonic() - began_s)
 
-    def record_slow(self, server: ServerInfo, size: int, seconds: float) -> bool:
-        """Record the speed of a slow reply. Return whether the server may be the cause; then others are preferred.
+    def timeout(self, server: ServerInfo, stall_s: float, *, may_leave: bool, wait_s: float = 0.0) -> StallTimeout:
+        """Return the timeout for receiving one buffer from a server, which may first take `wait_s`.
 
-        Behind a proxy it is never blamed, because the proxy would still deliver megabytes of an abandoned reply.
+        With `may_leave`, the timeout also raises if the buffer is late, unless the link is the cause.
         """
-        self.link.record_slow(server.address, size, seconds)
-        if may_blame := not self._pool.proxy and self.link.may_blame(server.address):
+        at_s = time.monotonic() + wait_s + stall_s
+        return StallTimeout(
+            at_s, stall_s, partial(self._on_slow, server, at_s if may_leave else math.inf), self.link.excuse
+        )
+
+    def _on_slow(self, server: ServerInfo, leave_at_s: float, size: int, seconds: float) -> None:
+        address = server.address
+        self.link.record_slow(address, size, seconds)
+        if self.link.may_blame(address):
             self.stalled(server)
-        return may_blame
+            if time.monotonic() > leave_at_s:
+                raise too_slow(address, size, seconds)
 
     def _read(self, reading: ChunkRead, relocate: Relocate, path: str) -> None:
         if reading.extent.content:
@@ -222,10 +231,7 @@ class ReplicaReader:
             error = None
             try:
                 request = ReadRanges(extent.handle, extent.token, (offset,), (len(view),), type(server) is Decoder)
-                stall_s = self.stall_s()
-                deadline = StallTimeout(
-                    now_s + wait_s + stall_s, stall_s, partial(self.record_slow, server), self.link.excuse
-                )
+                deadline = self.timeout(server, self.stall_s(), may_leave=len(located.replicas) > 1, wait_s=wait_s)
                 reply = channel.ask(request, ReadRangesReply, deadline, wait_s=wait_s, payload=view)
                 if reply is not None:
                     if hedging is not None:  # for a small read, the total latency approximates the first-byte latency
@@ -427,7 +433,7 @@ class ReplicaReader:
         until = Deadline(asked.at_s + min(reading.stall_s, self._hedging.patience_s(size)))
         is_late = not asked.channel.wait_readable(until)
         self._hedging.answered(size, time.monotonic() - asked.at_s)
-        if not is_late or self.link.is_slow:  # a duplicate would only take bandwidth from the other replies
+        if not is_late or self.link.is_congested:  # a duplicate would only take bandwidth from the other replies
             return None
         hedge_server = next((hedge_server for hedge_server in alternatives if hedge_server.is_alive), None)
         return hedge_server if hedge_server is not None and self._hedging.take() else None
@@ -477,7 +483,7 @@ class ReplicaReader:
         assert server is not None
         error = stalled(error, server.address, reading.stall_s)
         reading.reasons[f"{server.name} ({server.address})"] = error.message
-        reading.last_error = error
+        reading.last_error, reading.has_untried = error, False
         log.warning("replica_read_failed", handle=handle, server=server.address, code=error.code, reason=error.message)
         if isinstance(error, (errors.ConnectionFailed, errors.ProtocolError)):
             self._health.failed(server, time.monotonic())

@@ -13,7 +13,6 @@ import io
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from dfs.checksum import BLOCK_SIZE, CRC_SIZE, block_count, first_bad_block
@@ -22,7 +21,7 @@ from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, Relocate
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.requests import Asked, BlockReading, IntoMemory, check_blocks, corrupt
-from dfs.clock import Deadline, StallTimeout
+from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError
 from dfs.net.blocking.channel import expect
 from dfs.net.messages import ReadChunkReply
@@ -53,8 +52,7 @@ class _Answer:
     def receive(self, asked: Asked, size: int) -> bytes:
         """Receive and verify the next blocks; raise on a timeout or a checksum mismatch."""
         extent, address = self.located.extent, asked.server.address
-        on_slow = partial(self.reader.record_slow, asked.server)
-        deadline = StallTimeout(time.monotonic() + self.stall_s, self.stall_s, on_slow, self.reader.link.excuse)
+        deadline = self.reader.timeout(asked.server, self.stall_s, may_leave=len(self.located.replicas) > 1)
         if self.checksums:
             data = asked.channel.receive_bytes(size, deadline)
         else:

@@ -5,9 +5,7 @@ A read tracks the bytes it has verified, so that after a failure another replica
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -27,8 +25,7 @@ from dfs.client.parallel import Cancellation
 from dfs.client.plan import ReadPlan
 from dfs.client.read.local_replicas import LocalReplica
 from dfs.clock import NOW, StallTimeout
-from dfs.errors import ChunkCorrupt, Conflict, ConnectionFailed, DfsError, ProtocolError, StaleReplica
-from dfs.formatting import size_text
+from dfs.errors import ChunkCorrupt, Conflict, DfsError, ProtocolError, StaleReplica
 from dfs.ids import id_text
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
@@ -153,8 +150,7 @@ class _ChunkRead:
     """The progress and failures of one chunk read. `server` is the server tried last."""
 
     stall_s = 0.0  # fail over after this long without data
-    record_slow: Callable[[ServerInfo, int, float], bool]  # that of the `ReplicaReader`
-    excuse: Callable[[float], float]  # that of its `Link`
+    timeout: Callable[..., StallTimeout]  # the method of the `ReplicaReader` that runs this read
     deadline = NOW  # for the next progress from any server
 
     def __init__(self, plan: ReadPlan, cancellation: Cancellation, asked: Asked | None = None) -> None:
@@ -167,25 +163,12 @@ class _ChunkRead:
         self.reasons: dict[str, str] = {}  # server -> its last failure
         self.verified: set[str] = set()  # servers already asked to verify their replica
         self.last_error: DfsError | None = None
+        self.has_untried = len(plan.replicas) > 1  # no replica has failed, and there is a second one
 
     @property
     def is_hole(self) -> bool:
         """Whether the extent is a hole, which reads as zeros and has no replicas."""
         return not any(self.extent.handle)
-
-    def _timeout(self) -> StallTimeout:
-        """Return the timeout for receiving a header or one buffer."""
-        at_s = time.monotonic() + self.stall_s
-        return StallTimeout(at_s, self.stall_s, partial(self._on_slow, at_s), self.excuse)
-
-    def _on_slow(self, late_at_s: float, size: int, seconds: float) -> None:
-        """Abandon the first replica if it is late with a buffer, unless the link is known to be the cause."""
-        assert self.server is not None
-        self.cancellation.check()
-        may_blame = self.record_slow(self.server, size, seconds)
-        if may_blame and not self.reasons and len(self.replicas) > 1 and time.monotonic() > late_at_s:
-            address = self.server.address
-            raise ConnectionFailed(f"{address} sends only {size_text(round(size / seconds))}/s", address=address)
 
     def check_covered(self) -> None:
         """Raise unless the token covers the planned bytes. An access key receives zeros outside its extent."""
@@ -222,7 +205,7 @@ class BlockReading(_ChunkRead):
     def receive(self, channel: Channel) -> None:
         """Receive the server's reply to `request`. Verified blocks are kept even if the rest fails."""
         start, end = self._position, self.plan.block_end
-        received = channel.receive(self._timeout())
+        received = channel.receive(self.timeout(self.server, self.stall_s, may_leave=False))
         reply = expect(received.message, m.ReadChunkReply)
         check_blocks(self.extent, channel.address, (start, end), reply, received.payload_size)
         while self._position < end:
@@ -230,7 +213,7 @@ class BlockReading(_ChunkRead):
             position = self._position
             size = min(PIECE_SIZE, end - position)
             view = self._destination.window(position, size)
-            timeout, failure = self._timeout(), None
+            timeout, failure = self.timeout(self.server, self.stall_s, may_leave=self.has_untried), None
             try:
                 channel.receive_into(view, timeout)
             except DfsError as error:
@@ -315,7 +298,7 @@ class RangeReading(_ChunkRead):
         return m.ReadRanges(self.extent.handle, self.extent.token, offsets, lengths, must_decode)
 
     def receive(self, channel: Channel) -> None:
-        received = channel.receive(self._timeout())
+        received = channel.receive(self.timeout(self.server, self.stall_s, may_leave=False))
         reply = expect(received.message, m.ReadRangesReply)
         slices, length = self._next(), self.extent.chunk_length
         size = sum(len(part.view) for part in slices)
@@ -323,7 +306,7 @@ class RangeReading(_ChunkRead):
         if received.payload_size != size or len(reply.edges) != len(slices) * EDGES_SIZE:
             raise _wrong_size(channel.address, size, received.payload_size)
         data = slices[0].view if len(slices) == 1 else memoryview(bytearray(size))
-        channel.receive_into(data, self._timeout())
+        channel.receive_into(data, self.timeout(self.server, self.stall_s, may_leave=self.has_untried))
         position = listed = 0
         for number, part in enumerate(slices):
             if len(slices) > 1:

@@ -32,6 +32,7 @@ from dfs.errors import (
     ProtocolError,
     TokenInvalid,
 )
+from dfs.formatting import size_text
 from dfs.net.blocking.channel import Channel
 from dfs.net.key_file import KeyFile
 from dfs.net.messages import PROGRESS_ID_MIN, ErrorReply, Message
@@ -62,7 +63,7 @@ class ChannelPool:
 
     def __init__(self, key: ClusterKey, clock: Clock = SYSTEM_CLOCK, *, key_file: Path | None = None) -> None:
         """If the access key in `key` is refused, the pool looks for a newer generation of it in `key_file`."""
-        self.link = Link()
+        self.link = Link(has_proxy=bool(key.proxy))
         self.proxy = key.proxy
         self._key = key
         self._key_file = key_file
@@ -114,7 +115,7 @@ class ChannelPool:
         if (channel := self.take_idle(address, bulk=bulk)) is not None:
             return channel
         step_s = deadline.remaining_s()  # for each round trip of the handshake
-        step_s += QUEUE_DELAY_S if step_s and self.link.is_slow else 0.0  # a TCP connect cannot be prolonged later
+        step_s += QUEUE_DELAY_S if step_s and self.link.is_congested else 0.0  # a TCP connect cannot be prolonged later
         deadline = StallTimeout(time.monotonic() + step_s, step_s, None, self.link.excuse)
         channel = self._connect(address, deadline, bulk)
         try:
@@ -258,6 +259,11 @@ def stalled(error: DfsError, address: str, stall_s: float) -> DfsError:
     if not isinstance(error, DeadlineExceeded):
         return error
     return ConnectionFailed(f"{address} made no progress within {stall_s:.3g} s ({error.message})", address=address)
+
+
+def too_slow(address: str, size: int, seconds: float) -> DfsError:
+    """Return the error with which a transfer leaves a server that has moved only `size` bytes in `seconds`."""
+    return ConnectionFailed(f"{address} transfers only {size_text(round(size / seconds))}/s", address=address)
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from dfs.clock import SLOW_REPORT_S
+
 SLOW_S: Final = 60.0  # the link counts as slow for this long after the last report of a slow transfer
-CONFIRM_S: Final = 3.0  # a second report must follow the first within this time; a single one may be due to a pause
+CONFIRM_S: Final = 3.0  # the link is slow once a later report follows the first within this time
 FAST_SPEED: Final = 1024 * 1024  # bytes per second; a transfer of at least this size and speed shows a fast link
 STREAM_SPEED: Final = 256 * 1024  # bytes per second of a slow link for each stream
 STREAMS_MIN: Final = 2  # one fills the link while the other waits for a reply
@@ -28,9 +30,10 @@ POLL_S: Final = 0.1  # how often a waiting stream checks for cancellation
 class Link:
     """Thread-safe; one for each client. `slow_until_s` is a monotonic time, which fast paths compare directly."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_proxy: bool = False) -> None:
         self.slow_until_s = 0.0
-        self._reported_s = -math.inf
+        self._has_proxy = has_proxy
+        self._first_s = self._reported_s = -math.inf  # of the latest series of reports
         self._slow_servers: set[str] = set()
         self._probe_until_s = math.inf  # set by the first stream
         self._streams_max = STREAMS_MIN
@@ -40,23 +43,38 @@ class Link:
 
     @property
     def is_slow(self) -> bool:
+        """Whether transfers are slow, because of the link or of one server."""
         return time.monotonic() < self.slow_until_s
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether the link is taken for the cause. Behind a proxy it always is: leaving a server there is costly."""
+        return time.monotonic() < self.slow_until_s and (self._has_proxy or len(self._slow_servers) > 1)
 
     def excuse(self, due_s: float) -> float:
         """Return the time until which a transfer that was due at `due_s` may be queued behind the client's others."""
         return min(self._reported_s + QUEUE_DELAY_S, due_s + EXCUSE_MAX_S) if self.is_slow else due_s
 
     def may_blame(self, address: str) -> bool:
-        """Return whether only this server has been slow, so that it may be the cause instead of the link."""
-        return self.is_slow and self._slow_servers == {address}
+        """Return whether only this server has been slow, so that another may be faster."""
+        return self.is_slow and not self.is_congested and address in self._slow_servers
+
+    def blame(self, address: str) -> bool:
+        """Like `may_blame`, but take the link for the cause from now on, until a transfer is fast."""
+        with self._changed:
+            if may_blame := self.may_blame(address):
+                self._slow_servers.add("")
+            return may_blame
 
     def record_slow(self, address: str, size: int, seconds: float) -> None:
         """Record that a transfer with a node is still in progress, and has moved `size` bytes in `seconds`."""
         with self._changed:
-            now_s, before_s, self._reported_s = time.monotonic(), self._reported_s, time.monotonic()
+            now_s = time.monotonic()
+            self._first_s = now_s if now_s - self._reported_s > CONFIRM_S else self._first_s
+            self._reported_s = now_s
             if now_s >= self.slow_until_s:
                 self._slow_servers.clear()
-                if now_s - before_s > CONFIRM_S:
+                if now_s - self._first_s < SLOW_REPORT_S:  # after a pause, all transfers report at once
                     return
             self._slow_servers.add(address)
             self.slow_until_s = now_s + SLOW_S

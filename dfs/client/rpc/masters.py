@@ -446,7 +446,7 @@ class Masters:
         poll_at = attempt.no_later_than(poll_interval_s) if asked is None else asked.poll_at
         while not channel.wait_reply(poll_at, attempt):
             attempt.check(f"waiting for master {address}")
-            if not self._pool.link.is_slow and self._has_other_leader(address, attempt):  # polls would time out
+            if not self._pool.link.is_congested and self._has_other_leader(address, attempt):  # polls would time out
                 raise DeadlineExceeded(f"master {address} did not reply, and another master is the leader")
             poll_at = attempt.no_later_than(poll_interval_s)
         return receive_answer(channel, message, request_id, attempt)

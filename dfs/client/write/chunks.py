@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from dfs.checksum import block_checksums, combine_blocks
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ServerHealth, patience_s, servers_to_exclude
-from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, close_reason, next_request_id, stalled
+from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, close_reason, next_request_id, stalled, too_slow
 from dfs.clock import NOW, Deadline, StallTimeout
 from dfs.errors import ChainBroken, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded, ProtocolError
 from dfs.ids import ChunkHandle, ServerId, id_text
@@ -35,6 +35,7 @@ from dfs.net.parts import NewChunk, ServerInfo
 from dfs.small_data import FAN_OUT_SIZE_MAX
 
 WRITE_STALL_S = 15.0  # fail after this long without progress; longer than the timeouts within a chain
+SLOW_WRITE_S = 90.0  # a chunk that would take longer is restarted once, in case its first server is the cause
 FINISH_TIMEOUT_S = 10.0  # for fsync and publishing the replica, plus `sync_s` of its length
 FINISH_SPEED_MIN = 4 * 1024 * 1024  # bytes per second that the slowest disk is expected to fsync
 
@@ -99,11 +100,16 @@ class ChunkWriter:
 
         `reached` is called with the number of bytes sent so far, and with 0 when a server reports slow progress.
         """
-        began_s = time.monotonic()
+        began_s, head, delivered = time.monotonic(), target.chain[0].address, 0
 
         def on_slow(size: int, seconds: float) -> None:
-            self.link.record_slow(target.chain[0].address, size, seconds)
+            nonlocal delivered
+            self.link.record_slow(head, size, seconds)
             reached(0)
+            delivered, taken_s = delivered + size, time.monotonic() - began_s
+            is_worth = taken_s > WRITE_STALL_S and source.length * taken_s > delivered * SLOW_WRITE_S
+            if is_worth and self.link.blame(head):
+                raise too_slow(head, delivered, taken_s)
 
         def timeout(stall_s: float) -> StallTimeout:
             return StallTimeout(time.monotonic() + stall_s, stall_s, on_slow, self.link.excuse)
@@ -118,7 +124,6 @@ class ChunkWriter:
             now_s = time.monotonic()
             for server in failure.failed:
                 self._health.failed(server, now_s)
-            head = target.chain[0].address
             log.warning("chunk_not_written", handle=target.handle, head=head, reason=failure.error.message)
             raise
         if self.link.slow_until_s:

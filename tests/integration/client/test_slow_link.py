@@ -150,13 +150,38 @@ def test_a_late_reply_is_hedged_unless_the_link_is_slow(cluster, first_port, mon
 
 
 @pytest.mark.no_pauses(reason="a pause is a stall")
-def test_a_read_leaves_one_slow_server_and_keeps_its_blocks(cluster, first_port):
+@pytest.mark.parametrize("read", [lambda client: b"".join(client.read("/single")), read_ahead], ids=["stream", "ahead"])
+def test_a_read_leaves_one_slow_server(cluster, first_port, read, monkeypatch):
     with cluster.client() as near:
-        near.put(DATA, "/file")
+        near.put(DATA, "/single")
     with behind(cluster, 50 * KIB, slow_ports={first_port}) as (proxy, client):
-        client._core.pool.proxy = ""  # the proxy stands for a slow server here
-        assert b"".join(client.read("/file")) == DATA
-        assert len(DATA) < proxy.accepted["down"] < 2 * len(DATA) - 64 * KIB, "the second server sent only the rest"
+        link, on_slow, errors = client._reader.link, client._reader._on_slow, []
+        link._has_proxy = False  # the proxy stands for a slow server here
+
+        def speed_up_once_left(*arguments):
+            try:
+                on_slow(*arguments)
+            except DfsError as error:
+                errors.append(error.message)
+                proxy.rate = None
+                raise
+
+        monkeypatch.setattr(client._reader, "_on_slow", speed_up_once_left)
+        assert read(client) == DATA
+        assert f":{first_port} transfers only" in errors[0]
+        if read is not read_ahead:
+            assert proxy.accepted["down"] < 2 * len(DATA) - 64 * KIB, "the second server sent only the rest"
+
+
+@pytest.mark.no_pauses(reason="a pause is a stall")
+def test_a_long_write_leaves_a_slow_server_but_only_once(cluster, monkeypatch):
+    monkeypatch.setattr("dfs.client.write.chunks.WRITE_STALL_S", STALL_S)
+    monkeypatch.setattr("dfs.client.write.chunks.SLOW_WRITE_S", STALL_S)
+    with behind(cluster, len(DATA) / TRANSFER_S) as (proxy, client):
+        client._reader.link._has_proxy = False
+        client.put(DATA, "/file")
+        assert len(DATA) < proxy.accepted["up"] < 2.1 * len(DATA)
+        assert len(set(proxy.targets) - set(client.access.masters)) == 2
 
 
 @pytest.mark.no_pauses(reason="a pause is a stall")
@@ -189,17 +214,9 @@ def test_a_transfer_fails_when_the_link_stops(cluster, direction, monkeypatch):
         monkeypatch.setattr(f"dfs.client.rpc.{module}.QUEUE_DELAY_S", 1.0)
     with cluster.client() as near:
         near.put(DATA, "/file")
-    with behind(cluster, 50 * KIB, timeout_s=1.0) as (proxy, client), ThreadPoolExecutor(1) as pool:
-        wait_until(lambda: succeeds(client.stat, "/file"), WAIT_S, "the client is connected")
+    with behind(cluster, 10 * KIB, timeout_s=STALL_S) as (proxy, client), ThreadPoolExecutor(1) as pool:
         transfer = pool.submit(put(DATA, "/new") if direction == "up" else lambda it: it.read_file("/file")[1], client)
-        wait_until(lambda: proxy.accepted[direction] >= len(DATA) or transfer.done(), WAIT_S, "it is in transit")
+        wait_until(lambda: proxy.accepted[direction] >= len(DATA), WAIT_S, "it is in transit")
+        assert not transfer.done()
         proxy.flowing.clear()
         assert isinstance(transfer.exception(WAIT_S), DfsError)
-
-
-def succeeds(call, *arguments):
-    try:
-        call(*arguments)
-    except DfsError:
-        return False
-    return True

@@ -41,8 +41,9 @@ def admitted(link, stack, wanted=20):
 
 
 def report_twice(link, address="a:1", size=1000):
-    for _ in range(2):
-        link.record_slow(address, size, 1.0)
+    link.record_slow(address, size, 1.0)
+    module.time.now_s += 1.0
+    link.record_slow(address, size, 1.0)
 
 
 def test_two_streams_probe_the_link_for_a_limited_time(clock):
@@ -70,10 +71,11 @@ def test_a_slow_link_gets_streams_by_its_speed(clock, speed, more):
         assert admitted(link, stack) == more
 
 
-def test_single_reports_are_taken_for_pauses(clock):
+def test_simultaneous_reports_are_taken_for_pauses(clock):
     link = Link()
     for _ in range(3):
         link.record_slow("a:1", 1000, 1.0)
+        link.record_slow("b:1", 1000, 1.0)
         assert not link.is_slow
         clock.now_s += CONFIRM_S + 1
 
@@ -96,6 +98,15 @@ def test_a_server_is_blamed_only_while_no_other_is_slow(clock):
     report_twice(link, "b:1")
     assert not link.may_blame("a:1")
     assert not link.may_blame("b:1")
+    assert link.is_congested
+
+
+def test_a_server_is_not_blamed_twice_or_behind_a_proxy(clock):
+    report_twice(link := Link())
+    assert not link.is_congested
+    assert [link.blame("a:1"), link.blame("a:1")] == [True, False]
+    report_twice(link := Link(has_proxy=True))
+    assert not link.may_blame("a:1")
 
 
 def test_a_late_transfer_is_excused_while_others_move_but_not_forever(clock):
@@ -105,4 +116,4 @@ def test_a_late_transfer_is_excused_while_others_move_but_not_forever(clock):
     assert link.excuse(due_s) == clock.now_s + module.QUEUE_DELAY_S
     clock.now_s += module.EXCUSE_MAX_S
     report_twice(link)
-    assert link.excuse(due_s) == clock.now_s
+    assert link.excuse(due_s) == due_s + module.EXCUSE_MAX_S
