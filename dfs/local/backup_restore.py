@@ -7,7 +7,6 @@ this machine. Nothing on a chunk server is modified, so a restore can be repeate
 from __future__ import annotations
 
 import contextlib
-import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -30,6 +29,7 @@ from dfs.net.blocking.channel import Channel, expect
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 from dfs.net.sockets import is_own_address
 from dfs.raft.storage.checkpoint import read_pieces
+from dfs.system.descriptor_paths import rewound_path, scratch_file
 
 CONNECT_TIMEOUT_S: Final = 5.0
 CALL_TIMEOUT_S: Final = 60.0
@@ -165,14 +165,13 @@ def verify(copy: Copy, key: ClusterKey) -> str:
 def _load_copy(copy: Copy, key: ClusterKey, scratch: Path) -> MasterState:
     """Raise `DfsError` if the copy is unusable, and another `OSError` if `scratch` is."""
     state, crc = MasterState(), 0
-    with tempfile.TemporaryFile(dir=scratch) as file:
+    with scratch_file(scratch) as file:
         for data in _pieces(copy, key):
             crc = crc32c(data, crc)
             file.write(data)
         if (file.tell(), crc) != (copy.backup.size, copy.backup.crc):
             raise StorageCorrupt("the copy does not match its checksum")
-        file.seek(0)
-        state.load(read_pieces(Path(f"/dev/fd/{file.fileno()}")))
+        state.load(read_pieces(rewound_path(file)))
     return state
 
 

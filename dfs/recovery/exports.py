@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, cast
@@ -23,6 +22,7 @@ from dfs.master.state.queries.lineage import summarize
 from dfs.net.sockets import is_own_address
 from dfs.raft.storage.checkpoint import read_pieces, verify_checkpoint
 from dfs.raft.storage.offline import read_data_dir
+from dfs.system.descriptor_paths import rewound_path, scratch_file
 
 
 class ExportSource(NamedTuple):
@@ -37,13 +37,12 @@ def leader_state(client: DfsClient, name: str, scratch: Path | None) -> Iterator
     """Fetch the leader's state into an unnamed file in the directory `scratch`. `name` is the export's, for errors."""
     with contextlib.ExitStack() as stack:
         try:
-            fetched = stack.enter_context(tempfile.TemporaryFile(dir=scratch))
+            fetched = stack.enter_context(scratch_file(scratch))
         except OSError as error:
             raise local_error(error, "create", name) from None
         client.admin.fetch_state(cast(BinaryIO, fetched))
-        fetched.flush()
-        index = verify_checkpoint(_rewound_path(fetched.fileno())).index
-        yield ExportSource(read_pieces(_rewound_path(fetched.fileno())), index)
+        index = verify_checkpoint(rewound_path(fetched)).index
+        yield ExportSource(read_pieces(rewound_path(fetched)), index)
 
 
 def stopped_state(data_dir: Path, say: Callable[[str], None]) -> ExportSource:
@@ -77,10 +76,3 @@ def require_here(data_dir: Path, load_config: Callable[[], ClusterConfig | None]
     if masters and not any(is_own_address(it.address) for it in masters):
         places = ", ".join(f"master {it.name} is on {host_of(it.address)}" for it in masters)
         raise NotFound(f"{data_dir} does not exist on this machine; {places}, so run this command there")
-
-
-def _rewound_path(fd: int) -> Path:
-    """Return a path that opens an unnamed file at its start."""
-    os.lseek(fd, 0, os.SEEK_SET)  # on macOS, opening /dev/fd/N duplicates the descriptor and shares its offset
-    path = Path(f"/proc/self/fd/{fd}")
-    return path if path.exists() else Path(f"/dev/fd/{fd}")

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 _SYMLINKS_MAX: Final = 40  # as in the kernel's path resolution
 _DESCRIPTOR_DIRECTORY: Final = re.compile(r"/dev/fd|/proc/(\d+)(?:/task/\d+)?/fd")  # macOS, Linux
@@ -26,3 +29,34 @@ def descriptor_entry(target: Path) -> tuple[int, bool] | None:
         except (OSError, ValueError):  # ValueError: another kind of reparse point on Windows
             break
     return None
+
+
+@contextlib.contextmanager
+def scratch_file(directory: Path | None) -> Iterator[IO[bytes]]:
+    """Yield a temporary file for `rewound_path`. It has a name only on Windows, which has no /dev/fd."""
+    import tempfile  # noqa: PLC0415 - seldom needed
+
+    with contextlib.ExitStack() as stack:
+        if sys.platform == "win32":
+            file = tempfile.NamedTemporaryFile(dir=directory, delete=False)  # noqa: SIM115
+            stack.callback(_discard, file)
+        else:
+            file = stack.enter_context(tempfile.TemporaryFile(dir=directory))
+        yield file
+
+
+def _discard(file: IO[bytes]) -> None:
+    with contextlib.suppress(OSError):
+        file.close()
+    with contextlib.suppress(OSError):  # a reader that failed may still have it open
+        Path(file.name).unlink()
+
+
+def rewound_path(file: IO[bytes]) -> Path:
+    """Flush a `scratch_file`, and return a path that opens it at its start."""
+    file.flush()
+    os.lseek(file.fileno(), 0, os.SEEK_SET)  # on macOS, opening /dev/fd/N shares the offset of the descriptor
+    if sys.platform == "win32":
+        return Path(file.name)
+    path = Path(f"/proc/self/fd/{file.fileno()}")
+    return path if path.exists() else Path(f"/dev/fd/{file.fileno()}")

@@ -247,8 +247,8 @@ visit(cli, click.Context(cli))
 @pytest.mark.parametrize("names", [["up"], pytest.param(sorted(NEED_LINUX), marks=pytest.mark.full)], ids=len)
 @pytest.mark.parametrize("pc", SYSTEMS[:1], indirect=True)
 def test_commands_that_need_linux_say_so_and_start_nothing(pc, names, isolated_home):
-    operands = {"mount": "x", "umount": "x", "master": "--name m", "chunk": "--name c", "serve": "x", "init": "x"}
-    operands |= {"admin import": "/dev/null", "chaos report": "."}
+    operands = {"mount": "x", "umount": "x", "master": "--name m", "chunk": "--name c", "serve": "x"}
+    operands |= {"admin import": "x", "chaos report": ".", "init": "--masters a --chunk-servers a"}
     for name in [*names, *(NEED_UNIX if pc.system == "windows" and len(names) > 1 else ())]:
         (line,) = pc.dfs(f"{name} {operands.get(name, '')}", code=1).decode().splitlines()
         assert line.startswith(f"dfs: {name}: this command needs Linux")
@@ -274,6 +274,7 @@ def test_other_commands_work_with_the_secret(pc, cluster):
     """
     for line in lines.split(";"):
         pc.dfs(line.replace("create other", f"create {pc.system}").replace("revoke other", f"revoke {pc.system}"))
+    assert not list(pc.home.glob("tmp*"))
     child = ["cmd", "/c", "exit 7"] if pc.system == "windows" else ["sh", "-c", "exit 7"]
     pc.run(*pc.command, "lock", "/lock", "--", *child, code=7)
     with pc.start(*pc.command, "doctor") as doctor:  # its verdict depends on this machine
