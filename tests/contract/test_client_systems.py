@@ -11,7 +11,8 @@ import random
 import shutil
 import signal
 import stat
-from contextlib import nullcontext
+import subprocess
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -126,7 +127,7 @@ def test_sync_transfers_only_changes(pc, remote):
 def test_library_and_fsspec(pc, remote):
     (pc.home / "large").write_bytes(LARGE)
     pc.program("""
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 import fsspec
 from dfs.client import DfsClient
@@ -287,8 +288,11 @@ def test_interrupted_upload_stores_nothing(pc, remote):
     with pc.start(*pc.python, "-c", "from dfs.cli.main import main; main()", "put", "-", "half") as process:
         process.stdin.write(LARGE)
         process.stdin.flush()
-        process.send_signal(signal.SIGINT)
-        assert process.wait() == 130
+        while process.poll() is None:  # Python misses a signal between two reads of one buffered call
+            process.send_signal(signal.SIGINT)
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(10)
+        assert process.returncode == 130
     assert not remote.exists("/home/t/half")
 
 
