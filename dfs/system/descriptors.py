@@ -120,7 +120,7 @@ def allocate(fd: int, size: int) -> bool:
 
 def holes(fd: int, position: int, end: int) -> Iterator[range]:
     """Yield the holes between two offsets in order. If the file system cannot report them, the rest counts as data."""
-    if sys.platform == "win32" or not hasattr(os, "SEEK_HOLE"):
+    if sys.platform != "linux":  # APFS has reported holes where a file has data
         return
     with contextlib.suppress(OSError):
         while position < end and (start := os.lseek(fd, position, os.SEEK_HOLE)) < end:

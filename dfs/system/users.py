@@ -25,6 +25,8 @@ if sys.platform == "win32":
         return [NOBODY]
 
     def permissions(mode: int) -> int:
+        if stat.S_ISDIR(mode):  # its read-only attribute only marks a customized folder, such as Documents
+            return 0o755
         return stat.S_IMODE(mode) & ~0o022  # Python reports 0666 and 0777
 
     def change_owner(path: object, uid: int, gid: int, *, follow_symlinks: bool = True) -> None:

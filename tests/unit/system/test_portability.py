@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from dfs.cli.registry import COMMANDS, NEED_LINUX
+from dfs.system.descriptors import holes
 from tests.support.frontends.client_systems import PORTABLE_NAMES
 
 PACKAGE = Path(__file__).parents[3] / "dfs"
@@ -87,3 +88,11 @@ for module in ("dfs.fsspec", "dfs.recovery.exports", *(entry.module for entry in
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_holes_are_trusted_only_on_linux(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with (tmp_path / "sparse").open("wb") as file:
+        file.truncate(2**20)
+        assert list(holes(file.fileno(), 0, 2**20)) == [range(2**20)]
+        monkeypatch.setattr(sys, "platform", "darwin")
+        assert not list(holes(file.fileno(), 0, 2**20))
