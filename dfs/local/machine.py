@@ -23,7 +23,7 @@ from dfs.local.cluster import LocalCluster
 from dfs.net.sockets import NAME_WAIT_S, is_own_address, loopback_address_of
 from dfs.startup.data_mounts import find_unmounted
 from dfs.system.host import IS_LINUX
-from dfs.system.users import permissions
+from dfs.system.users import HAS_OWNERS
 
 SYNC_WAIT_S = 10.0  # for a measurement, after which the disk counts as hanging
 _PROC = Path("/proc")
@@ -72,7 +72,7 @@ def is_writable_by_others(directory: Path) -> bool:
         mode = directory.stat().st_mode
     except OSError:
         return False
-    return bool(permissions(mode) & 0o022) and not mode & stat.S_ISVTX
+    return HAS_OWNERS and bool(mode & 0o022) and not mode & stat.S_ISVTX
 
 
 def _local_directories(config: ClusterConfig) -> Iterator[tuple[str, Path, bool]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import stat
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -93,6 +94,9 @@ def upload_large(
             attributes = replace(
                 attributes_of(source.stat()), mtime_us=None, mtime_rest_ns=0
             )  # expiry uses the upload time
+            if attributes.mode is None:  # the local system has no modes, so keep that of a replaced file
+                with contextlib.suppress(NotFound):
+                    attributes = replace(attributes, mode=stat.S_IMODE(client.stat(target).mode) or None)
             status = client.put(part, partial_file, parents=True, attributes=attributes, progress=progress)
         else:  # the version check detects a concurrent upload of the same file
             status = client.write_at(partial_file, offset, part, version=status.version, progress=progress)

@@ -24,11 +24,6 @@ if sys.platform == "win32":
     def group_ids() -> list[int]:
         return [NOBODY]
 
-    def permissions(mode: int) -> int:
-        if stat.S_ISDIR(mode):  # its read-only attribute only marks a customized folder, such as Documents
-            return 0o755
-        return stat.S_IMODE(mode) & ~0o022  # Python reports 0666 and 0777
-
     def change_owner(path: object, uid: int, gid: int, *, follow_symlinks: bool = True) -> None:
         """Do nothing."""
 
@@ -36,7 +31,6 @@ else:
     user_id, group_id = os.getuid, os.getgid
     effective_user_id, effective_group_id = os.geteuid, os.getegid
     group_ids = os.getgroups
-    permissions = stat.S_IMODE  # the permission bits to store for the `st_mode` of a local file
     change_owner = os.chown
 
 

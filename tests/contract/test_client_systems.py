@@ -161,6 +161,20 @@ def test_pipes_carry_bytes_unchanged(pc, remote):
 
 
 @pytest.mark.full
+def test_replaced_files_keep_their_modes(pc, remote):
+    files = {"private": (b"small", 0o600), "script": (LARGE, 0o750)}
+    for name, (content, mode) in files.items():
+        remote.put(content, f"/home/t/tree/{name}", parents=True)
+        remote.chmod(f"/home/t/tree/{name}", mode)
+    pc.dfs("sync dfs:/home/t/tree tree")
+    for number, line in enumerate(("sync tree dfs:/home/t/tree", "sync -a tree dfs:/home/t/tree"), 1):
+        write_tree(pc.home / "tree", {name: content + bytes(number) for name, (content, _) in files.items()})
+        pc.dfs(line)
+        for name, (content, mode) in files.items():
+            status = remote.stat(f"/home/t/tree/{name}")
+            assert (status.size, stat.S_IMODE(status.mode)) == (len(content) + number, mode)
+
+
 def test_remote_arguments_are_not_expanded_locally(pc, remote):
     write_tree(pc.home, {"a.txt": b"", "b.txt": b""})
     pc.dfs("mkdir %PATH% $PATH ./~")

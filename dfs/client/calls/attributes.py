@@ -197,7 +197,7 @@ def attributes_of(local_stat: os.stat_result, mtime_ns: int | None = None) -> Ne
     """
     uid, gid = (local_stat.st_uid, local_stat.st_gid) if users.effective_user_id() == 0 else (None, None)
     mtime_us, rest_ns = split_time(kept_time_ns(max(0, local_stat.st_mtime_ns)) if mtime_ns is None else mtime_ns)
-    mode = users.permissions(local_stat.st_mode)
+    mode = stat.S_IMODE(local_stat.st_mode) if users.HAS_OWNERS else None  # a replaced file then keeps its mode
     return NewAttributes(mode, uid, gid, mtime_us, creator=creator().creator, mtime_rest_ns=rest_ns)
 
 
