@@ -90,6 +90,8 @@ class Cli:
 
     def resolve(self, typed: str) -> str:
         """Return the absolute cluster path of an argument, resolved against the remote current directory."""
+        if os.sep != "/" and os.sep in typed:
+            self.warn_once("a backslash in a remote path is part of the name; separate directories with /")
         typed = paths.from_local(without_address(typed))
         return paths.normalise(typed, "/" if typed.startswith("/") else self.cwd)
 
@@ -122,9 +124,11 @@ class Cli:
         return find_config(self.config, self.environ, self.settings, self.warn_once)
 
     def system_cluster_hint(self) -> str:
-        """Return a hint if ./cluster.ini or the user's settings hide another cluster, or else an empty string."""
+        """Return a hint if ./cluster.ini or the user's settings hide another cluster or select a proxy, or else ""."""
         from dfs.client.rpc.cluster_search import system_cluster_hint
 
+        if proxy := self.settings.proxy:
+            return f"connections go through {proxy}; check that proxy (ssh -D), or run `dfs config --unset proxy`"
         if (key_file := self.find_key_file()) is not None:
             return f"the masters' addresses are from the key file {key_file}"
         return self.local_config_hint() or system_cluster_hint(self.config, self.environ, self.settings)

@@ -20,13 +20,13 @@ JOIN_S = 60.0
 class SlowProxy:
     """All connections share `rate` bytes per second in each direction. `slow_ports` limits the rate to those ports."""
 
-    def __init__(self, rate=None, slow_ports=None):
+    def __init__(self, rate=None, slow_ports=None, port=0):
         self.rate, self.slow_ports = rate, slow_ports
         self.flowing = threading.Event()
         self.flowing.set()
         self.accepted = Counter()  # bytes by direction: "up" or "down"
         self.targets = []
-        self._listening = socket.create_server(("127.0.0.1", 0))
+        self._listening = socket.create_server(("127.0.0.1", port))
         self.url = f"socks5://127.0.0.1:{self._listening.getsockname()[1]}"
         self._free_at_s = {"up": 0.0, "down": 0.0}
         self._lock, self._sockets, self._threads = threading.Lock(), [], []

@@ -153,7 +153,8 @@ def _check_access_key(cli: Cli, where: str, *, offline: bool) -> Iterator[Findin
             )
             yield from _check_reach(cli)
     except ConnectionFailed as error:
-        todo = "check the network of this machine; see `dfs help connect`"
+        cause = cli.system_cluster_hint() if cli.settings.proxy else "check the network of this machine"
+        todo = f"{cause}; see `dfs help connect`"
         yield problem(Code.KEY_UNUSABLE, where, error.message, "commands cannot use the cluster", todo)
     except DfsError as error:
         yield problem(
@@ -225,7 +226,7 @@ def _observe(cli: Cli, config: ClusterConfig | None) -> Observation:
 def _check_cluster(cli: Cli, seen: Observation) -> Iterator[Finding]:
     if not seen.masters and (hint := cli.system_cluster_hint()):
         what, why = (
-            "no master answers, but this machine has its own cluster",
+            "no master answers" + ("" if cli.settings.proxy else ", but this machine has its own cluster"),
             "commands use the cluster in your settings",
         )
         yield problem(Code.CONFIG_AMBIGUOUS, str(cli.settings_path), what, why, hint)

@@ -30,12 +30,15 @@ _SYNONYMS: Final = {
     "add-(node|machine)": "add-a-server",
     "add-user": "give-colleague",
     "back-?up-site|site-backup": "back-up-whole-cluster",
+    "case-(in)?sensitive": "handle-names",
     "degraded|troubleshoot(ing)?|unhealthy": "not-healthy",
     "disk-full|full-disk|no-space": "full-cluster",
     "disk-usage": "uses-space",
     "(replace-)?(broken|failed)-disk|(recovery-)?one-disk": "replace-a-disk",
+    "(socks5?-)?proxy|socks5?|(ssh-)?tunnel": "through-ssh",
     "(restart|stop)-(node|server)": "restart-without-downtime",
     "(restore-)?(old|yesterdays)-version": "get-yesterdays-version",
+    "mac(os)?|windows": "install-the-client",
 }
 _CODE_OR_HEADING: Final = re.compile(r"^```(?s:.*?)^```$|^(#+) (.+)$", re.MULTILINE)
 

@@ -474,6 +474,8 @@ class Masters:
             with self._lock:
                 self._leader = address
                 self._unresponsive_until_s.pop(address, None)
+                if self._pool.proxy:  # it has worked, so a refusal now means that the tunnel is being restarted
+                    self.fails_early = False
             self._add_addresses((address,))
 
     def _add_addresses(self, addresses: tuple[str, ...]) -> None:

@@ -7,6 +7,7 @@ import os
 import pickle
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -17,7 +18,8 @@ from dfs.client.settings import Settings
 from dfs.config import MIB, split_address
 from dfs.errors import ConfigError, ConnectionFailed
 from dfs.local.ports import free_ports
-from dfs.testing.cluster import WAIT_S, ClusterUnderTest
+from dfs.net.blocking.proxy import connect_through
+from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support import ssh
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 from tests.support.in_process.cluster import MemoryCluster
@@ -58,6 +60,31 @@ def test_errors_tell_a_missing_proxy_from_a_missing_node(tmp_path, monkeypatch):
                 monkeypatch.setattr(client._core.masters, "_unreachable_grace_s", 0.0)
                 with pytest.raises(ConnectionFailed, match=f"the proxy {url} {text}"):
                     client.stat("/")
+
+
+def test_a_client_that_has_used_the_proxy_waits_for_its_restart(tmp_path, monkeypatch):
+    (port,), refusals = free_ports(1), []
+
+    def count_refusal(*arguments):
+        try:
+            return connect_through(*arguments)
+        except ConnectionFailed:
+            refusals.append(arguments)
+            raise
+
+    monkeypatch.setattr("dfs.net.blocking.proxy.connect_through", count_refusal)
+    with (
+        MemoryCluster(tmp_path) as cluster,
+        DfsClient(replace(cluster.access(), proxy=f"socks5://127.0.0.1:{port}"), timeout_s=WAIT_S) as client,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        monkeypatch.setattr(client._core.masters, "_unreachable_grace_s", 0.0)
+        with SlowProxy(port=port):
+            client.stat("/")
+        stat = pool.submit(client.stat, "/")
+        wait_until(lambda: len(refusals) > 3 or stat.done(), WAIT_S, "the client has tried several times")
+        with SlowProxy(port=port):
+            assert stat.result(WAIT_S).path == "/"
 
 
 @pytest.mark.parametrize("url", ["127.0.0.1:1080", "http://a:1", "socks5://a", "socks5://me:secret@a:1"])

@@ -63,7 +63,7 @@ def test_only_non_retryable_errors_are_final(monkeypatch: pytest.MonkeyPatch, cl
 
 def test_connection_to_a_removed_master_is_not_pooled_for_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another thread has learned of the removal while a request to that master was in flight."""
-    pool, channel, deadline = MagicMock(ChannelPool, link=Link()), MagicMock(), Deadline.after(60)
+    pool, channel, deadline = MagicMock(ChannelPool, link=Link(), proxy=""), MagicMock(), Deadline.after(60)
     masters = Masters("test", ("a:1", "b:1"), pool)
     replies = iter([ErrorReply.of(NotLeader("removed")), Done()])
     monkeypatch.setattr(masters, "_ask_leader", lambda *_: _InFlight("removed:1", channel, 1, deadline, deadline))
@@ -83,7 +83,7 @@ def test_connection_to_a_removed_master_is_not_pooled_for_another_one(monkeypatc
     ],
 )
 def test_an_attempt_that_the_deadline_cuts_short_keeps_the_known_cause(monkeypatch, request_, reply, error, last):
-    masters, replies = Masters("test", ("a:1",), MagicMock(ChannelPool, link=Link())), [last, reply]
+    masters, replies = Masters("test", ("a:1",), MagicMock(ChannelPool, link=Link(), proxy="")), [last, reply]
     masters._pool.lent.return_value.__exit__.return_value = False
 
     def exchange(*_):
