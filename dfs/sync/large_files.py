@@ -29,6 +29,7 @@ from dfs.sync.lock import has_name
 from dfs.sync.plan import EPOCH_MS, Entry, part_name
 from dfs.sync.remote_tree import remote_entry
 from dfs.system import descriptors
+from dfs.system.file_names import IS_WINDOWS
 
 Progress = Callable[[int], None]
 
@@ -94,9 +95,10 @@ def upload_large(
             attributes = replace(
                 attributes_of(source.stat()), mtime_us=None, mtime_rest_ns=0
             )  # expiry uses the upload time
-            if attributes.mode is None:  # the local system has no modes, so keep that of a replaced file
+            if attributes.mode is None:  # the local system has no modes and owners, so keep those of a replaced file
                 with contextlib.suppress(NotFound):
-                    attributes = replace(attributes, mode=stat.S_IMODE(client.stat(target).mode) or None)
+                    if (old := client.stat(target)).mode:
+                        attributes = replace(attributes, mode=stat.S_IMODE(old.mode), uid=old.uid, gid=old.gid)
             status = client.put(part, partial_file, parents=True, attributes=attributes, progress=progress)
         else:  # the version check detects a concurrent upload of the same file
             status = client.write_at(partial_file, offset, part, version=status.version, progress=progress)
@@ -155,8 +157,9 @@ def download_large(client: DfsClient, path: str, target: Path, progress: Progres
                 take_over(file.fileno(), target)
                 set_local(partial_file, read)
                 descriptors.replace(partial_file, target)
-                file.close()
-                set_local(target, read)  # Windows may have set the time when the file was closed
+                if IS_WINDOWS:  # it may set the time when the file is closed
+                    file.close()
+                    set_local(target, read)
                 return status
             partial_file.unlink()
     except BlockingIOError:

@@ -175,6 +175,7 @@ def test_replaced_files_keep_their_modes(pc, remote):
             assert (status.size, stat.S_IMODE(status.mode)) == (len(content) + number, mode)
 
 
+@pytest.mark.full
 def test_remote_arguments_are_not_expanded_locally(pc, remote):
     write_tree(pc.home, {"a.txt": b"", "b.txt": b""})
     pc.dfs("mkdir %PATH% $PATH ./~")
