@@ -59,13 +59,6 @@ class Link:
         """Return whether only this server has been slow, so that another may be faster."""
         return self.is_slow and not self.is_congested and address in self._slow_servers
 
-    def blame(self, address: str) -> bool:
-        """Like `may_blame`, but take the link for the cause from now on, until a transfer is fast."""
-        with self._changed:
-            if may_blame := self.may_blame(address):
-                self._slow_servers.add("")
-            return may_blame
-
     def record_slow(self, address: str, size: int, seconds: float) -> None:
         """Record that a transfer with a node is still in progress, and has moved `size` bytes in `seconds`."""
         with self._changed:
@@ -80,10 +73,11 @@ class Link:
             self.slow_until_s = now_s + SLOW_S
             self._streams_max = max(STREAMS_MIN, int(size / seconds * self._stream_count / STREAM_SPEED))
 
-    def record_finished(self, size: int, seconds: float) -> None:
-        """Record a complete transfer. This is needed only while the link is slow."""
-        if size >= FAST_SPEED * max(1.0, seconds):
+    def record_finished(self, size: int, seconds: float) -> bool:
+        """Record a complete transfer, and return whether it shows a fast link."""
+        if is_fast := size >= FAST_SPEED * max(1.0, seconds):
             self.slow_until_s = 0.0
+        return is_fast
 
     @contextmanager
     def stream(self, check: Callable[[], None]) -> Iterator[None]:

@@ -25,6 +25,7 @@ from dfs.checksum import block_checksums, combine_blocks
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ServerHealth, patience_s, servers_to_exclude
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, close_reason, next_request_id, stalled, too_slow
+from dfs.client.rpc.link import FAST_SPEED, SLOW_S
 from dfs.clock import NOW, Deadline, StallTimeout
 from dfs.errors import ChainBroken, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded, ProtocolError
 from dfs.ids import ChunkHandle, ServerId, id_text
@@ -35,7 +36,6 @@ from dfs.net.parts import NewChunk, ServerInfo
 from dfs.small_data import FAN_OUT_SIZE_MAX
 
 WRITE_STALL_S = 15.0  # fail after this long without progress; longer than the timeouts within a chain
-SLOW_WRITE_S = 90.0  # a chunk that would take longer is restarted once, in case its first server is the cause
 FINISH_TIMEOUT_S = 10.0  # for fsync and publishing the replica, plus `sync_s` of its length
 FINISH_SPEED_MIN = 4 * 1024 * 1024  # bytes per second that the slowest disk is expected to fsync
 
@@ -89,6 +89,7 @@ class ChunkWriter:
     def __init__(self, pool: ChannelPool, health: ServerHealth, timeout_s: float = math.inf) -> None:
         """Create a writer. `timeout_s` is the caller's limit on time without progress."""
         self.link = pool.link
+        self._fast_at_s = -math.inf  # when a large write last showed that the uplink is fast
         self._pool = pool
         self._health = health
         self._timeout_s = timeout_s
@@ -107,8 +108,9 @@ class ChunkWriter:
             self.link.record_slow(head, size, seconds)
             reached(0)
             delivered, taken_s = delivered + size, time.monotonic() - began_s
-            is_worth = taken_s > WRITE_STALL_S and source.length * taken_s > delivered * SLOW_WRITE_S
-            if is_worth and self.link.blame(head):
+            is_late = taken_s > WRITE_STALL_S * max(1.0, delivered / FAST_SPEED)
+            if is_late and self._fast_at_s > began_s - SLOW_S:  # the link is not the cause
+                self._fast_at_s = -math.inf
                 raise too_slow(head, delivered, taken_s)
 
         def timeout(stall_s: float) -> StallTimeout:
@@ -126,8 +128,8 @@ class ChunkWriter:
                 self._health.failed(server, now_s)
             log.warning("chunk_not_written", handle=target.handle, head=head, reason=failure.error.message)
             raise
-        if self.link.slow_until_s:
-            self.link.record_finished(chunk.length, time.monotonic() - began_s)
+        if chunk.length >= FAST_SPEED and self.link.record_finished(chunk.length, time.monotonic() - began_s):
+            self._fast_at_s = time.monotonic()
         reached(chunk.length)
         return chunk
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
@@ -174,14 +175,24 @@ def test_a_read_leaves_one_slow_server(cluster, first_port, read, monkeypatch):
 
 
 @pytest.mark.no_pauses(reason="a pause is a stall")
-def test_a_long_write_leaves_a_slow_server_but_only_once(cluster, monkeypatch):
+def test_a_write_leaves_a_slow_server_only_after_a_fast_write(cluster, monkeypatch):
     monkeypatch.setattr("dfs.client.write.chunks.WRITE_STALL_S", STALL_S)
-    monkeypatch.setattr("dfs.client.write.chunks.SLOW_WRITE_S", STALL_S)
-    with behind(cluster, len(DATA) / TRANSFER_S) as (proxy, client):
-        client._reader.link._has_proxy = False
-        client.put(DATA, "/file")
-        assert len(DATA) < proxy.accepted["up"] < 2.1 * len(DATA)
-        assert len(set(proxy.targets) - set(client.access.masters)) == 2
+
+    def count_attempts(was_fast):
+        with behind(cluster, len(DATA) / TRANSFER_S) as (proxy, client):
+            if was_fast:
+                client._upload._writer._fast_at_s = time.monotonic()
+            client.put(DATA, f"/{was_fast}")
+            return round(proxy.accepted["up"] / len(DATA))
+
+    with cluster.client() as near:
+        wait_until(
+            lambda: near.put(DATA, "/fast", overwrite=True) and near._upload._writer._fast_at_s > 0,
+            WAIT_S,
+            "a write is fast",
+        )
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(count_attempts, (False, True))) == [1, 2]
 
 
 @pytest.mark.no_pauses(reason="a pause is a stall")

@@ -101,10 +101,9 @@ def test_a_server_is_blamed_only_while_no_other_is_slow(clock):
     assert link.is_congested
 
 
-def test_a_server_is_not_blamed_twice_or_behind_a_proxy(clock):
+def test_a_server_is_not_blamed_behind_a_proxy(clock):
     report_twice(link := Link())
     assert not link.is_congested
-    assert [link.blame("a:1"), link.blame("a:1")] == [True, False]
     report_twice(link := Link(has_proxy=True))
     assert not link.may_blame("a:1")
 
