@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import cast
 from unittest.mock import MagicMock
 
 import pytest
@@ -53,7 +52,7 @@ def make(calls: Calls, path: str = "/x") -> Message:
 
 @pytest.mark.parametrize("cls", ERRORS.values(), ids=lambda cls: cls.__name__)
 def test_only_non_retryable_errors_are_final(monkeypatch: pytest.MonkeyPatch, cls: type[DfsError]) -> None:
-    masters = Masters("test", ("a:1", "b:1"), cast(ChannelPool, None))
+    masters = Masters("test", ("a:1", "b:1"), MagicMock(ChannelPool, proxy=""))
     answer = ErrorReply.of(cls("x"))
     monkeypatch.setattr(masters, "_attempt", lambda *_: answer)
     final = masters._ask_round(Stat("/"), Deadline.after(60), _CallAttempts(), is_patient=True)
