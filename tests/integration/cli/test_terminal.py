@@ -149,7 +149,8 @@ def test_advice_for_the_user_of_an_access_key(cluster, tmp_path):
     made = cluster.run_cli("key", "create", "ada", "--path", "/projects", "--rights", "read,list", "--output", key)
     assert made.returncode == 0, made
     _, lines = on_terminal(cluster, "doctor", "--key-file", key, columns=500)
-    assert "ada: accepted by the cluster" in lines[-2]
+    assert "ada: accepted by the cluster" in lines[-3]
+    assert lines[-2] == "OK    ports"
     refused = cluster.run_cli("snapshot", "restore", "/", "monday", "--key-file", key)
     assert refused.returncode == 1
     assert b"`dfs cp" in refused.stderr

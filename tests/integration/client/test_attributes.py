@@ -53,8 +53,8 @@ def test_os_style_calls_accept_the_same_arguments(client: DfsClient) -> None:
 def test_new_files_belong_to_the_caller_for_every_write_method(
     client: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, number in (("getuid", 1234), ("geteuid", 1234), ("getgid", 77)):
-        monkeypatch.setattr(os, name, lambda number=number: number)
+    for name, number in (("user_id", 1234), ("effective_user_id", 1234), ("group_id", 77)):
+        monkeypatch.setattr(f"dfs.system.users.{name}", lambda number=number: number)
     (tmp_path / "local").write_bytes(b"1")
     client.put(b"1", "/his/put", parents=True)
     client.put_many({"/his/bytes": b"1", "/his/file": tmp_path / "local"})
