@@ -300,7 +300,9 @@ def test_other_commands_work_with_the_secret(pc, cluster):
 
 @pytest.mark.full
 def test_interrupted_upload_stores_nothing(pc, remote):
-    with pc.start(*pc.python, "-c", "from dfs.cli.main import main; main()", "put", "-", "half") as process:
+    # A test run in the background of a shell ignores SIGINT, and the command would inherit that.
+    code = "import signal; signal.signal(2, signal.default_int_handler); from dfs.cli.main import main; main()"
+    with pc.start(*pc.python, "-c", code, "put", "-", "half") as process:
         process.stdin.write(LARGE)
         process.stdin.flush()
         while process.poll() is None:  # Python misses a signal between two reads of one buffered call
