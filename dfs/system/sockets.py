@@ -18,9 +18,10 @@ from typing import Any, Final, TypeVar
 
 RECEIVE_TIMEOUT: Final = socket.SO_RCVTIMEO
 SEND_TIMEOUT: Final = socket.SO_SNDTIMEO
-MSG_MORE: Final[int] = getattr(socket, "MSG_MORE", 0)  # more data follows immediately, so do not send a small packet
-MSG_WAITALL: Final[int] = getattr(socket, "MSG_WAITALL", 0)
-MSG_DONTWAIT: Final[int] = getattr(socket, "MSG_DONTWAIT", 1 << 30)  # `PolledSocket` passes no flag to the system
+# Plain integers, because each operation on an IntFlag costs three Python calls.
+MSG_MORE: Final = int(getattr(socket, "MSG_MORE", 0))  # more data follows immediately, so do not send a small packet
+MSG_WAITALL: Final = int(getattr(socket, "MSG_WAITALL", 0))
+MSG_DONTWAIT: Final = int(getattr(socket, "MSG_DONTWAIT", 1 << 30))  # `PolledSocket` passes no flag to the system
 POLLED_SEND_SIZE_MAX: Final = 64 * 1024  # bytes; Windows buffers a send of any size, which would hide a stalled peer
 
 _TIMEVAL: Final = struct.Struct("@ll")  # seconds, microseconds
