@@ -29,7 +29,7 @@ from dfs.sync.lock import has_name
 from dfs.sync.plan import EPOCH_MS, Entry, part_name
 from dfs.sync.remote_tree import remote_entry
 from dfs.system import descriptors
-from dfs.system.file_names import IS_WINDOWS
+from dfs.system.host import IS_WINDOWS
 
 Progress = Callable[[int], None]
 

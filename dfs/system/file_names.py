@@ -11,7 +11,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-IS_WINDOWS = sys.platform == "win32"
+from dfs.system.host import IS_WINDOWS
+
 WINDOWS_PATH_MAX: Final = 223  # MAX_PATH of 260, less the NUL and the 36 characters that a temporary name adds
 UNIX_PATH_MAX: Final = 4095 if sys.platform == "linux" else 987  # bytes; PATH_MAX of 1024, likewise
 SHORT_PATH_MAX: Final = 0 if IS_WINDOWS else (UNIX_PATH_MAX - 256) // 4  # characters that leave room for any name

@@ -52,7 +52,7 @@ from dfs.net.security.key_tokens import Grant
 CONNECTION_IDLE_S = 300.0  # idle timeout of a connection
 REPLY_TIMEOUT_S = 30.0  # timeout for sending a small reply
 READ_TIME_MAX_S = 600.0  # upper bound on the wait for a reader that has stopped, regardless of its timeout
-CONVERSION_TIME_MAX_S = 3600.0  # the same for computing or verifying parity
+CONVERSION_TIME_MAX_S = 3600.0  # upper bound on computing or verifying parity, likewise
 SMALL_READ_SIZE = BLOCK_SIZE  # reads up to this size are copied into the reply, since sendfile needs more system calls
 # Range reads up to this size bypass the memory budget. In the worst case, they double the memory in use.
 UNBUDGETED_SIZE_MAX = RANGES_MEMORY_MAX // READS_MAX

@@ -361,6 +361,7 @@ def test_name_like_a_short_name_is_not_probed_on_linux(client, tmp_path, monkeyp
     store(client, {"IMG_1~2.JPG": None, "other": None})
     monkeypatch.setattr(LocalNames, "_scratch", lambda *_: pytest.fail("probed"))
     run(client, "sync", "dfs:/t", tmp_path / "t", code=0)
+    assert set(local_files(tmp_path / "t")) == {"IMG_1~2.JPG", "other"}
 
 
 def test_resumable_upload_from_a_system_without_modes_keeps_the_mode_and_owner(client, tmp_path, monkeypatch):
