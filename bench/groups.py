@@ -89,17 +89,20 @@ def measure(plan: Plan, take_turn: Callable[[], None] | None = None) -> Report:
 
 
 @contextmanager
-def cluster_in(parent: Path, network: Network, **settings: str) -> Iterator[ClusterUnderTest]:
+def cluster_in(
+    parent: Path, network: Network, chunk_servers: int = CHUNK_SERVERS, /, **settings: str
+) -> Iterator[ClusterUnderTest]:
     """Run a cluster with production settings in a new directory under `parent`, in the servers' network namespace.
 
     The cluster's logs are printed after a failure, but not after an interrupt.
     """
-    hosts = {name: network.host(name) for name in (*MASTER_NAMES, *CHUNK_SERVER_NAMES)}
+    names = (*MASTER_NAMES, *(f"c{number + 1}" for number in range(chunk_servers)))
+    hosts = {name: network.host(name) for name in names}
     directory = Path(tempfile.mkdtemp(prefix="dfs-bench-", dir=parent))
     cluster = ClusterUnderTest(
         directory,
         masters=MASTERS,
-        chunk_servers=CHUNK_SERVERS,
+        chunk_servers=chunk_servers,
         chunk_size=64 * MIB,
         settings={**SETTINGS, **settings},
         hosts={name: host.address for name, host in hosts.items()},

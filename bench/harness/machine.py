@@ -205,11 +205,11 @@ def file_system(directory: Path, mounts: str = "") -> str:
     return found
 
 
-def commit() -> str:
+def commit(checkout: Path = CHECKOUT) -> str:
     """Return the commit under test, with "-dirty" for uncommitted changes, or "unknown" outside a repository."""
     done = subprocess.run(
         ["git", "describe", "--always", "--dirty", "--exclude=*"],
-        cwd=CHECKOUT,
+        cwd=checkout,
         capture_output=True,
         text=True,
         check=False,

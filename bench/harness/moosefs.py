@@ -32,7 +32,7 @@ def name_and_version() -> str:
 
 
 class MooseFs:
-    """A cluster in the new directory `directory`. Its mounts run on `client`."""
+    """A cluster in the new directory `directory`. Its mounts run on `client`, or elsewhere in its /24 network."""
 
     def __init__(self, directory: Path, master: Host, chunk_servers: Sequence[Host], client: Host) -> None:
         self._directory, self._master, self._chunk_servers, self._client = directory, master, chunk_servers, client
@@ -51,11 +51,11 @@ class MooseFs:
             yield
 
     @contextmanager
-    def mounted(self, mount_point: Path) -> Iterator[None]:
+    def mounted(self, mount_point: Path, client: Host | None = None) -> Iterator[None]:
         mount_point.mkdir(exist_ok=True)
         log = self._directory / f"{mount_point.name}.log"
         command = ("mfsmount", "-f", "-o", "mfsnice=0", "-H", self._master.address)
-        with _process(self._client, log, *command, mount_point) as check:
+        with _process(client or self._client, log, *command, mount_point) as check:
             try:
                 wait_until(lambda: check() and mount_point.is_mount(), WAIT_S, "MooseFS is mounted")
                 yield
@@ -66,7 +66,7 @@ class MooseFs:
     def _running_master(self) -> AbstractContextManager[None]:
         (data := self._directory / "master").mkdir()
         (data / "metadata.mfs").write_text("MFSM NEW", encoding="utf-8")
-        (data / "exports.cfg").write_text(f"{self._client.address} / rw,alldirs,maproot=0\n", encoding="utf-8")
+        (data / "exports.cfg").write_text(f"{self._client.address}/24 / rw,alldirs,maproot=0\n", encoding="utf-8")
         (data / "topology.cfg").touch()
         files = {"EXPORTS_FILENAME": data / "exports.cfg", "TOPOLOGY_FILENAME": data / "topology.cfg"}
         return _server("mfsmaster", self._master, data, files)

@@ -2,14 +2,16 @@
 
 Short-circuit reads use a socket that exists only in the chunk server's network namespace (see
 dfs/net/blocking/local.py), so a client in another namespace receives all data over TCP. Servers and clients are
-connected by veth pairs and a bridge. This includes the kernel's packet processing, but not the latency and bandwidth
-limit of a physical network.
+connected by veth pairs and a bridge. This includes the kernel's packet processing, but not the latency of a physical
+network. Bandwidth is unlimited unless `limit_link` is called.
 """
 
 from __future__ import annotations
 
 import ctypes
+import json
 import os
+import socket
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -19,9 +21,20 @@ from typing import Final
 import msgspec
 
 from bench.harness.signals import signals_blocked
+from dfs.chaos.journal import run_subprocess
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 
-__all__ = ["CLIENTS", "SERVERS", "Host", "Network", "enter", "is_permitted", "network_namespaces", "separate_hosts"]
+__all__ = [
+    "CLIENTS",
+    "SERVERS",
+    "Host",
+    "Network",
+    "enter",
+    "is_permitted",
+    "limit_link",
+    "network_namespaces",
+    "separate_hosts",
+]
 SERVERS, CLIENTS = "servers", "clients"
 _NETNS_DIRECTORY: Final = Path("/run/netns")  # where `ip netns add` puts them
 _CLONE_NEWNET: Final = 0x40000000  # linux/sched.h
@@ -70,6 +83,14 @@ def separate_hosts(names: Sequence[str]) -> Iterator[dict[str, Host]]:
             spaces = Namespaces(names).__enter__()
             stack.callback(signals_blocked()(spaces.close))
         yield {name: Host(spaces.launcher(name)[-1], spaces.address(name)) for name in names}
+
+
+def limit_link(host: Host, mbit: float) -> None:
+    """Limit a host of `separate_hosts` to `mbit` Mbit/s in each direction, with a token bucket at each end."""
+    (inner,) = json.loads(run_subprocess(("ip", "-json", "-n", host.namespace, "link", "show", "eth0")))
+    bucket = ("root", "tbf", "rate", f"{mbit:f}mbit", "burst", "128k", "latency", "50ms")
+    run_subprocess(("tc", "-n", host.namespace, "qdisc", "replace", "dev", "eth0", *bucket))
+    run_subprocess(("tc", "qdisc", "replace", "dev", socket.if_indextoname(inner["link_index"]), *bucket))
 
 
 def enter(namespace: str) -> None:

@@ -20,6 +20,7 @@ BENCHMARKS: Final = {
     "many_files": "storing millions of small files in a real cluster, and restarting it",
     "many_servers": "the leader's CPU time with many chunk servers",
     "mirror": "`dfs snapshot pull` and rsync between two clusters",
+    "network": "reads, writes, record appends and repair on links of limited speed, as in the GFS paper",
     "raft": "throughput, latency and failover of the Raft log",
     "serve": "the start-up time and idle memory of `dfs serve`",
     "state_scale": "a master's memory, checkpoints and restart with a million files",
