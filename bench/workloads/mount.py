@@ -22,6 +22,7 @@ from bench.harness.rounds import Measure, Site
 from bench.harness.signals import signals_blocked
 from bench.harness.targets import Endpoint, Target
 from bench.workloads.calls import LARGE_SHARE, CallBenchmarks, Work, names, random_reads, small_files
+from dfs.log import FILE_VARIABLE
 from dfs.mount.device import DEVICE
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
@@ -82,13 +83,19 @@ def dfs_mount(site: Site, mount_point: Path, options: str = "defaults", path: st
 
 @contextmanager
 def cluster_mount(
-    cluster: ClusterUnderTest, path: str, mount_point: Path, options: str = "defaults", network: str = ""
+    cluster: ClusterUnderTest,
+    path: str,
+    mount_point: Path,
+    options: str = "defaults",
+    network: str = "",
+    *,
+    log: Path | None = None,
 ) -> Iterator[None]:
-    """Create and mount a directory of a cluster. `network` is the daemon's network namespace."""
+    """Create and mount a directory of a cluster. `network` is the daemon's network namespace, `log` its log file."""
     launcher = ["nsenter", f"--net=/run/netns/{network}"] if network else []
     command = [*launcher, sys.executable, "-P", "-m", "dfs", "mount", "--foreground", "--path", path, str(mount_point)]
     command += ["-o", options]
-    environ = {**os.environ, "DFS_CONFIG": str(cluster.config_path)}
+    environ = {**os.environ, "DFS_CONFIG": str(cluster.config_path), **({FILE_VARIABLE: str(log)} if log else {})}
     with cluster.client() as client:
         client.make_directory(path, parents=True)
     process = subprocess.Popen(command, env=environ, stdout=subprocess.DEVNULL)

@@ -5,7 +5,7 @@ setups, each with new clusters:
   mount    write, sequential-read and read through mounts of dfs and MooseFS, with half of --size
   three    write, read and append with three servers and three clients
   slow     write, read and own-append of all clients, with an eighth of --size; one server has a tenth of --mbit
-  repair   re-replication after the fullest server is killed
+  repair   re-replication after the fullest server is killed; above 839 Mbit/s, `repair_rate` limits it
 
 jobs:
   write            each client writes a new file; on a mount, the time includes fsync and close

@@ -57,7 +57,7 @@ def table_line(row: Row, rows: Sequence[Row]) -> str:
     cells = (
         row.setup,
         row.job,
-        row.subject,
+        "" if row.job == "repair" else row.subject,
         f"{row.clients} chunks" if row.job == "repair" else str(row.clients),
         f"{row.rate:.1f}",
         f"{row.limit:.1f}",

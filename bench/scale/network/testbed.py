@@ -97,9 +97,10 @@ class Testbed:
     def repair(self) -> tuple[int, Timing]:
         """Kill the fullest server. Return the number of copies, timed from the first order until all have finished."""
         self.fill(LIBRARY)
+        self.cluster.wait_settled()
         with self.cluster.client() as admin:
             status = admin.cluster_status
-            lost = max(status().servers, key=lambda server: server.stored_size)
+            lost = max(status().servers, key=lambda server: server.chunk_count)
             self.cluster.kill(lost.info.name)
             del self.links[self.servers.pop(int(lost.info.name.removeprefix("c")) - 1)]
 
@@ -107,17 +108,21 @@ class Testbed:
                 healing = status().healing
                 return healing.copying_count + healing.copied_count > 0
 
+            def has_finished() -> bool:
+                now = status()
+                return now.space.under_replicated_live + now.healing.copying_count == 0
+
             wait_until(has_started, REPAIR_WAIT_S, "re-replication starts")
             watch = Stopwatch()
-            wait_until(lambda: not status().space.under_replicated_live, REPAIR_WAIT_S, "all chunks are repaired")
-            timing, healing = watch.timing(lost.stored_size), status().healing
-            return healing.copying_count + healing.copied_count, timing
+            wait_until(has_finished, REPAIR_WAIT_S, "all chunks are repaired")
+            healing = status().healing
+            return healing.copied_count, watch.timing(healing.copied_size)
 
     @contextmanager
     def _mounted(self, subject: str, host: Host) -> Iterator[str]:
         """Start a mount with default options. It is new, so it has cached nothing."""
         root = Path(tempfile.mkdtemp(prefix="mount-", dir=self.directory))
-        own = cluster_mount(self.cluster, "/mounted", root, network=host.namespace)
+        own = cluster_mount(self.cluster, "/mounted", root, network=host.namespace, log=self.directory / "mounts.log")
         with own if subject == MOUNT else self.moosefs.mounted(root, host):
             yield str(root)
 
