@@ -49,6 +49,7 @@ RULES: Final[dict[type[m.Message], Rule]] = {
     m.AppendRecords: Rule(Rights.APPEND, Operation.APPEND),
     m.ReadTail: Rule(Rights.READ, Operation.READ_TAIL),
     m.ReplicateRecords: Rule(Rights.APPEND, forwarded=Operation.APPEND),
+    m.PushRecords: Rule(Rights.APPEND, forwarded=Operation.APPEND),
     m.StoreMany: Rule(Rights.WRITE),
     **dict.fromkeys(BACKUP_MESSAGES, Rule(Rights.SEAL)),
     **dict.fromkeys(DISK_MESSAGES, Rule(Rights.SEAL)),

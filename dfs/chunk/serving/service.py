@@ -58,7 +58,7 @@ SMALL_READ_SIZE = BLOCK_SIZE  # reads up to this size are copied into the reply,
 UNBUDGETED_SIZE_MAX = RANGES_MEMORY_MAX // READS_MAX
 
 _READS: Final = frozenset({m.ReadChunk, m.ReadRanges, m.DigestRanges})
-_WITH_PAYLOAD: Final = (m.StoreChunk, m.StoreMany, m.AppendRecords, m.ReplicateRecords)
+_WITH_PAYLOAD: Final = (m.StoreChunk, m.StoreMany, m.AppendRecords, m.ReplicateRecords, m.PushRecords)
 
 log = get_logger(__name__)
 

@@ -142,16 +142,19 @@ class TailFile:
             raise
         return cls(path, handle, fd, JOURNAL_START + len(frame))
 
-    def stage(self, data: Buffer) -> None:
+    def stage(self, *parts: Buffer) -> None:
         """Write the data of the next batch of records, which stays uncommitted until `append`.
 
         Raise `OSError`, or `TailClosed` after `end_writing`.
         """
+        size = 0
         with self._writing:
             self._check_open()
-            write_at(self._fd, memoryview(data).cast("B"), self.length)
-        if len(data) >= WRITEBACK_SIZE:
-            start_writeback(self._fd, self.length, len(data))
+            for data in parts:
+                write_at(self._fd, memoryview(data).cast("B"), self.length + size)
+                size += len(data)
+        if size >= WRITEBACK_SIZE:
+            start_writeback(self._fd, self.length, size)
 
     def append(self, item: Round) -> None:
         """Commit the records that `stage` wrote, by writing their journal entry and calling fsync.

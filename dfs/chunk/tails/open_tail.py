@@ -10,13 +10,14 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
 from dfs.checksum import Buffer
 from dfs.chunk.tails.log import Round, TailFile
 from dfs.chunk.tails.order import Admission, Sequencer
+from dfs.chunk.tails.pushes import Route
 from dfs.clock import Deadline
 from dfs.errors import DfsError, DiskFailed, InvalidArgument, StaleReplica, TailClosed
 from dfs.ids import id_text
@@ -49,6 +50,7 @@ class _PendingAppend:
 
     request: AppendRecords
     data: Buffer
+    push: int  # the number under which the downstream servers hold the data, or 0
     answer: AppendRecordsReply | DfsError | None = None
 
 
@@ -74,6 +76,7 @@ class OpenTail:
         self.handle = file.handle
         self.file = file
         self.durable = 0  # bytes on this server's disk
+        self.route = Route()
         self._sequencer = sequencer  # used only on the head of the chain
         self._forward = forward
         self._handle_error = handle_error
@@ -90,9 +93,12 @@ class OpenTail:
 
     # --- the head ---------------------------------------------------------------------------------------
 
-    def append(self, request: AppendRecords, data: Buffer) -> AppendRecordsReply:
-        """Append records and wait until the whole chain has them on disk; raise like `Sequencer.admit`."""
-        job = _PendingAppend(request, data)
+    def append(self, request: AppendRecords, data: Buffer, push: int = 0) -> AppendRecordsReply:
+        """Append records and wait until the whole chain has them on disk; raise like `Sequencer.admit`.
+
+        `push` is the number under which the downstream servers already hold `data`, if they do.
+        """
+        job = _PendingAppend(request, data, push)
         self._check_role(is_head=True)
         with self._changed:
             self._queue.append(job)
@@ -135,12 +141,13 @@ class OpenTail:
                 return
             offset = self._sequencer.length
             admitted = [(job, admission) for job in jobs if (admission := self._admit(job)) is not None]
-        groups = tuple(admission.fresh for _, admission in admitted if admission.fresh is not None)
-        if groups:
-            pieces = [_recent_data(job.data, job.request.group, admission) for job, admission in admitted]
-            data = pieces[0] if len(pieces) == 1 else b"".join(pieces)
-            message = ReplicateRecords(self.handle, jobs[0].request.token, offset, groups)
-            if not self._store(message, data, is_head=True):
+        if fresh := [_fresh_records(job, it.fresh, it.skipped) for job, it in admitted if it.fresh is not None]:
+            groups, parts, pushes = zip(*fresh, strict=True)
+            unsent = [part for _, part, push in fresh if not push]
+            payload = unsent[0] if len(unsent) == 1 else b"".join(unsent)
+            pushes = pushes if any(pushes) else ()
+            message = ReplicateRecords(self.handle, jobs[0].request.token, offset, groups, pushes)
+            if not self._store(message, payload, parts if pushes else (payload,), is_head=True):
                 return
         for job, admission in admitted:
             job.answer = AppendRecordsReply(admission.offsets, admission.last_sequence)
@@ -154,16 +161,16 @@ class OpenTail:
 
     # --- every server -------------------------------------------------------------------------------------
 
-    def replicate(self, message: ReplicateRecords, data: Buffer) -> int:
+    def replicate(self, message: ReplicateRecords, payload: Buffer, parts: Sequence[Buffer] = ()) -> int:
         """Store and forward records from the previous server; return the chunk's length once they are durable.
 
-        That includes the disks of all downstream servers.
+        That includes the disks of all downstream servers. `parts` is all the data if the payload is only some of it.
         """
         self._check_role(is_head=False)
         with self._writing:
             if message.offset != self.file.length:
                 self._fail(f"received a batch at offset {message.offset}, but the tail ends at {self.file.length}", "")
-            if not self._store(message, data, is_head=False):
+            if not self._store(message, payload, parts or (payload,), is_head=False):
                 raise self._closed()
             return self.file.length
 
@@ -176,17 +183,17 @@ class OpenTail:
             role = "the head" if self._is_head else "not the head"
             raise InvalidArgument(f"this server is {role} of the replication chain of chunk {id_text(self.handle)}")
 
-    def _store(self, message: ReplicateRecords, data: Buffer, *, is_head: bool) -> bool:
+    def _store(self, message: ReplicateRecords, payload: Buffer, parts: Sequence[Buffer], *, is_head: bool) -> bool:
         """Write a batch of records here and downstream; return whether it succeeded. A failure ends all appends."""
         if self._is_over():
             return False
         pending_ack = None
         try:
-            self._check_space(len(data))
+            self._check_space(sum(map(len, parts)))
             if self._forward is not None:  # forward first: the last server in the chain is on the critical path
-                pending_ack = self._forward(message, data, Deadline.after(BATCH_TIMEOUT_S))
+                pending_ack = self._forward(message, payload, Deadline.after(BATCH_TIMEOUT_S))
             with self._translate_errors():
-                self.file.stage(data)
+                self.file.stage(*parts)
                 self.file.append(Round(message.offset, message.groups))
             with self._changed:
                 if self._is_over():
@@ -263,10 +270,9 @@ class OpenTail:
             return self._committed
 
 
-def _recent_data(data: Buffer, group: RecordGroup, admission: Admission) -> Buffer:
-    if admission.fresh is None:
-        return b""
-    return data[sum(group.lengths[: admission.skipped]) :] if admission.skipped else data
+def _fresh_records(job: _PendingAppend, fresh: RecordGroup, skipped: int) -> tuple[RecordGroup, Buffer, int]:
+    """Return the records of a request after its `skipped` retries, their data, and its push if that has just them."""
+    return (fresh, job.data[sum(job.request.group.lengths[:skipped]) :], 0) if skipped else (fresh, job.data, job.push)
 
 
 def check_read(offset: int, committed: int) -> None:

@@ -1,6 +1,6 @@
 """The record append service of a chunk server: creates, replicates, fences and seals tails.
 
-A tail is the last, unsealed chunk of a file under record append. The service handles messages 0x0410 to 0x041b. A tail
+A tail is the last, unsealed chunk of a file under record append. The service handles messages 0x0410 to 0x041c. A tail
 is writable only in the process that created it. A tail found on disk at startup accepts no records; it can only be
 fenced and sealed (docs/internals/record-append.md).
 """
@@ -19,7 +19,7 @@ from typing import TypeVar
 import msgspec
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, Buffer, block_checksums, combine_blocks, crc32c
+from dfs.checksum import BLOCK_SIZE, Buffer, block_checksums, combine_blocks
 from dfs.chunk.heartbeat import LeaderConnection
 from dfs.chunk.master_addresses import MasterAddresses
 from dfs.chunk.replication.chain import PeerConnections
@@ -42,6 +42,7 @@ from dfs.chunk.tails.log import (
     write_seal,
 )
 from dfs.chunk.tails.open_tail import BATCH_SIZE_MAX, Forward, OpenTail, check_read
+from dfs.chunk.tails.pushes import PUSH_SIZE_MIN, Push, Pushes, Route
 from dfs.clock import Deadline, StallTimeout
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
@@ -59,11 +60,18 @@ CREATE_TIMEOUT_S = 5.0  # timeout for the downstream servers to create their tai
 TAIL_PAYLOAD_MAX = CHUNK_SIZE_MAX // m.RECORDS_PER_CHUNK_MIN  # bytes per message: the largest possible record
 assert TAIL_PAYLOAD_MAX >= BATCH_SIZE_MAX
 COMBINED_RECORDS_MAX = 4096  # up to this many records, combining their CRCs is faster than rereading the data
-LARGE_RECORD_SIZE = 64 * 1024  # average record size from which records are received and verified one by one
 BUFFERS_KEPT = 8  # pooled receive buffers of GROUP_SIZE_MAX bytes; more are allocated on demand
 PUBLISH_PIECE_SIZE = 16 * BLOCK_SIZE  # bytes written at a time
 
-TAIL_MESSAGES = (m.AppendRecords, m.CreateTail, m.FenceTail, m.PublishTail, m.ReadTail, m.ReplicateRecords)
+TAIL_MESSAGES = (
+    m.AppendRecords,
+    m.CreateTail,
+    m.FenceTail,
+    m.PublishTail,
+    m.PushRecords,
+    m.ReadTail,
+    m.ReplicateRecords,
+)
 
 T = TypeVar("T")
 log = get_logger(__name__)
@@ -77,6 +85,7 @@ class TailService:
         self._store = store
         self._peers = peers
         self._budget = ByteBudget("records", APPENDS_SIZE_MAX)
+        self._pushes = Pushes(peers)
         self._buffers = BufferPool(m.GROUP_SIZE_MAX, BUFFERS_KEPT)
         self._lock = threading.Lock()
         self._publishing = threading.Lock()  # one at a time, because publishing can buffer a whole chunk
@@ -102,16 +111,22 @@ class TailService:
     def answer(self, channel: Channel, received: Received) -> m.Message:
         """Serve a record append request and return the reply that was sent. Raise only if the connection is broken."""
         message, size = received.message, received.payload_size
-        groups = _groups_of(message)
+        groups = _groups_in_payload(message)
         if size > TAIL_PAYLOAD_MAX or size != sum(sum(group.lengths) for group in groups):
             raise errors.ProtocolError(f"{type(message).__name__} has an invalid payload size of {size} bytes")
         payload: bytes | None = None
+        reply: m.Message
         try:
+            if isinstance(message, m.PushRecords):
+                receive = partial(self._receive, channel, received, groups)
+                self._pushes.serve(channel, received, self._route(message.handle), receive)
+                return m.Done()
             # Replicated batches bypass the budget: two servers waiting for each other's memory would deadlock.
             with self._budget.reserved(size if isinstance(message, m.AppendRecords) else 0):
-                data = self._buffers.take(size)
-                receive_records(channel, groups, data, channel.payload_timeout(received, PAYLOAD_TIMEOUT_S))
-                reply, payload = self._execute(message, data)
+                if size >= PUSH_SIZE_MIN and isinstance(message, m.AppendRecords):
+                    reply = self._append_pushed(channel, received, message)
+                else:
+                    reply, payload = self._execute(message, self._receive(channel, received, groups))
         except errors.DfsError as error:
             if channel.is_broken:  # the connection was lost, or the request was rejected before its payload was read
                 if not isinstance(error, errors.Overloaded):
@@ -123,9 +138,32 @@ class TailService:
         channel.send(reply, sending, request_id=received.request_id, payload=payload)
         return reply
 
+    def _receive(
+        self, channel: Channel, received: Received, groups: Sequence[RecordGroup], push: Push | None = None
+    ) -> memoryview:
+        """Receive the records of a request, and pass them to `push` while they arrive. Raise `ChunkCorrupt`."""
+        data, timeout = self._buffers.take(received.payload_size), channel.payload_timeout(received, PAYLOAD_TIMEOUT_S)
+        if push is None:
+            channel.receive_into(data, timeout)
+        else:
+            push.relay(channel, data, timeout)
+        check_records(groups, data)
+        return data
+
+    def _append_pushed(self, channel: Channel, received: Received, request: m.AppendRecords) -> m.AppendRecordsReply:
+        """Serve a large append. Its records get their place in the file only once the whole chain has received them."""
+        with self._pushes.sending(request, self._route(request.handle)) as push:
+            data = self._receive(channel, received, (request.group,), push)
+            return self._opened(request.handle).append(request, data, push.number if push.wait() else 0)
+
+    def _route(self, handle: ChunkHandle) -> Route:
+        """Return where to push records. A closed tail pushes none, and rejects the batch that would need them."""
+        tail = self._open.get(handle)
+        return Route() if tail is None or tail.is_fenced else tail.route
+
     def reply(self, request: m.Message, data: Buffer) -> tuple[m.Message, bytes | None]:
         """Verify and execute a record append request (one of TAIL_MESSAGES); return the reply and its payload."""
-        check_records(_groups_of(request), data)
+        check_records(_groups_in_payload(request), data)
         return self._execute(request, data)
 
     def _execute(self, request: m.Message, data: Buffer) -> tuple[m.Message, bytes | None]:
@@ -134,7 +172,8 @@ class TailService:
             case m.AppendRecords():
                 return self._opened(request.handle).append(request, data), None
             case m.ReplicateRecords():
-                return m.ReplicateRecordsReply(self._opened(request.handle).replicate(request, data)), None
+                parts = self._pushes.data_of(request, data) if request.pushes else ()
+                return m.ReplicateRecordsReply(self._opened(request.handle).replicate(request, data, parts)), None
             case m.ReadTail():
                 return self._read(request)
             case m.CreateTail():
@@ -205,6 +244,7 @@ class TailService:
         tail = OpenTail(
             file, start.sequencer(), forward, handle_error, is_head=request.is_head, check_space=check_space
         )
+        tail.route.address = request.chain[0] if request.chain else ""
         with self._lock:
             self._open[request.handle] = tail
         log.info("tail_made", handle=request.handle, servers=len(below) + 1)
@@ -235,7 +275,8 @@ class TailService:
                 except BaseException:
                     channel.close()
                     raise
-            return _ForwardedBatch(self._peers, channel, message.offset + len(data), deadline)
+            end = message.offset + sum(sum(group.lengths) for group in message.groups)
+            return _ForwardedBatch(self._peers, channel, end, deadline)
 
         return forward
 
@@ -501,35 +542,16 @@ def _check_published(known: Seal | Replica, handle: ChunkHandle, length: int) ->
         raise errors.StaleReplica(f"tail chunk {id_text(handle)} was sealed with {known.length} bytes, not {length}")
 
 
-def _groups_of(message: m.Message) -> tuple[RecordGroup, ...]:
-    if isinstance(message, m.AppendRecords):
+def _groups_in_payload(message: m.Message) -> tuple[RecordGroup, ...]:
+    if isinstance(message, (m.AppendRecords, m.PushRecords)):
         return (message.group,)
-    return message.groups if isinstance(message, m.ReplicateRecords) else ()
-
-
-def receive_records(channel: Channel, groups: Sequence[RecordGroup], view: memoryview, deadline: Deadline) -> None:
-    """Receive appended records into `view`, then raise `ChunkCorrupt` if any fails its checksum.
-
-    Each large record is verified while the next one is in transit.
-    """
-    size = len(view)
-    count = sum(len(group.lengths) for group in groups)
-    if not 1 < count <= size // LARGE_RECORD_SIZE:
-        channel.receive_into(view, deadline)
-        check_records(groups, view)
-        return
-    position, is_valid = 0, True
-    for group in groups:
-        for index, length in enumerate(group.lengths):
-            piece = view[position : position + max(0, length)]
-            channel.receive_into(piece, deadline)
-            deadline.received(0)
-            position += len(piece)
-            is_valid = is_valid and index < len(group.crcs) and crc32c(piece) == group.crcs[index]
-    channel.receive_into(view[position:], deadline)
-    if not is_valid:
-        check_records(groups, view)  # raises a more specific error
-        raise errors.ChunkCorrupt("a record does not match its checksum on arrival; send it again")
+    if not isinstance(message, m.ReplicateRecords):
+        return ()
+    if not message.pushes:
+        return message.groups
+    if len(message.pushes) != len(message.groups):
+        raise errors.ProtocolError(f"a batch of {len(message.groups)} groups names {len(message.pushes)} pushes")
+    return tuple(group for group, push in zip(message.groups, message.pushes, strict=True) if not push)
 
 
 class _ForwardedBatch:

@@ -128,12 +128,16 @@ class AppendRecordsReply(Message, frozen=True, array_like=True):
 
 @message(0x0414)
 class ReplicateRecords(Message, frozen=True, array_like=True):
-    """Forward a batch of appended records to the next server in the replication chain. The payload is the data."""
+    """Forward a batch of appended records to the next server in the replication chain.
+
+    The payload is the data of the groups that were not pushed.
+    """
 
     handle: ChunkHandle
     token: bytes  # APPEND
     offset: int  # within the chunk; must equal the length of the receiver's tail
     groups: tuple[p.RecordGroup, ...]
+    pushes: tuple[int, ...] = ()  # for each group, the number of its `PushRecords`, or 0; empty if all are 0
 
 
 @message(0x0415)
@@ -207,3 +211,16 @@ class PublishTailReply(Message, frozen=True, array_like=True):
     crc: int
     appenders: tuple[p.AppenderState, ...]
     closed: tuple[bytes, ...]
+
+
+@message(0x041C)
+class PushRecords(Message, frozen=True, array_like=True):
+    """Keep records in memory for a later `ReplicateRecords`, on this server and downstream. The payload is their data.
+
+    The reply is Done. The sender then sends Done, which has no reply, or closes the connection, to release the records.
+    """
+
+    handle: ChunkHandle
+    token: bytes  # APPEND
+    number: int  # from 1; unique within the tail
+    group: p.RecordGroup

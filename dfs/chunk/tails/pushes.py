@@ -1,0 +1,156 @@
+"""Sends large appended records down the replication chain while they arrive, before the head has ordered them.
+
+This separates the data flow from the control flow, as in GFS (SOSP 2003) section 3.2. Each server keeps the records of
+a push in memory, and the batch that orders them refers to the push by its number. A push changes no file. If it fails
+for any reason, the batch carries the data instead, so only a batch can break a tail.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from dfs import errors
+from dfs.checksum import Buffer
+from dfs.chunk.replication.chain import PeerConnections
+from dfs.chunk.streams import APPENDS_SIZE_MAX, ByteBudget
+from dfs.clock import Deadline, StallTimeout
+from dfs.ids import ChunkHandle, id_text
+from dfs.log import get_logger
+from dfs.net import messages as m
+from dfs.net.blocking.channel import Channel, Received, expect
+from dfs.net.parts import RecordGroup
+
+PUSH_SIZE_MIN: Final = 128 * 1024  # bytes; smaller records cross a link faster than the additional messages
+PIECE_SIZE_MIN: Final = 64 * 1024  # bytes that a server receives before it forwards them
+PIECES_MAX: Final = 16  # per push; each server of the chain adds the transfer time of one piece
+PUSHES_MAX: Final = 64  # that a server sends at a time; each needs a connection
+PUSH_TIMEOUT_S: Final = 2.5  # for each step; with the timeout of a batch, less than an appender waits
+HOLD_TIMEOUT_S: Final = 60.0  # how long a server keeps pushed records if the previous server does not release them
+
+log = get_logger(__name__)
+
+
+@dataclass(slots=True)
+class Route:
+    """Where the pushes of one tail go. `address` is that of the next server in the chain, or "" on the last one."""
+
+    address: str = ""
+    is_futile: bool = False  # a downstream server is of an earlier release, or too slow
+
+
+class Pushes:
+    """The pushes that one server sends, and those that it holds. Thread-safe."""
+
+    def __init__(self, peers: PeerConnections) -> None:
+        self._peers = peers
+        self._slots = threading.Semaphore(PUSHES_MAX)
+        self._budget = ByteBudget("pushed records", APPENDS_SIZE_MAX)
+        self._numbers = itertools.count(1)
+        self._held: dict[tuple[ChunkHandle, int], tuple[RecordGroup, Buffer]] = {}
+
+    @contextlib.contextmanager
+    def sending(self, request: m.AppendRecords | m.PushRecords, route: Route) -> Iterator[Push]:
+        """Begin to push the records of a request to the next server, if any. Those servers drop them on exit."""
+        number = request.number if isinstance(request, m.PushRecords) else next(self._numbers)
+        push = Push(self._peers, m.PushRecords(request.handle, request.token, number, request.group))
+        if not route.address or route.is_futile or not self._slots.acquire(blocking=False):
+            yield push
+            return
+        try:
+            push.begin(route.address)
+            yield push
+        finally:
+            self._slots.release()
+            push.release()
+            route.is_futile |= isinstance(push.failure, errors.Unsupported | errors.DeadlineExceeded)
+
+    def serve(self, channel: Channel, received: Received, route: Route, receive: Callable[[Push], Buffer]) -> None:
+        """Serve `PushRecords`: forward the records, reply, and hold them until the previous server releases them."""
+        request = expect(received.message, m.PushRecords)
+        with self._budget.reserved(received.payload_size), self.sending(request, route) as push:
+            data = receive(push)
+            if route.address and not push.wait():
+                raise push.failure or errors.Overloaded("this chunk server forwards no more pushed records")
+            self._held[request.handle, request.number] = request.group, data
+            try:
+                channel.send(m.Done(), Deadline.after(PUSH_TIMEOUT_S), request_id=received.request_id)
+                expect(channel.receive(Deadline.after(HOLD_TIMEOUT_S)).message, m.Done)
+            finally:
+                self._held.pop((request.handle, request.number), None)
+
+    def data_of(self, batch: m.ReplicateRecords, payload: Buffer) -> list[Buffer]:
+        """Return the data of a batch in order, from its payload and its pushes. Raise if a push is missing."""
+        parts: list[Buffer] = []
+        rest = memoryview(payload)
+        for group, number in zip(batch.groups, batch.pushes, strict=True):
+            if not number:
+                size = sum(group.lengths)
+                parts.append(rest[:size])
+                rest = rest[size:]
+            elif (held := self._held.get((batch.handle, number))) is not None and held[0] == group:
+                parts.append(held[1])
+            else:
+                raise errors.ChainBroken(f"the records of push {number} to tail {id_text(batch.handle)} are not here")
+        return parts
+
+
+class Push:
+    """The records of one request on their way to the next server. A downstream error only sets `failure`."""
+
+    def __init__(self, peers: PeerConnections, request: m.PushRecords) -> None:
+        self.number = request.number
+        self.failure: errors.DfsError | None = None
+        self._peers, self._request = peers, request
+        self._channel: Channel | None = None
+        self._is_held = False
+
+    def begin(self, address: str) -> None:
+        deadline = Deadline.after(PUSH_TIMEOUT_S)
+        try:
+            self._channel = self._peers.take(address, deadline)
+            self._channel.send(self._request, deadline, payload_size=sum(self._request.group.lengths))
+        except errors.DfsError as error:
+            self._fail(error)
+
+    def relay(self, upstream: Channel, data: memoryview, timeout: StallTimeout) -> None:
+        """Fill `data` with the payload that arrives from `upstream`, and forward it meanwhile."""
+        step = len(data) if self._channel is None else max(PIECE_SIZE_MIN, len(data) // PIECES_MAX)
+        for start in range(0, len(data), step or 1):
+            piece = data[start : start + step]
+            upstream.receive_into(piece, timeout)
+            if self._channel is not None:
+                try:
+                    self._channel.send_bytes(piece, Deadline.after(PUSH_TIMEOUT_S))
+                except errors.DfsError as error:
+                    self._fail(error)
+            timeout.received(start + len(piece) - timeout.size)
+
+    def wait(self) -> bool:
+        """Return whether all downstream servers hold the records."""
+        if self._channel is not None:
+            try:
+                expect(self._channel.receive(Deadline.after(PUSH_TIMEOUT_S)).message, m.Done)
+                self._is_held = True
+            except errors.DfsError as error:
+                self._fail(error)
+        return self._is_held
+
+    def release(self) -> None:
+        """Tell the downstream servers to drop the records. Closing the connection has the same effect."""
+        if self._channel is not None and self._is_held:
+            with contextlib.suppress(errors.DfsError):
+                self._channel.send(m.Done(), Deadline.after(PUSH_TIMEOUT_S))
+            self._peers.give(self._channel)
+        elif self._channel is not None:
+            self._channel.close()
+
+    def _fail(self, error: errors.DfsError) -> None:
+        log.debug("records_not_pushed", handle=self._request.handle, code=error.code, reason=error.message)
+        if self._channel is not None:
+            self._channel.close()
+        self._channel, self.failure = None, error.with_traceback(None)
