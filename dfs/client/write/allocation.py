@@ -1,8 +1,8 @@
 """Allocate chunks in batches, avoiding servers that failed recently.
 
 A reserve of preallocated chunks lets a small upload contact the masters only once, to commit. The batch size starts at
-one and doubles, so a program that uploads one file reserves nothing extra. Unused allocations cost nothing; their
-tokens expire.
+one and doubles while batches are used up quickly. A program that uploads one file therefore reserves nothing extra, and
+a chunk that takes long to write is placed by the servers' current load. The tokens of unused allocations expire.
 
 Chunks belong to no file until the commit. The masters expire an upload that sends no keepalives, which reclaims the
 space of a killed client. A client that abandons a large upload reports that, so the space is freed immediately.
@@ -36,6 +36,7 @@ AGE_MAX_S: Final = 20.0  # an older allocation may name servers that have since 
 TOKEN_SHARE: Final = 0.5  # discard an allocation after this fraction of its token's lifetime
 COMMIT_SHARE: Final = 0.25  # or after this fraction of the time allowed until the commit
 BATCH_MAX: Final = 16  # chunks an upload allocates at a time; few, so that their tokens are still fresh when used
+BATCH_USE_S: Final = 1.0  # a batch that lasts longer is followed by one of half the size
 KEPT_SIZE: Final = 8 * 1024 * 1024  # bytes; a smaller upload ends before it could expire, so it needs no keepalives
 KEEPALIVE_FRACTION: Final = 0.2  # keepalive interval as a fraction of the expiry time, so that some may be lost
 ABANDON_TIMEOUT_S: Final = 2.0  # short, because it delays Ctrl-C; on failure the upload simply expires
@@ -45,9 +46,23 @@ log = get_logger(__name__)
 
 
 @dataclass(slots=True)
+class _Batches:
+    """The sizes of successive allocations."""
+
+    size_max: int
+    size: int = 0
+    asked_s: float = 0.0
+
+    def next_size(self, now_s: float) -> int:
+        size = self.size * 2 if now_s - self.asked_s < BATCH_USE_S else self.size // 2
+        self.size, self.asked_s = max(1, min(self.size_max, size)), now_s
+        return self.size
+
+
+@dataclass(slots=True)
 class _Reserve:
     ready: deque[WriteTarget] = field(default_factory=deque)
-    batch: int = 1
+    batches: _Batches = field(default_factory=lambda: _Batches(RESERVE_MAX))
     chunk_size: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -91,7 +106,7 @@ class ChunkReserve:
                 if now_s < target.fresh_until_s and not target.is_on(bad):
                     return target
             if had_any:
-                reserve.batch = 1  # the reserve went unused, so restart with the smallest batch
+                reserve.batches.size = 0  # the reserve went unused, so restart with the smallest batch
             self._refill(reserve, replication, deadline)
             return reserve.ready.popleft()
 
@@ -110,7 +125,7 @@ class ChunkReserve:
         for reserve in reserves:
             with reserve.lock:
                 reserve.ready.clear()
-                reserve.batch = 1
+                reserve.batches.size = 0
 
     def _reserve_for(self, replication: int) -> _Reserve:
         self._owner.check()
@@ -118,11 +133,10 @@ class ChunkReserve:
             return self._reserves.setdefault(replication, _Reserve())
 
     def _refill(self, reserve: _Reserve, replication: int, deadline: Deadline) -> None:
-        """Preallocate a batch of chunks and double the next batch's size. Errors from the masters propagate."""
+        """Preallocate a batch of chunks. Errors from the masters propagate."""
         bad = tuple(self.health.bad(time.monotonic()))
-        wanted = m.Allocate(reserve.batch, replication, is_kept=True)
+        wanted = m.Allocate(reserve.batches.next_size(time.monotonic()), replication, is_kept=True)
         reserve.chunk_size, targets = self.allocate(wanted, [bad], deadline)
-        reserve.batch = min(RESERVE_MAX, reserve.batch * 2)
         reserve.ready.extend(targets)
 
     def allocate(
@@ -218,7 +232,7 @@ class Allocator:
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
         self._ready: deque[WriteTarget] = deque()
-        self._batch = 1
+        self._batches = _Batches(BATCH_MAX)
         self._expected: int | None = None  # total chunks needed, if known
         self._asked = 0
         self._chunk_size = 0
@@ -272,8 +286,9 @@ class Allocator:
             target = self._ready.popleft()
             if not target.is_on(excluded):
                 return target
-        count = self._batch if self._expected is None else max(1, min(self._batch, self._expected - self._asked))
-        self._batch = min(BATCH_MAX, self._batch * 2)
+        count = self._batches.next_size(time.monotonic())
+        if self._expected is not None:
+            count = max(1, min(count, self._expected - self._asked))
         wanted = m.Allocate(count, self._replication, is_kept=True)
         if self._first is not None:
             wanted = replace(wanted, first=self._first.handle, receipt=self._first.receipt)

@@ -101,13 +101,13 @@ class ChunkWriter:
 
         `reached` is called with the number of bytes sent so far, and with 0 when a server reports slow progress.
         """
-        began_s, head, delivered = time.monotonic(), target.chain[0].address, 0
+        began_s, head, delivered, taken_s = time.monotonic(), target.chain[0].address, 0, 0.0
 
         def on_slow(size: int, seconds: float) -> None:
-            nonlocal delivered
+            nonlocal delivered, taken_s
             self.link.record_slow(head, size, seconds)
             reached(0)
-            delivered, taken_s = delivered + size, time.monotonic() - began_s
+            delivered, taken_s = delivered + size, taken_s + seconds  # the server does not report its fast periods
             is_late = taken_s > WRITE_STALL_S * max(1.0, delivered / FAST_SPEED)
             if is_late and self._fast_at_s > began_s - SLOW_S:  # the link is not the cause
                 self._fast_at_s = -math.inf

@@ -17,6 +17,7 @@ from dfs.protection import Occupancy
 
 REPLICAS_MIN_AUTOMATIC = 2
 SCAN_MAX = 32  # up to this many eligible servers, all of them are candidates for every chunk
+FREE_SHARE_MIN = 0.9  # of a drawn server's free space, which a less loaded one needs to take its place
 SAMPLE_SIZE = 12  # candidates per chunk in a larger cluster, plus one for each replica
 
 ItemT = TypeVar("ItemT")
@@ -41,9 +42,17 @@ class Candidate:
     other_free: int = 0
     disk_count: int = 1
 
+    @property
+    def free(self) -> int:
+        return self.room + self.other_free
+
+    @property
+    def disk_load(self) -> float:
+        return self.load / self.disk_count
+
     def weight(self, size: int) -> float:
         """Return the server's share of the chunks: all its free space, reduced by the load on each disk."""
-        return max(self.room + self.other_free, size) / (1 + self.load / self.disk_count)
+        return max(self.free, size) / (1 + self.disk_load)
 
     def without_promised(self) -> Candidate:
         """Return a copy whose free space (`room`) excludes the bytes of chunks allocated but not yet written."""
@@ -145,11 +154,24 @@ def _choose(slots: Sequence[Candidate], replication: int, size: int, rand: Calla
     taken = Occupancy()
     while pool and len(chosen) < replication:
         with_room = [slot for slot in pool if slot.room >= size] or pool
-        slot = _weighted(_furthest(with_room, taken), size, rand)
+        slot = _least_loaded(_furthest(with_room, taken), size, rand)
         chosen.append(slot)
         pool.remove(slot)
         taken.add(slot)
     return chosen
+
+
+def _least_loaded(slots: Sequence[Candidate], size: int, rand: Callable[[], float]) -> Candidate:
+    """Draw a server by weight, and replace it with the least loaded one that has about as much free space, or more.
+
+    A chain is as slow as its busiest server, so a draw alone would leave half of the network idle.
+    """
+    drawn = _weighted(slots, size, rand)
+    better = [it for it in slots if it.disk_load < drawn.disk_load and it.free >= FREE_SHARE_MIN * drawn.free]
+    if not better:
+        return drawn
+    least = min(it.disk_load for it in better)
+    return _weighted([it for it in better if it.disk_load == least], size, rand)
 
 
 def _weighted(slots: Sequence[Candidate], size: int, rand: Callable[[], float]) -> Candidate:
