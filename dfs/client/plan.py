@@ -74,6 +74,13 @@ class ReadPlan:
             block_length=self.block_end - position,
         )
 
+    def pieces(self, size: int) -> Iterator[ReadPlan]:
+        """Split this read into reads of `size` bytes, a multiple of the block size."""
+        for position in range(self.block_offset, self.block_end, size):
+            rest = self.after(position)
+            length = min(rest.length, position + size - rest.chunk_offset)
+            yield replace(rest, length=length, block_length=min(size, rest.block_length))
+
     def wanted(self, position: int, size: int) -> tuple[int, int, int]:
         """Return which of the `size` bytes read at chunk offset `position` the caller actually requested.
 
@@ -106,6 +113,7 @@ class Located:
     replicas: tuple[ServerInfo, ...]
     first: ServerInfo | None = None  # preferred replica, cached until `first_until_s` while all servers are healthy
     first_until_s: float = 0.0
+    first_piece: int = -1  # the part of the chunk for which `first` was chosen by load
 
     @property
     def end(self) -> int:
@@ -312,6 +320,11 @@ class ServerHealth:
         """Record that a server was slow, which deprioritizes it for `SERVER_SLOW_S`."""
         if server.server_id in self._slow_until_s or len(self._slow_until_s) < SERVERS_REMEMBERED_MAX:
             self._slow_until_s[server.server_id] = now_s + SERVER_SLOW_S
+
+    def is_good(self, server: ServerInfo, now_s: float) -> bool:
+        """Return whether a server is alive, and has neither failed nor been slow recently."""
+        until_s = max(self._bad_until_s.get(server.server_id, 0.0), self._slow_until_s.get(server.server_id, 0.0))
+        return server.is_alive and until_s <= now_s
 
     def order(
         self,

@@ -25,7 +25,8 @@ from weakref import WeakSet
 from dfs import errors
 from dfs.checksum import BLOCK_SIZE
 from dfs.client.parallel import Cancellation
-from dfs.client.plan import Decoder, Located, MissingReplicas, Relocate, ServerHealth, backoff_s, patience_s
+from dfs.client.plan import Decoder, Located, MissingReplicas, ReadPlan, Relocate, ServerHealth, backoff_s, patience_s
+from dfs.client.read.balance import LARGE_SIZE, Balancer, Split
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas
 from dfs.client.read.requests import Asked, ChunkRead, RangeReading, Slice, check_range, inline_content
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, stalled, too_slow
@@ -99,6 +100,7 @@ class ReplicaReader:
         self._timeout_s = timeout_s
         self._rack = rack
         self._hedging = Hedging() if is_hedged else None
+        self._balancer = Balancer()
         self._distances: dict[str, int] = {}  # cache by address
         self._distances_until_s = 0.0
         self._lock = threading.Lock()
@@ -220,16 +222,22 @@ class ReplicaReader:
         if not any(extent.handle):  # a hole
             view[:] = bytes(len(view))
             return
-        if now_s >= located.first_until_s or self._health.has_recent_failures(now_s):
-            located.first, located.first_until_s = self._preferred(located, now_s), now_s + FIRST_AGE_S
-        server, hedging = located.first, self._hedging
-        channel = None
+        if is_large := len(view) >= LARGE_SIZE:
+            server = self._preferred_by_load(located, offset, now_s)
+        elif now_s >= located.first_until_s or self._health.has_recent_failures(now_s):
+            server = located.first = self._preferred(located, now_s)
+            located.first_until_s = now_s + FIRST_AGE_S
+        else:
+            server = located.first
+        hedging, channel = self._hedging, None
         if server is not None and (self._distances.get(server.address) or self._local.find(server, extent) is None):
             channel = self._pool.take_idle(server.address, bulk=True)
         if server is not None and channel is not None:
             wait_s = self.patience_s(len(view))
             error = None
             try:
+                if is_large:
+                    self._balancer.count(server, 1)
                 request = ReadRanges(extent.handle, extent.token, (offset,), (len(view),), type(server) is Decoder)
                 deadline = self.timeout(server, self.stall_s(), may_leave=len(located.replicas) > 1, wait_s=wait_s)
                 reply = channel.ask(request, ReadRangesReply, deadline, wait_s=wait_s, payload=view)
@@ -239,12 +247,17 @@ class ReplicaReader:
                     check_range(extent, server.address, offset, view, reply)
                     self._pool.give(server.address, channel, bulk=True)
                     self.count(remote=1)
+                    if is_large:
+                        self._record_speed(server, len(view), now_s)
                     return
             except DfsError as failure:
                 error = failure
             except BaseException:
                 channel.close()
                 raise
+            finally:
+                if is_large:
+                    self._balancer.count(server, -1)
             asked = Asked(server, channel, now_s, error)
             located.first_until_s = 0.0
         reading = RangeReading(located.plan(offset, len(view)), Cancellation(), (Slice(offset, view),), asked)
@@ -258,7 +271,7 @@ class ReplicaReader:
         """
         self._owner.check()
         extent, now_s = located.extent, time.monotonic()
-        server = self._preferred(located, now_s)
+        server = self._preferred_by_load(located, start, now_s)
         if extent.content or not any(extent.handle) or server is None or self._is_cached_locally(server, extent, start):
             return None
         try:
@@ -276,10 +289,20 @@ class ReplicaReader:
             return None
         return Asked(server, channel, now_s)
 
-    def answered(self, asked: Asked) -> None:
-        """Return the connection of a completed request to the pool, and count one remote read."""
+    def answered(self, asked: Asked, size: int = 0) -> None:
+        """Return the connection of a completed request for `size` bytes to the pool, and count one remote read."""
         self._pool.give(asked.server.address, asked.channel, bulk=True)
         self.count(remote=1)
+        self._record_speed(asked.server, size, asked.at_s)
+
+    def _record_speed(self, server: ServerInfo, size: int, began_s: float) -> None:
+        self._balancer.record(server, size, began_s, time.monotonic(), self._pool.connect_s)
+
+    def split(self, source: Located | ReadPlan, length: int, most: Split) -> Split:
+        """Return how to read `length` bytes that begin in the extent of `source`, so that its replicas share them."""
+        now_s = time.monotonic()
+        order = self._order(source.extent, source.replicas, now_s, 0)
+        return self._balancer.split(length, len(self._nearest(source.extent, order, now_s)), most)
 
     def stalled(self, server: ServerInfo) -> None:
         """Record that a server stalled during a reply, which deprioritizes it temporarily."""
@@ -321,9 +344,12 @@ class ReplicaReader:
         A replica that lost to a hedged request that then failed is tried once more at the end.
         """
         is_retryable = not reading.replicas
-        order = self._order(reading.extent, reading.replicas, time.monotonic(), reading.plan.extent_index)
+        now_s = time.monotonic()
+        order = self._order(reading.extent, reading.replicas, now_s, reading.plan.extent_index)
         if (asked := reading.asked) is not None:
             order.sort(key=lambda server: server is not asked.server)
+        elif reading.plan.length >= LARGE_SIZE and (nearest := self._nearest(reading.extent, order, now_s)):
+            order.insert(0, order.pop(order.index(self._balancer.choose(nearest, now_s))))
         for number, server in enumerate(order):
             reading.cancellation.check()
             reading.server, before = server, reading.left
@@ -347,11 +373,27 @@ class ReplicaReader:
                 return True
         return is_retryable
 
-    def _preferred(self, located: Located, now_s: float) -> ServerInfo | None:
+    def _preferred_by_load(self, located: Located, offset: int, now_s: float) -> ServerInfo | None:
+        """Like `_preferred`, for a large request. Those in one piece of the chunk go to the same server."""
+        piece, server = offset // self._balancer.piece_size_min, located.first
+        if piece != located.first_piece or now_s >= located.first_until_s or self._health.has_recent_failures(now_s):
+            server = self._preferred(located, now_s, is_large=True)
+            located.first, located.first_piece, located.first_until_s = server, piece, now_s + FIRST_AGE_S
+        return server
+
+    def _preferred(self, located: Located, now_s: float, *, is_large: bool = False) -> ServerInfo | None:
         """Return the server for a fast-path request, or None if the chunk should be located again."""
         if not located.replicas or self._have_all_failed(located.extent, located.replicas, now_s):
             return None
-        return self._order(located.extent, located.replicas, now_s, located.index)[0]
+        order = self._order(located.extent, located.replicas, now_s, located.index)
+        nearest = self._nearest(located.extent, order, now_s) if is_large else ()
+        return self._balancer.choose(nearest, now_s) if nearest else order[0]
+
+    def _nearest(self, extent: LocatedExtent, order: Sequence[ServerInfo], now_s: float) -> list[ServerInfo]:
+        """Return the first servers of `order` that are equally good, apart from their load. They may be none."""
+        missing = self._missing.among(extent.handle, order, now_s)
+        good = [server for server in order if self._health.is_good(server, now_s) and server not in missing]
+        return [server for server in good if self._distance(server) == self._distance(good[0])]
 
     def _order(self, extent: LocatedExtent, servers: Sequence[ServerInfo], now_s: float, turn: int) -> list[ServerInfo]:
         """Return `servers` in order of preference for a read; `turn` rotates equally good ones to spread the load."""
@@ -383,6 +425,15 @@ class ReplicaReader:
         if not reading.left:
             self.count(local=1)
             return
+        size, began_s = reading.left, time.monotonic() if reading.asked is None else reading.asked.at_s
+        self._balancer.count(server, 1)
+        try:
+            self._read_remotely(server, alternatives, reading)
+        finally:
+            self._balancer.count(server, -1)
+        self._record_speed(server, size, began_s)
+
+    def _read_remotely(self, server: ServerInfo, alternatives: Sequence[ServerInfo], reading: ChunkRead) -> None:
         while reading.left:
             with self._asked(server, reading) as asked:
                 hedge_server = self._hedge_target(asked, alternatives, reading)

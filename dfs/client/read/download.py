@@ -5,9 +5,10 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TypeGuard
 
 from msgspec import structs
 
@@ -25,6 +26,7 @@ from dfs.client.plan import (
     plan_reads,
     sources_of,
 )
+from dfs.client.read.balance import PIECE_COUNT, PIECE_SIZE_MIN, Split
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.local_replicas import PIECE_SIZE as MEMORY_PIECE_SIZE
@@ -290,22 +292,43 @@ class Download:
             file.write(data, offset - start)
             meter.advance(len(data))
 
-        def part(task: Task) -> int:
+        def part(task: Task) -> tuple[Task, int]:
+            """Write a part of the file. Return it with its CRC, which is computed only for a piece of a chunk."""
+            crc = 0
+
+            def write_piece(data: memoryview, offset: int) -> None:
+                nonlocal crc
+                crc = crc32c(data, crc)
+                write(data, offset)
+
             if isinstance(task, range):
                 write(memoryview(self._tail_bytes(version, task)), task.start)
-                return len(task)
-            if is_hole(task.extent):
+            elif is_hole(task.extent):
                 meter.advance(task.length)  # the range is already zero in the new file and stays sparse
-            elif task.length <= m.STORE_SIZE_MAX:
-                self._read_pieces(version, task, write, cancellation)
             else:
-                with self._reader.link.stream(cancellation.check):
-                    self._read_pieces(version, task, write, cancellation)
-            return task.length
+                with self._reader.link.stream(cancellation.check) if task.length > m.STORE_SIZE_MAX else nullcontext():
+                    self._read_pieces(version, task, write_piece if _is_piece(task) else write, cancellation)
+            return task, crc
 
-        tasks = _tasks(version, start, end, PAYLOAD_SIZE_MAX)
-        done = sum(in_order(part, tasks, cancellation, workers=self._parallel, window=2 * self._parallel))
+        tasks, split = self._split_tasks(version, start, end, PAYLOAD_SIZE_MAX)
+        parts = in_order(part, tasks, cancellation, workers=split.workers, window=max(PIECE_COUNT, 2 * self._parallel))
+        done = 0
+        for task, chunk in _with_mismatches(parts):
+            done += len(task) if isinstance(task, range) else task.length
+            if chunk is not None:  # one replica sends all of it, which reveals whether it is the stale one
+                self._read_pieces(version, chunk, lambda data, offset: file.write(data, offset - start), cancellation)
         _check_complete(version, done, end - start)
+
+    def _split_tasks(self, version: FileVersion, start: int, end: int, size_max: int) -> tuple[Iterator[Task], Split]:
+        """Return the reads for a file range, as short as is needed to spread them over the replicas."""
+        tasks, split = _tasks(version, start, end, size_max), Split(size_max, self._parallel)
+        if end - start <= PIECE_SIZE_MIN or (first := next(tasks, None)) is None:
+            return tasks, split
+        tasks = itertools.chain((first,), tasks)
+        if isinstance(first, range) or (split := self._reader.split(first, end - start, split)).size == size_max:
+            return tasks, split
+        pieces = ((task,) if isinstance(task, range) else task.pieces(split.size) for task in tasks)
+        return itertools.chain.from_iterable(pieces), split
 
     def stream(self, version: FileVersion, start: int, end: int) -> Iterator[memoryview]:
         """Yield a file range in order, from the local page cache or with readahead. The caller may keep the buffers."""
@@ -325,7 +348,7 @@ class Download:
 
     def _stream_located(self, version: FileVersion, start: int, end: int) -> Iterable[memoryview]:
         if (small := self._small_chunk(version)) is None:
-            return self._pieces(version, _tasks(version, start, end, STREAM_PIECE_SIZE))
+            return self._pieces(version, *self._split_tasks(version, start, end, STREAM_PIECE_SIZE))
         piece, offset = memoryview(bytearray(end - start)), small.extent.chunk_offset + start
         self._reader.read_range(small, offset, piece, relocate=version.relocate, path=version.path)
         return (piece,)
@@ -341,7 +364,8 @@ class Download:
             return None
         return Located(0, 0, extent, sources_of(page.servers, extent))
 
-    def _pieces(self, version: FileVersion, tasks: Iterator[Task]) -> Iterator[memoryview]:
+    def _pieces(self, version: FileVersion, tasks: Iterator[Task], split: Split) -> Iterator[memoryview]:
+        window = STREAM_WINDOW * STREAM_PIECE_SIZE // split.size
         buffers = BufferPool(STREAM_PIECE_SIZE + BLOCK_SIZE, STREAM_BUFFERS)
         cancellation = Cancellation()
 
@@ -356,7 +380,7 @@ class Download:
         memory = BufferPool(MEMORY_PIECE_SIZE, MEMORY_BUFFERS)
         while rest := (yield from self._from_page_cache(tasks, memory)):
             ahead = itertools.chain((rest,), itertools.islice(tasks, STREAM_RUN - 1))
-            yield from in_order(part, ahead, cancellation, workers=self._parallel, window=STREAM_WINDOW)
+            yield from in_order(part, ahead, cancellation, workers=split.workers, window=window)
 
     def _from_page_cache(self, tasks: Iterator[Task], memory: BufferPool) -> Generator[memoryview, None, Task | None]:
         """Yield file data as long as it came from the masters or is in the page cache of a local replica.
@@ -391,6 +415,25 @@ def _tasks(version: FileVersion, start: int, end: int, piece_size: int) -> Itera
         yield from plan_reads(page, page.first_extent, start=position, end=sealed_end, piece_size=piece_size)
     for position in range(max(start, sealed_end), end, STREAM_PIECE_SIZE):
         yield range(position, min(end, position + STREAM_PIECE_SIZE))
+
+
+def _is_piece(task: Task) -> TypeGuard[ReadPlan]:
+    """Return whether a task reads a part of a chunk that the file uses whole."""
+    return isinstance(task, ReadPlan) and task.length < task.extent.length == task.extent.chunk_length
+
+
+def _with_mismatches(parts: Iterable[tuple[Task, int]]) -> Iterator[tuple[Task, ReadPlan | None]]:
+    """Yield each task, and after the last piece of a chunk whose CRCs do not add up, a read of that whole chunk."""
+    first: ReadPlan | None = None
+    total = 0
+    for task, crc in parts:
+        chunk = None
+        if _is_piece(task) and not is_hole(task.extent):
+            first, total = (first, combine(total, crc, task.length)) if task.chunk_offset else (task, crc)
+            size = task.extent.chunk_length
+            if first is not None and task.chunk_offset + task.length == size and total != task.extent.chunk_crc:
+                chunk = replace(first, length=size, block_length=size)
+        yield task, chunk
 
 
 def _write_stream(target: BinaryIO, piece: memoryview) -> None:

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import io
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import closing
+from itertools import chain, pairwise
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from dfs.checksum import BLOCK_SIZE
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, Relocate
+from dfs.client.read.balance import PIECE_COUNT, PIECE_SIZE_MIN, Split
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.readahead import ReadAhead, Stream, filled
@@ -125,11 +128,30 @@ class DfsFile(io.RawIOBase):
         return self._fill_located(wanted)
 
     def _fill_located(self, wanted: Sequence[tuple[int, memoryview]]) -> None:
-        if len(wanted) == 1 and self._fill_one(*wanted[0]):
-            return
+        if len(wanted) == 1:
+            start, view = wanted[0]
+            if (len(view) > PIECE_SIZE_MIN and self._fill_in_pieces(start, view)) or self._fill_one(start, view):
+                return
+        self._read_all(self._requests(wanted), self._parallel)
+
+    def _fill_in_pieces(self, start: int, view: memoryview) -> bool:
+        """Read a byte range from several replicas at a time; return False if one serves it as well."""
+        end, whole = start + len(view), Split(RANGE_SIZE_MAX, self._parallel)
+        if end > self._sealed_size or (split := self._reader.split(self._table.find(start), len(view), whole)) is whole:
+            return False
+        cuts = (start, *range(start - start % BLOCK_SIZE + split.size, end, split.size), end)
+        pieces = ([(low, view[low - start : high - start])] for low, high in pairwise(cuts))
+        self._read_all(chain.from_iterable(map(self._requests, pieces)), split.workers)
+        return True
+
+    def _requests(self, wanted: Sequence[tuple[int, memoryview]]) -> Iterable[tuple[Located, list[Slice]]]:
+        """Return the parts of byte ranges by extent."""
         chunks: dict[int, tuple[Located, list[Slice]]] = {}
         for start, view in wanted:
             self._split_range(start, view, chunks)
+        return chunks.values()
+
+    def _read_all(self, requests: Iterable[tuple[Located, list[Slice]]], workers: int) -> None:
         cancellation = Cancellation()
 
         def read(item: tuple[Located, list[Slice]]) -> None:
@@ -139,7 +161,7 @@ class DfsFile(io.RawIOBase):
             reading = RangeReading(located.plan(first, length), cancellation, slices)
             self._reader.read(reading, relocate=located.caching(self._relocate), path=self.name)
 
-        for _ in in_order(read, chunks.values(), cancellation, workers=self._parallel, window=2 * self._parallel):
+        for _ in in_order(read, requests, cancellation, workers=workers, window=max(PIECE_COUNT + 1, 2 * workers)):
             pass
 
     def _fill_one(self, start: int, view: memoryview) -> bool:

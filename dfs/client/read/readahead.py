@@ -220,7 +220,7 @@ class ReadAhead:
                 raise
         answer.position += size
         if answer.asked is not None and answer.position == answer.end:
-            self._reader.answered(answer.asked)
+            self._reader.answered(answer.asked, length)
             answer.asked = None
         return data
 

@@ -65,6 +65,7 @@ class ChannelPool:
         """If the access key in `key` is refused, the pool looks for a newer generation of it in `key_file`."""
         self.link = Link(has_proxy=bool(key.proxy))
         self.proxy = key.proxy
+        self.connect_s = 0.0  # the shortest time that a new connection has taken, or 0 before the first one
         self._key = key
         self._key_file = key_file
         self._clock = clock
@@ -117,7 +118,10 @@ class ChannelPool:
         step_s = deadline.remaining_s()  # for each round trip of the handshake
         step_s += QUEUE_DELAY_S if step_s and self.link.is_congested else 0.0  # a TCP connect cannot be prolonged later
         deadline = StallTimeout(time.monotonic() + step_s, step_s, None, self.link.excuse)
+        began_s = time.monotonic()
         channel = self._connect(address, deadline, bulk)
+        taken_s = time.monotonic() - began_s
+        self.connect_s = min(self.connect_s or taken_s, taken_s)
         try:
             if verify is not None:
                 verify(channel, deadline)
