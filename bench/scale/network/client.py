@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -95,6 +96,7 @@ def serve(job: Callable[[], Iterator[int]]) -> None:
 
 
 def main(task: Task) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the client without a traceback
     blocks = [random.Random(writer).randbytes(MB) for writer in range(task.writers)]
     if task.mount_point:
         serve(partial(mount_job, task, blocks))

@@ -19,7 +19,7 @@ STYLES: Final = {  # colour, dashes of the line, and the marker as a relative pa
     LIBRARY: ("#2f81f7", "none", "m-3.5 0a3.5 3.5 0 1 0 7 0a3.5 3.5 0 1 0-7 0"),
     MOUNT: ("#1a9e77", "none", "m-3-3h6v6h-6z"),
     MOOSEFS: ("#d97706", "2 3", "m0-4.5l4.5 8h-9z"),
-    PAPER: ("#d6409f", "", "m0-5.5l5.5 5.5-5.5 5.5-5.5-5.5z"),
+    PAPER: ("#d6409f", "", "m0-8l8 8-8 8-8-8zm0 2.5l-5.5 5.5 5.5 5.5 5.5-5.5z"),  # hollow, to hide no other marker
 }
 PANEL_WIDTH, LEFT, WIDTH, TOP, HEIGHT = 300, 56, 228, 34, 200  # the last four describe the area inside the axes
 

@@ -130,9 +130,7 @@ class Testbed:
     def _started(self, task: Task, host: Host) -> Iterator[subprocess.Popen[str]]:
         command, pipe = [*host.launcher(), sys.executable, "-P", client.__file__, json.dumps(task)], subprocess.PIPE
         environ = {**os.environ, "DFS_CONFIG": str(self.cluster.config_path)}
-        with subprocess.Popen(
-            command, stdin=pipe, stdout=pipe, text=True, env=environ, start_new_session=True
-        ) as process:
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environ) as process:
             try:
                 yield process
             finally:
