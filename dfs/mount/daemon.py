@@ -44,14 +44,14 @@ from dfs.mount.device import (
     is_mounted,
     mount,
     mounted_at,
-    set_readahead,
 )
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes
+from dfs.mount.fuse.readahead import KernelReadahead
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
-from dfs.mount.server import Server, begin, notify
+from dfs.mount.server import TICK_S, Server, begin, notify
 from dfs.mount.supervisor import RESTART_SIGNAL, TRIAL, UNSENT_STATUS, Held, Supervisor, new_held, python
 from dfs.mount.task import Task as Task  # noqa: PLC0414 - earlier releases define it here
 from dfs.system.signals import handled
@@ -210,6 +210,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
         else:
             fd = held.device
         device = handover.device_number(device_at(mount_point))
+        readahead, reader = KernelReadahead(device), client.core.reader
         locks = k.LOCKS if options.has_locks else k.NOTHING
         try:
             features = begin(fd, locks) if held.is_first else k.WANTED  # a successor has them in the handover state
@@ -231,8 +232,8 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
             server = Server(fd, filesystem, restart=restart if can_resend else None)
             gc.freeze()
             gc.enable()
+            readahead.follow(reader.piece_size_min)
             if held.is_first:
-                set_readahead(mount_point)
                 held.hand_over(fd, can_resend=can_resend)
         except BaseException:
             if held.is_first:
@@ -252,7 +253,8 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
                 ready()
             if held.is_ending:
                 raise SystemExit
-            server.run()
+            while not server.run(TICK_S):
+                readahead.follow(reader.piece_size_min)
         except SystemExit:
             with contextlib.suppress(OSError):
                 detach_own(mount_point, fd, device)

@@ -30,7 +30,6 @@ DEVICE: Final = Path("/dev/fuse")
 FILE_SYSTEM_TYPE: Final = "fuse.dfs"  # the file system type in /proc/mounts
 HELPER: Final = "fusermount3"
 HELPER_TIMEOUT_S: Final = 20.0
-READAHEAD_KIB: Final = 2048  # two concurrent read requests; the kernel's default is 128
 UNMOUNT_WAIT_S: Final = 10.0  # how long an unmount waits for processes that still use the mount
 LINKS_MAX: Final = 40  # the kernel's limit for following symbolic links
 RESTART: Final = "user.dfs.restart"  # reading this xattr restarts the daemon; the value is the new version and PID
@@ -357,15 +356,6 @@ def _unmount(mount_point: Path, flags: int = 0) -> int:
         raise LocalFileError(f"cannot unmount {str(mount_point)!r}: {done.stderr.decode(errors='replace').strip()}")
     libc = ctypes.CDLL(None, use_errno=True)
     return ctypes.get_errno() if libc.umount2(os.fsencode(mount_point), flags) else 0
-
-
-def set_readahead(mount_point: Path) -> None:
-    """Increase the kernel's readahead. This is best effort: only root can, and it affects only speed."""
-    for found in mounts():
-        if found.mount_point == mount_point:
-            setting = Path(f"/sys/class/bdi/0:{found.number}/read_ahead_kb")
-            with contextlib.suppress(OSError):
-                setting.write_text(str(READAHEAD_KIB), encoding="ascii")
 
 
 def _users(mount_point: Path) -> str:

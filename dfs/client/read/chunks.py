@@ -298,6 +298,11 @@ class ReplicaReader:
     def _record_speed(self, server: ServerInfo, size: int, began_s: float) -> None:
         self._balancer.record(server, size, began_s, time.monotonic(), self._pool.connect_s)
 
+    @property
+    def piece_size_min(self) -> int:
+        """The size of the shortest request that keeps the link and a hard disk busy."""
+        return self._balancer.piece_size_min
+
     def split(self, source: Located | ReadPlan, length: int, most: Split) -> Split:
         """Return how to read `length` bytes that begin in the extent of `source`, so that its replicas share them."""
         now_s = time.monotonic()
