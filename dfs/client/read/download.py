@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO, TypeGuard
@@ -313,10 +313,11 @@ class Download:
         tasks, split = self._split_tasks(version, start, end, PAYLOAD_SIZE_MAX)
         parts = in_order(part, tasks, cancellation, workers=split.workers, window=max(PIECE_COUNT, 2 * self._parallel))
         done = 0
-        for task, chunk in _with_mismatches(parts):
-            done += len(task) if isinstance(task, range) else task.length
-            if chunk is not None:  # one replica sends all of it, which reveals whether it is the stale one
-                self._read_pieces(version, chunk, lambda data, offset: file.write(data, offset - start), cancellation)
+        with closing(parts):
+            for task, chunk in _with_mismatches(parts):
+                done += len(task) if isinstance(task, range) else task.length
+                if chunk is not None:  # one replica sends all of it, which reveals whether it is the stale one
+                    self._read_pieces(version, chunk, lambda data, at: file.write(data, at - start), cancellation)
         _check_complete(version, done, end - start)
 
     def _split_tasks(self, version: FileVersion, start: int, end: int, size_max: int) -> tuple[Iterator[Task], Split]:
@@ -431,7 +432,8 @@ def _with_mismatches(parts: Iterable[tuple[Task, int]]) -> Iterator[tuple[Task, 
         if _is_piece(task) and not is_hole(task.extent):
             first, total = (first, combine(total, crc, task.length)) if task.chunk_offset else (task, crc)
             size = task.extent.chunk_length
-            if first is not None and task.chunk_offset + task.length == size and total != task.extent.chunk_crc:
+            is_complete = first is not None and first.extent is task.extent and task.chunk_offset + task.length == size
+            if first is not None and is_complete and total != task.extent.chunk_crc:
                 chunk = replace(first, length=size, block_length=size)
         yield task, chunk
 

@@ -135,7 +135,7 @@ class ChunkReserve:
     def _refill(self, reserve: _Reserve, replication: int, deadline: Deadline) -> None:
         """Preallocate a batch of chunks. Errors from the masters propagate."""
         bad = tuple(self.health.bad(time.monotonic()))
-        wanted = m.Allocate(reserve.batches.next_size(time.monotonic()), replication, is_kept=True)
+        wanted = m.Allocate(reserve.batches.next_size(boot_s()), replication, is_kept=True)
         reserve.chunk_size, targets = self.allocate(wanted, [bad], deadline)
         reserve.ready.extend(targets)
 
@@ -286,7 +286,7 @@ class Allocator:
             target = self._ready.popleft()
             if not target.is_on(excluded):
                 return target
-        count = self._batches.next_size(time.monotonic())
+        count = self._batches.next_size(boot_s())
         if self._expected is not None:
             count = max(1, min(count, self._expected - self._asked))
         wanted = m.Allocate(count, self._replication, is_kept=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from dfs.checksum import crc32c
 from dfs.client.parallel import Cancellation, CancelledTransfer
 from dfs.client.plan import ServerHealth
 from dfs.client.rpc.connections import ChannelPool
+from dfs.client.write import chunks
 from dfs.client.write.chunks import ChunkNotWritten, ChunkWriter, WriteTarget
 from dfs.client.write.upload import Upload
 from dfs.errors import ConnectionFailed, LocalFileError, Retry, TokenExpired
@@ -172,3 +174,18 @@ def test_slow_upload_survives_several_server_failures(monkeypatch: pytest.Monkey
     part = cast(Any, SimpleNamespace(offset=0, length=60_000))
     assert upload.store_part(part, "/file", allocator, lambda _: None, Cancellation()) == cast(Any, "stored")
     assert {"waits": True} in kept, "a small chunk that takes long needs keepalives too"
+
+
+def test_one_slow_second_late_in_a_write_does_not_end_it(
+    writer: ChunkWriter, servers: list[LoopbackChunkServer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_along_chain, monotonic = writer._write_along_chain, time.monotonic
+
+    def after_a_minute(*arguments):
+        monkeypatch.setattr(chunks, "time", SimpleNamespace(monotonic=lambda: monotonic() + 60))
+        arguments[-1](1.0).delivered(15_000, 1.0)
+        return write_along_chain(*arguments)
+
+    monkeypatch.setattr(writer, "_write_along_chain", after_a_minute)
+    writer._fast_at_s = monotonic()
+    assert servers[0].store.replica(store(writer, target_on(servers), bytes(STORE_SIZE_MAX)))

@@ -74,16 +74,21 @@ def test_server_with_more_free_space_gets_more_chunks() -> None:
     assert wins[1] > 5 * wins[2] > 0
 
 
-def test_busy_server_gets_fewer_chunks() -> None:
-    wins: Counter[int] = Counter()
-    for seed in range(400):
-        wins.update(plan([candidate(1, load=9), candidate(2)], replication=1, seed=seed)[0])
-    assert wins[2] > 5 * wins[1] > 0
+def test_busy_server_gets_no_chunk_while_an_equal_one_is_idle() -> None:
+    assert all(plan([candidate(1, load=1), candidate(2)], replication=1, seed=seed) == [(2,)] for seed in range(50))
 
 
-def test_one_call_spreads_its_own_chunks() -> None:
-    wins = Counter(chain[0] for chain in plan([candidate(n) for n in range(4)], count=64, replication=1))
-    assert max(wins.values()) <= 24
+def test_free_space_and_domains_come_before_load() -> None:
+    busy, idle = candidate(1, room=6400, load=1), candidate(2, room=640)
+    wins = Counter(plan([busy, idle], replication=1, seed=seed)[0] for seed in range(400))
+    assert wins[1,] > 3 * wins[2,]
+    assert all(3 in plan([candidate(1), candidate(2), candidate(3, "r2", load=9)], 1, 2, seed)[0] for seed in range(50))
+
+
+@given(st.integers(0, 1000))
+def test_concurrent_chains_load_equal_servers_equally(seed: int) -> None:
+    chains = plan([candidate(n, f"r{n}", room=1000 * SIZE) for n in range(16)], count=16, seed=seed)
+    assert set(Counter(number for chain in chains for number in chain).values()) == {3}
 
 
 def test_server_whose_space_is_all_promised_is_the_last_resort() -> None:
