@@ -7,7 +7,7 @@ docs/internals/record-append.md, to show that the simulation detects its absence
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 import pytest
@@ -47,8 +47,10 @@ def acknowledge_without_the_chain(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OpenTail, "_store", _storing_alone)
 
 
-def _storing_alone(tail: OpenTail, message: ReplicateRecords, data: bytes, *, is_head: bool) -> bool:
-    tail.file.stage(data)
+def _storing_alone(
+    tail: OpenTail, message: ReplicateRecords, _payload: bytes, parts: Sequence[bytes], *, is_head: bool
+) -> bool:
+    tail.file.stage(*parts)
     tail.file.append(Round(message.offset, message.groups))
     tail.durable = tail._committed = tail.file.length
     return True

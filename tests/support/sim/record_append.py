@@ -553,9 +553,9 @@ class _disk_crashes:  # noqa: N801 - used like a function
         world, before, stage = self._world, tail_log.TailFile.append, tail_log.TailFile.stage
         self._before = before, stage
 
-        def staging(file: tail_log.TailFile, data: Buffer) -> None:
+        def staging(file: tail_log.TailFile, *parts: Buffer) -> None:
             self._check_running(file)
-            stage(file, data)
+            stage(file, *parts)
 
         def append(file: tail_log.TailFile, item: tail_log.Round) -> None:
             if world.rng.random() >= world.crash_rate:

@@ -16,7 +16,6 @@ from dfs.chunk.heartbeat import ClusterFacts
 from dfs.chunk.serving import admission
 from dfs.chunk.serving.admission import RULES, Admission, handle_of
 from dfs.chunk.streams import APPENDS_SIZE_MAX, RANGES_MEMORY_MAX, READS_MAX, STREAMS_MAX
-from dfs.chunk.tails import service as tails
 from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ConnectionFailed, DfsError, Overloaded, ProtocolError, TokenExpired, TokenInvalid
 from dfs.ids import ChunkHandle, new_chunk_handle
@@ -50,7 +49,12 @@ FOR_KEYS = {
     m.AppendRecords: Operation.APPEND,
     m.ReadTail: Operation.READ_TAIL,
 }
-FORWARDED = {m.WriteChunk: Operation.WRITE, m.StoreChunk: Operation.WRITE, m.ReplicateRecords: Operation.APPEND}
+FORWARDED = {
+    m.WriteChunk: Operation.WRITE,
+    m.StoreChunk: Operation.WRITE,
+    m.ReplicateRecords: Operation.APPEND,
+    m.PushRecords: Operation.APPEND,
+}
 
 
 def key_token(caller: Caller, handle: ChunkHandle, operation: Operation, *servers: str, ttl_ms: int = 60_000) -> bytes:
@@ -201,7 +205,7 @@ def test_payload_with_a_foreign_token_is_not_buffered(
     with connect(server, ALICE) as channel:
         with monkeypatch.context() as patch:  # a call of either would end the connection
             patch.setattr(server.service._writes, "slot", None)
-            patch.setattr(tails, "receive_records", None)
+            patch.setattr(server.service.tails, "_receive", None)
             with pytest.raises(TokenInvalid, match="belongs to another access key"):
                 store(channel, BOB, data)
             channel.send(m.AppendRecords(handle, key_token(BOB, handle, Operation.APPEND), group), soon(), payload=data)

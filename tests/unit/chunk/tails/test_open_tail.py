@@ -17,8 +17,8 @@ from dfs.chunk.storage.identity import DataDirectory
 from dfs.chunk.storage.replicas import Space
 from dfs.chunk.tails.log import JOURNAL_START, TAIL_SUFFIX, TailFile, TailLog, TailStart
 from dfs.chunk.tails.open_tail import Forward, OpenTail, PendingAck
-from dfs.chunk.tails.service import TAIL_DIRECTORY, TAIL_PAYLOAD_MAX, TailService, receive_records
-from dfs.clock import NOW, SYSTEM_CLOCK, Deadline
+from dfs.chunk.tails.service import TAIL_DIRECTORY, TAIL_PAYLOAD_MAX, TailService
+from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import (
     ChunkCorrupt,
     ChunkNotFound,
@@ -110,31 +110,9 @@ class PayloadChannel:
 
     def __init__(self, payload: bytes) -> None:
         self.rest = payload
-        self.sizes: list[int] = []
 
     def receive_into(self, buffer: memoryview, _deadline: Deadline) -> None:
-        self.sizes.append(len(buffer))
         buffer[:], self.rest = self.rest[: len(buffer)], self.rest[len(buffer) :]
-
-
-@pytest.mark.parametrize(
-    ("sizes", "pieces"), [((70_000, 80_000), [70_000, 80_000, 0]), ((10, 20), [30]), ((200_000,), [200_000]), ((), [0])]
-)
-def test_records_are_verified_on_arrival_and_the_payload_is_drained(sizes: tuple[int, ...], pieces: list[int]) -> None:
-    records = [bytes([number]) * size for number, size in enumerate(sizes)]
-    payload = b"".join(records)
-    good = RecordGroup(A, 1, 1, sizes, tuple(map(crc32c, records)))
-    channel = PayloadChannel(payload)
-    data = bytearray(len(payload))
-    receive_records(cast(Channel, channel), (good,), memoryview(data), NOW)
-    assert data == payload
-    assert channel.sizes == pieces
-    for wrong in range(len(sizes)):
-        crcs = [crc ^ (index == wrong) for index, crc in enumerate(good.crcs)]
-        channel = PayloadChannel(payload)
-        with pytest.raises(ChunkCorrupt, match="checksum"):
-            receive_records(cast(Channel, channel), (RecordGroup(A, 1, 1, sizes, tuple(crcs)),), memoryview(data), NOW)
-        assert channel.rest == b"", "the connection can be used for the next request"
 
 
 class ReplyChannel(PayloadChannel):
