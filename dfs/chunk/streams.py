@@ -28,17 +28,19 @@ KEYS_SHARE_MAX = 7 / 8  # including those requests; the rest is reserved for the
 class ByteBudget:
     """Limits buffered payloads to `size_max` bytes in total, but always admits at least one payload."""
 
-    def __init__(self, name: str, size_max: int) -> None:
+    def __init__(self, name: str, size_max: int, *, may_wait: bool = True) -> None:
         self._name = name
+        self._may_wait = may_wait
         self._size_max = size_max
         self._used = 0
         self._changed = threading.Condition()
 
     @contextlib.contextmanager
     def reserved(self, size: int) -> Iterator[None]:
-        """Reserve `size` bytes; raise `Overloaded` if they are not available within STREAM_WAIT_S."""
+        """Reserve `size` bytes; raise `Overloaded` if they are not available within STREAM_WAIT_S, or at once."""
+        wait_s = STREAM_WAIT_S if self._may_wait else 0.0
         with self._changed:
-            if not self._changed.wait_for(lambda: not self._used or self._used + size <= self._size_max, STREAM_WAIT_S):
+            if not self._changed.wait_for(lambda: not self._used or self._used + size <= self._size_max, wait_s):
                 raise Overloaded(f"this chunk server already holds {self._used} bytes of {self._name}; try again later")
             self._used += size
         try:

@@ -81,7 +81,7 @@ class OpenTail:
         self._forward = forward
         self._handle_error = handle_error
         self._check_space = check_space
-        self._is_head = is_head
+        self.is_head = is_head
         self._changed = threading.Condition()
         self._writing = threading.Lock()  # serializes the batches received from upstream
         self._queue: list[_PendingAppend] = []
@@ -179,8 +179,8 @@ class OpenTail:
 
         Records would be misordered if one server accepted them both from clients and from another server.
         """
-        if self._is_head is not is_head:
-            role = "the head" if self._is_head else "not the head"
+        if self.is_head is not is_head:
+            role = "the head" if self.is_head else "not the head"
             raise InvalidArgument(f"this server is {role} of the replication chain of chunk {id_text(self.handle)}")
 
     def _store(self, message: ReplicateRecords, payload: Buffer, parts: Sequence[Buffer], *, is_head: bool) -> bool:

@@ -40,7 +40,7 @@ class Route:
     """Where the pushes of one tail go. `address` is that of the next server in the chain, or "" on the last one."""
 
     address: str = ""
-    is_futile: bool = False  # a downstream server is of an earlier release, or too slow
+    is_futile: bool = False  # only on the head: a downstream server is of an earlier release, or too slow
 
 
 class Pushes:
@@ -49,7 +49,7 @@ class Pushes:
     def __init__(self, peers: PeerConnections) -> None:
         self._peers = peers
         self._slots = threading.Semaphore(PUSHES_MAX)
-        self._budget = ByteBudget("pushed records", APPENDS_SIZE_MAX)
+        self._budget = ByteBudget("pushed records", APPENDS_SIZE_MAX, may_wait=False)
         self._numbers = itertools.count(1)
         self._held: dict[tuple[ChunkHandle, int], tuple[RecordGroup, Buffer]] = {}
 
@@ -67,7 +67,8 @@ class Pushes:
         finally:
             self._slots.release()
             push.release()
-            route.is_futile |= isinstance(push.failure, errors.Unsupported | errors.DeadlineExceeded)
+            if push.failure is not None and isinstance(request, m.AppendRecords):
+                route.is_futile |= isinstance(push.failure.error(), errors.Unsupported | errors.DeadlineExceeded)
 
     def serve(self, channel: Channel, received: Received, route: Route, receive: Callable[[Push], Buffer]) -> None:
         """Serve `PushRecords`: forward the records, reply, and hold them until the previous server releases them."""
@@ -75,7 +76,9 @@ class Pushes:
         with self._budget.reserved(received.payload_size), self.sending(request, route) as push:
             data = receive(push)
             if route.address and not push.wait():
-                raise push.failure or errors.Overloaded("this chunk server forwards no more pushed records")
+                if push.failure is not None:
+                    raise push.failure.error()
+                raise errors.Overloaded(f"this chunk server already forwards {PUSHES_MAX} pushes")
             self._held[request.handle, request.number] = request.group, data
             try:
                 channel.send(m.Done(), Deadline.after(PUSH_TIMEOUT_S), request_id=received.request_id)
@@ -104,7 +107,7 @@ class Push:
 
     def __init__(self, peers: PeerConnections, request: m.PushRecords) -> None:
         self.number = request.number
-        self.failure: errors.DfsError | None = None
+        self.failure: m.ErrorReply | None = None  # an exception's traceback would keep the data in a reference cycle
         self._peers, self._request = peers, request
         self._channel: Channel | None = None
         self._is_held = False
@@ -153,4 +156,4 @@ class Push:
         log.debug("records_not_pushed", handle=self._request.handle, code=error.code, reason=error.message)
         if self._channel is not None:
             self._channel.close()
-        self._channel, self.failure = None, error.with_traceback(None)
+        self._channel, self.failure = None, m.ErrorReply.of(error)

@@ -119,7 +119,7 @@ class TailService:
         try:
             if isinstance(message, m.PushRecords):
                 receive = partial(self._receive, channel, received, groups)
-                self._pushes.serve(channel, received, self._route(message.handle), receive)
+                self._pushes.serve(channel, received, self._route(message), receive)
                 return m.Done()
             # Replicated batches bypass the budget: two servers waiting for each other's memory would deadlock.
             with self._budget.reserved(size if isinstance(message, m.AppendRecords) else 0):
@@ -152,14 +152,19 @@ class TailService:
 
     def _append_pushed(self, channel: Channel, received: Received, request: m.AppendRecords) -> m.AppendRecordsReply:
         """Serve a large append. Its records get their place in the file only once the whole chain has received them."""
-        with self._pushes.sending(request, self._route(request.handle)) as push:
+        with self._pushes.sending(request, self._route(request)) as push:
             data = self._receive(channel, received, (request.group,), push)
             return self._opened(request.handle).append(request, data, push.number if push.wait() else 0)
 
-    def _route(self, handle: ChunkHandle) -> Route:
-        """Return where to push records. A closed tail pushes none, and rejects the batch that would need them."""
-        tail = self._open.get(handle)
-        return Route() if tail is None or tail.is_fenced else tail.route
+    def _route(self, request: m.AppendRecords | m.PushRecords) -> Route:
+        """Return where to push records. A closed tail pushes none, and rejects the batch that would need them.
+
+        Only the head begins a push, so that the numbers of a tail's pushes are unique.
+        """
+        tail = self._open.get(request.handle)
+        if tail is None or tail.is_fenced or tail.is_head is not isinstance(request, m.AppendRecords):
+            return Route()
+        return tail.route
 
     def reply(self, request: m.Message, data: Buffer) -> tuple[m.Message, bytes | None]:
         """Verify and execute a record append request (one of TAIL_MESSAGES); return the reply and its payload."""
