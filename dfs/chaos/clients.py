@@ -27,7 +27,7 @@ from functools import partial
 from typing import Any
 
 from dfs.chaos.linearizability import Model
-from dfs.chaos.records import Acknowledged, Copied, History, make_record
+from dfs.chaos.records import HEAD_SIZE, Acknowledged, Copied, History, make_record
 from dfs.checksum import crc32c
 from dfs.client import DfsClient
 from dfs.client.appender import Appender
@@ -217,6 +217,12 @@ class Load:
     think_s: float = 0.02  # pause between two operations of one client
     copy_s: float = 1.0  # interval between copies of the log; each copy seals the tail that is being appended to
     record_size: int = 200  # bytes
+    large_size: int = 0  # bytes in every `large_every`th record of an appender, if that is more
+    large_every: int = 1000
+
+    def size_of(self, sequence: int) -> int:
+        """Return the size of an appender's record."""
+        return max(HEAD_SIZE, self.record_size, 0 if sequence % self.large_every else self.large_size)
 
 
 class Clients:
@@ -328,7 +334,7 @@ class Clients:
             if appender is None:
                 appender, identity, sequence = client.appender(self.log_path), identity + 1, 0
             sequence += 1
-            record = make_record(identity, sequence, self._load.record_size)
+            record = make_record(identity, sequence, self._load.size_of(sequence))
             perform_call = partial(_append_one, appender, record)
             offset = self.history.count("append", perform_call, key=self.log_path, argument=f"{identity}:{sequence}")
             if offset is not None:
@@ -345,10 +351,9 @@ class Clients:
         Each read must include everything that was acknowledged or read before it began.
         """
         source, target = self.log_path, f"{self._root}/copy"
-        record_size = len(make_record(0, 1, self._load.record_size))
         seen, is_copy = 0, True
         while not self._stop.wait(max(self._load.copy_s, self._think_s)):
-            least = max([seen, *(one.offset + record_size for one in self.acknowledged[:])])
+            least = max([seen, *(one.offset + self._load.size_of(one.sequence) for one in self.acknowledged[:])])
             if not 0 < least <= COPY_SIZE_MAX:
                 continue
 

@@ -44,6 +44,7 @@ from dfs.errors import Conflict, DfsError, InvalidArgument
 from dfs.formatting import count_text
 from dfs.local.cluster import LocalCluster
 from dfs.local.ports import cluster_ini
+from dfs.net.messages import RECORDS_PER_CHUNK_MIN
 from dfs.system.signals import handled
 
 REPORT_PREFIX = "dfs-chaos-"
@@ -52,6 +53,7 @@ HEALTH_WAIT_S = 3.0  # how long to wait for an unhealthy cluster before refusing
 SEED_MAX = 1_000_000
 MASTERS, CHUNK_SERVERS, REPLICATION = 3, 4, 3  # for a throw-away cluster
 CHUNK_SIZE = 128 * 1024  # bytes; the workload's largest files have three chunks
+LARGE_RECORD_SIZE = 128 * 1024  # bytes; the smallest record that chunk servers push down a chain
 UP_WAIT_S = 120.0
 DISK_SIZE_MIB = 256  # a tmpfs uses this much memory only while it is full
 
@@ -295,7 +297,8 @@ def _break(
         chaos.stop(f"by {signal.Signals(number).name}")
 
     say(f"starting clients in {root} on cluster {config.name!r}; Ctrl-C stops the run and undoes all faults")
-    with Monitor(config) as monitor, Clients(make_client, root, planned.seed, options.duration_s, Load()) as clients:
+    load = Load(large_size=min(LARGE_RECORD_SIZE, config.chunk_size // RECORDS_PER_CHUNK_MIN))
+    with Monitor(config) as monitor, Clients(make_client, root, planned.seed, options.duration_s, load) as clients:
         with handled(stop):
             run_log = chaos.perform(clients, monitor)
         say("verifying the final state")

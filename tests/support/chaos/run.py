@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import signal
 import sys
 import tempfile
@@ -46,6 +47,7 @@ SETTINGS |= {"backup_interval": "20 s"}  # few leaders last the minute before th
 CALL_TIMEOUT_S = 8.0
 ROOT = "/chaos"  # the directory of the library clients
 LOAD = Load(think_s=0.01, copy_s=0.1, record_size=1000)
+LOAD_WITH_PUSHES = dataclasses.replace(LOAD, large_size=2 * sabotage.PUSH_SIZE_MIN, large_every=4)
 LASTS_S, PAUSE_S = (0.5, 4.0), (0.5, 3.0)  # duration of a fault and of the pause after it: a fault is usually active
 KEPT = Path("build")  # receives the reports and logs of failed runs
 
@@ -92,7 +94,7 @@ def run_chaos(
         plan = plan_faults(seed, duration_s, kinds.values(), LASTS_S, pause_s=(PAUSE_S[0], pause_max_s))
     with contextlib.ExitStack() as stack:
         directory = directory or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dfs-chaos-")))
-        cluster, injectors = _set_up(stack, directory, means, without, is_encrypted=bool(security))
+        cluster, injectors = _set_up(stack, directory, means, without, load, is_encrypted=bool(security))
         key_file = _make_key(cluster, directory / "chaos.key", ROOT) if security == "keys" else None
         access = cluster.access if key_file is None else ClusterAccess.from_key_file(key_file)
         config, begun_ms = cluster.config, SYSTEM_CLOCK.wall_ms()
@@ -157,7 +159,13 @@ def run_chaos(
 
 
 def _set_up(
-    stack: contextlib.ExitStack, directory: Path, means: Collection[str], without: str, *, is_encrypted: bool
+    stack: contextlib.ExitStack,
+    directory: Path,
+    means: Collection[str],
+    without: str,
+    load: Load,
+    *,
+    is_encrypted: bool,
 ) -> tuple[ClusterUnderTest, Means]:
     """Start a cluster that supports these fault categories, and register its cleanup with `stack`."""
     injectors = Means()
@@ -176,6 +184,7 @@ def _set_up(
     launchers = {}
     for name in nodes:
         actions = [SMALL_PAGES] if name.startswith("m") else []
+        actions += [sabotage.SMALL_PUSHES] if name.startswith("c") and load.large_size else []
         actions += [without] if without in sabotage.SAFETIES and without not in sabotage.OF_CLIENTS else []
         words = injectors.network.launcher(name) if injectors.network else ()
         launchers[name] = (*words, *(injectors.clocks.launcher(name) if injectors.clocks else ()), *launcher(*actions))
@@ -238,6 +247,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             seed,
             given.seconds,
             means=means,
+            load=LOAD_WITH_PUSHES,
             keep=kept,
             skipped=skipped,
             security=given.security,

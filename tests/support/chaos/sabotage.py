@@ -13,7 +13,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 from unittest import mock
 
@@ -37,6 +37,8 @@ from dfs.raft.storage import journal
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
 
 SMALL_PAGES = "small_pages"
+SMALL_PUSHES = "small_pushes"
+PUSH_SIZE_MIN = 2000  # bytes, with SMALL_PUSHES; the chunks are too small for records of the real size
 MOUNT_COMMIT = "mount_commit"  # applied to the mounts instead of the cluster
 PAGE_PAUSE_S = 0.05  # delay between two Locate pages, so that the file is likely to be replaced in between
 LATE_S = 1.0  # how long a write that was reported as durable is withheld
@@ -124,6 +126,16 @@ def _version_pin() -> contextlib.AbstractContextManager[Any]:
     return stack
 
 
+@contextlib.contextmanager
+def _small_pushes() -> Iterator[None]:
+    """Make a chunk server push small records too, in several pieces."""
+    with (
+        mock.patch("dfs.chunk.tails.service.PUSH_SIZE_MIN", PUSH_SIZE_MIN),
+        mock.patch("dfs.chunk.tails.pushes.PIECE_SIZE_MIN", PUSH_SIZE_MIN // 2),
+    ):
+        yield
+
+
 def _mount_commit() -> contextlib.AbstractContextManager[Any]:
     """Return from fsync and close without committing, unless the file is new. The background commit still runs."""
     commit = Content.commit
@@ -145,7 +157,7 @@ _SAFETIES: dict[str, Callable[[], contextlib.AbstractContextManager[Any]]] = {
 }
 SAFETIES = tuple(_SAFETIES)
 OF_CLIENTS = frozenset({"block_checksums"})
-_PATCHES = {**_SAFETIES, SMALL_PAGES: _small_pages, MOUNT_COMMIT: _mount_commit}
+_PATCHES = {**_SAFETIES, SMALL_PAGES: _small_pages, SMALL_PUSHES: _small_pushes, MOUNT_COMMIT: _mount_commit}
 
 
 def without(action: str) -> contextlib.AbstractContextManager[Any]:

@@ -99,6 +99,8 @@ ALWAYS = {
     "dfs.client.write AGE_MAX_S": RESERVE_AGE_S,
     "dfs.s3 PART_SIZE_MIN": 1,  # so that small objects can have several parts
     "dfs.mount CACHED_INODES_MIN": 1,
+    "dfs.chunk.tails PUSH_SIZE_MIN": 1000,  # the chunks are too small for records of the real size
+    "dfs.chunk.tails PIECE_SIZE_MIN": 500,
     "dfs.master.files.tails IDLE_S": 8.0,  # a deleted file keeps its space until its tail is sealed
     # On a starved machine, a slow handshake must not count as a failed server, nor a slow restart as a dead mount.
     "dfs.client dfs.chunk CONNECT_TIMEOUT_S": 10.0,
