@@ -306,8 +306,8 @@ class ReplicaReader:
     def split(self, source: Located | ReadPlan, length: int, most: Split) -> Split:
         """Return how to read `length` bytes that begin in the extent of `source`, so that its replicas share them."""
         now_s = time.monotonic()
-        order = self._order(source.extent, source.replicas, now_s, 0)
-        return self._balancer.split(length, len(self._nearest(source.extent, order, now_s)), most)
+        nearest = self._nearest(source.extent, self._order(source.extent, source.replicas, now_s, 0), now_s)
+        return self._balancer.split(length, len(nearest), most)
 
     def stalled(self, server: ServerInfo) -> None:
         """Record that a server stalled during a reply, which deprioritizes it temporarily."""
@@ -395,10 +395,14 @@ class ReplicaReader:
         return self._balancer.choose(nearest, now_s) if nearest else order[0]
 
     def _nearest(self, extent: LocatedExtent, order: Sequence[ServerInfo], now_s: float) -> list[ServerInfo]:
-        """Return the first servers of `order` that are equally good, apart from their load. They may be none."""
+        """Return the first servers of `order` that are equally good, apart from their load.
+
+        They are none if the first is on this machine: it has no link to fill, and changing servers costs CPU time.
+        """
         missing = self._missing.among(extent.handle, order, now_s)
         good = [server for server in order if self._health.is_good(server, now_s) and server not in missing]
-        return [server for server in good if self._distance(server) == self._distance(good[0])]
+        distance = self._distance(good[0]) if good else 0
+        return [server for server in good if self._distance(server) == distance] if distance else []
 
     def _order(self, extent: LocatedExtent, servers: Sequence[ServerInfo], now_s: float, turn: int) -> list[ServerInfo]:
         """Return `servers` in order of preference for a read; `turn` rotates equally good ones to spread the load."""

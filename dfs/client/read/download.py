@@ -8,12 +8,12 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import BinaryIO, TypeGuard
+from typing import BinaryIO
 
 from msgspec import structs
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, combine, crc32c
+from dfs.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, block_count, combine, crc32c
 from dfs.client.local_files import NewFile, check_absent, is_special, local_error, open_special
 from dfs.client.parallel import Cancellation, Meter, in_order
 from dfs.client.plan import (
@@ -32,7 +32,7 @@ from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.local_replicas import PIECE_SIZE as MEMORY_PIECE_SIZE
 from dfs.client.read.local_replicas import pieces_in_memory
 from dfs.client.read.open_file import DfsFile
-from dfs.client.read.requests import BlockReading, InPieces, IntoMemory, inline_content
+from dfs.client.read.requests import BlockReading, InPieces, IntoMemory, inline_content, sums_match
 from dfs.client.read.versions import WHOLE_FILE, FileVersion, Locator
 from dfs.client.rpc.connections import ChannelPool
 from dfs.clock import Deadline
@@ -260,14 +260,18 @@ class Download:
 
     def _read(
         self, version: FileVersion, plan: ReadPlan, destination: IntoMemory | InPieces, cancellation: Cancellation
-    ) -> None:
+    ) -> Buffer:
         reading = BlockReading(plan, cancellation, destination)
         self._reader.read(reading, relocate=version.relocate, path=version.path)
+        return reading.checksums
 
     def _read_pieces(
         self, version: FileVersion, plan: ReadPlan, take: Callable[[memoryview, int], None], cancellation: Cancellation
-    ) -> None:
-        """Pass each byte of a read to `take(data, file offset)` once and in order, even if its extent moves."""
+    ) -> Buffer:
+        """Pass each byte of a read to `take(data, file offset)` once and in order, even if its extent moves.
+
+        Return the checksums of the blocks that came over the network, unless it has moved.
+        """
         position = plan.file_offset
 
         def advance(data: memoryview, _offset: int = 0) -> None:
@@ -276,11 +280,12 @@ class Download:
             position += len(data)
 
         try:
-            self._read(version, plan, InPieces(plan, advance), cancellation)
+            return self._read(version, plan, InPieces(plan, advance), cancellation)
         except ExtentMoved:
             for piece in self.stream(version, position, plan.file_offset + plan.length):
                 cancellation.check()
                 advance(piece)
+        return b""
 
     def _fill(self, version: FileVersion, file: NewFile, start: int, end: int, meter: Meter) -> None:
         cancellation = Cancellation()
@@ -292,23 +297,15 @@ class Download:
             file.write(data, offset - start)
             meter.advance(len(data))
 
-        def part(task: Task) -> tuple[Task, int]:
-            """Write a part of the file. Return it with its CRC, which is computed only for a piece of a chunk."""
-            crc = 0
-
-            def write_piece(data: memoryview, offset: int) -> None:
-                nonlocal crc
-                crc = crc32c(data, crc)
-                write(data, offset)
-
+        def part(task: Task) -> tuple[Task, Buffer]:
             if isinstance(task, range):
                 write(memoryview(self._tail_bytes(version, task)), task.start)
-            elif is_hole(task.extent):
+                return task, b""
+            if is_hole(task.extent):
                 meter.advance(task.length)  # the range is already zero in the new file and stays sparse
-            else:
-                with self._reader.link.stream(cancellation.check) if task.length > m.STORE_SIZE_MAX else nullcontext():
-                    self._read_pieces(version, task, write_piece if _is_piece(task) else write, cancellation)
-            return task, crc
+                return task, b""
+            with self._reader.link.stream(cancellation.check) if task.length > m.STORE_SIZE_MAX else nullcontext():
+                return task, self._read_pieces(version, task, write, cancellation)
 
         tasks, split = self._split_tasks(version, start, end, PAYLOAD_SIZE_MAX)
         parts = in_order(part, tasks, cancellation, workers=split.workers, window=max(PIECE_COUNT, 2 * self._parallel))
@@ -418,22 +415,21 @@ def _tasks(version: FileVersion, start: int, end: int, piece_size: int) -> Itera
         yield range(position, min(end, position + STREAM_PIECE_SIZE))
 
 
-def _is_piece(task: Task) -> TypeGuard[ReadPlan]:
-    """Return whether a task reads a part of a chunk that the file uses whole."""
-    return isinstance(task, ReadPlan) and task.length < task.extent.length == task.extent.chunk_length
+def _with_mismatches(parts: Iterable[tuple[Task, Buffer]]) -> Iterator[tuple[Task, ReadPlan | None]]:
+    """Take reads with the block checksums that they have received, and yield each with None or a read to repeat.
 
-
-def _with_mismatches(parts: Iterable[tuple[Task, int]]) -> Iterator[tuple[Task, ReadPlan | None]]:
-    """Yield each task, and after the last piece of a chunk whose CRCs do not add up, a read of that whole chunk."""
+    That is the read of a whole chunk that came in pieces whose checksums do not combine to its CRC.
+    """
     first: ReadPlan | None = None
-    total = 0
-    for task, crc in parts:
+    listed = bytearray()
+    for task, checksums in parts:
         chunk = None
-        if _is_piece(task) and not is_hole(task.extent):
-            first, total = (first, combine(total, crc, task.length)) if task.chunk_offset else (task, crc)
-            size = task.extent.chunk_length
-            is_complete = first is not None and first.extent is task.extent and task.chunk_offset + task.length == size
-            if first is not None and is_complete and total != task.extent.chunk_crc:
+        if isinstance(task, ReadPlan) and task.length < (size := task.extent.chunk_length):
+            if not task.chunk_offset:
+                first, listed = task, bytearray()
+            listed += checksums
+            is_whole = task.chunk_offset + task.length == size and len(listed) == block_count(size) * CRC_SIZE
+            if is_whole and first is not None and first.extent is task.extent and not sums_match(task.extent, listed):
                 chunk = replace(first, length=size, block_length=size)
         yield task, chunk
 

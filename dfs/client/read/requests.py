@@ -94,12 +94,17 @@ def check_chunk(extent: LocatedExtent, address: str, length: int, crc: int) -> N
     raise StaleReplica(f"{name} has CRC {crc:08x}, the chunk map says {extent.chunk_crc:08x}")
 
 
-def check_sums(extent: LocatedExtent, address: str, checksums: Buffer) -> None:
-    """Raise `StaleReplica` unless the block checksums combine to the chunk's CRC.
+def sums_match(extent: LocatedExtent, checksums: Buffer) -> bool:
+    """Return whether the block checksums combine to the chunk's CRC.
 
     If the CRC is hidden from an access key, the server has compared it with the token instead.
     """
-    if extent.chunk_crc != CRC_HIDDEN and combine_blocks(checksums, extent.chunk_length) != extent.chunk_crc:
+    return extent.chunk_crc in (CRC_HIDDEN, combine_blocks(checksums, extent.chunk_length))
+
+
+def check_sums(extent: LocatedExtent, address: str, checksums: Buffer) -> None:
+    """Raise `StaleReplica` unless `sums_match`."""
+    if not sums_match(extent, checksums):
         raise StaleReplica(
             f"the replica of chunk {id_text(extent.handle)} at {address} has block checksums that do not match "
             "the CRC in the chunk map"
@@ -192,6 +197,7 @@ class BlockReading(_ChunkRead):
         super().__init__(plan, cancellation, asked)
         self._destination = destination
         self._position = plan.block_offset
+        self.checksums = bytearray()  # of the blocks that were received from servers
 
     @property
     def left(self) -> int:
@@ -225,6 +231,7 @@ class BlockReading(_ChunkRead):
             if size:
                 self._destination.accept(position, view[:size])
                 self._position += size
+                self.checksums += reply.checksums[first : first + block_count(size) * CRC_SIZE]
             if failure is not None:
                 raise failure
 

@@ -31,7 +31,8 @@ def cluster(tmp_path):
 
 @pytest.fixture
 def client(cluster, monkeypatch):
-    """A client that takes its link for one of 100 Mbit/s."""
+    """A client that takes the servers for other machines, and its link for one of 100 Mbit/s."""
+    monkeypatch.setattr("dfs.client.read.chunks.is_own_address", lambda _: False)
     monkeypatch.setattr(ReplicaReader, "_record_speed", lambda *_: None)
     with DfsClient(cluster.access(), reads=ReadRules(local=False, hedged=False)) as connected:
         connected.put(DATA, "/file")
@@ -104,6 +105,14 @@ def test_only_the_nearest_replicas_are_used(client, read, tmp_path, monkeypatch)
     sizes = count_reads(monkeypatch)
     assert read(client, tmp_path) == DATA
     assert "c1" not in sizes
+
+
+@READS
+def test_a_range_on_this_machine_is_not_split(client, read, tmp_path, monkeypatch):
+    monkeypatch.setattr(client._reader, "_distance", lambda _: 0)
+    sizes = count_reads(monkeypatch)
+    assert read(client, tmp_path, length=2 * MIB) == DATA[: 2 * MIB]
+    assert list(sizes.values()) == [2 * MIB]
 
 
 @READS
