@@ -18,10 +18,11 @@ from dfs.testing.cluster import WAIT_S, wait_until
 from tests.compat.clusters import release, running
 from tests.compat.commands import ROOT
 from tests.compat.releases import LAST_RELEASE, RELEASES, source_of
+from tests.support.chaos import sabotage
 from tests.support.chaos.appenders import locate
 
 pytestmark = [pytest.mark.guarantee("Upgrades are rolling and reversible"), pytest.mark.timeout(300), pytest.mark.full]
-OLD_SERVERS = ("c1", "c2", "c3")  # of six
+OLD_SERVERS, NEW_SERVERS = ("c1", "c2", "c3"), ("c4", "c5", "c6")
 ORDERS = set(itertools.product(("old", "new"), repeat=3))
 SIZES = (2 * PUSH_SIZE_MIN, 100, PUSH_SIZE_MIN, 100)
 APPENDER = """
@@ -70,8 +71,10 @@ def test_appends_break_no_chain_of_old_and_new_servers(
 ) -> None:
     earlier, config = source_of(commit, tmp_path_factory), tmp_path / "cluster.ini"
     config.write_text(cluster_ini(1, 6, 1, {"chunk_size": "2 MiB", "fsync": "no"}))
+    launchers = dict.fromkeys(("m1", *OLD_SERVERS), release(earlier))
+    launchers |= dict.fromkeys(NEW_SERVERS, release(ROOT, sabotage.launcher(sabotage.LOCAL_PUSHES)))
     with (
-        running(config, dict.fromkeys(("m1", *OLD_SERVERS), release(earlier))) as daemons,
+        running(config, launchers) as daemons,
         DfsClient(ClusterAccess.from_config(daemons.config)) as client,
     ):
         tails = open_a_tail_per_order(client)

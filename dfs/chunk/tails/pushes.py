@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -24,6 +24,7 @@ from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received, expect
 from dfs.net.parts import RecordGroup
+from dfs.net.sockets import is_own_address
 
 PUSH_SIZE_MIN: Final = 128 * 1024  # bytes; smaller records cross a link faster than the additional messages
 PIECE_SIZE_MIN: Final = 64 * 1024  # bytes that a server receives before it forwards them
@@ -37,10 +38,15 @@ log = get_logger(__name__)
 
 @dataclass(slots=True)
 class Route:
-    """Where the pushes of one tail go. `address` is that of the next server in the chain, or "" on the last one."""
+    """Where the pushes of one tail go."""
 
-    address: str = ""
+    chain: tuple[str, ...] = ()  # the addresses of the downstream servers
     is_futile: bool = False  # only on the head: a downstream server is of an earlier release, or too slow
+
+
+def is_on_this_machine(chain: Iterable[str]) -> bool:
+    """Return whether data crosses no link on its way to these servers, so that a push would only cost CPU time."""
+    return all(map(is_own_address, chain))
 
 
 class Pushes:
@@ -58,11 +64,12 @@ class Pushes:
         """Begin to push the records of a request to the next server, if any. Those servers drop them on exit."""
         number = request.number if isinstance(request, m.PushRecords) else next(self._numbers)
         push = Push(self._peers, m.PushRecords(request.handle, request.token, number, request.group))
-        if not route.address or route.is_futile or not self._slots.acquire(blocking=False):
+        is_futile = isinstance(request, m.AppendRecords) and (route.is_futile or is_on_this_machine(route.chain))
+        if not route.chain or is_futile or not self._slots.acquire(blocking=False):
             yield push
             return
         try:
-            push.begin(route.address)
+            push.begin(route.chain[0])
             yield push
         finally:
             self._slots.release()
@@ -75,7 +82,7 @@ class Pushes:
         request = expect(received.message, m.PushRecords)
         with self._budget.reserved(received.payload_size), self.sending(request, route) as push:
             data = receive(push)
-            if route.address and not push.wait():
+            if route.chain and not push.wait():
                 if push.failure is not None:
                     raise push.failure.error()
                 raise errors.Overloaded(f"this chunk server already forwards {PUSHES_MAX} pushes")

@@ -249,7 +249,7 @@ class TailService:
         tail = OpenTail(
             file, start.sequencer(), forward, handle_error, is_head=request.is_head, check_space=check_space
         )
-        tail.route.address = request.chain[0] if request.chain else ""
+        tail.route.chain = request.chain
         with self._lock:
             self._open[request.handle] = tail
         log.info("tail_made", handle=request.handle, servers=len(below) + 1)

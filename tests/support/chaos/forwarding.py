@@ -33,6 +33,7 @@ from dfs.config import load_config
 from dfs.net.blocking.channel import Channel
 from dfs.net.messages import AppendRecords
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
+from tests.support.chaos import sabotage
 from tests.support.chaos.appenders import PATH, check_replicas_alike
 from tests.support.chaos.wrapping import run_dfs, wrapped
 
@@ -64,7 +65,7 @@ def _die() -> None:
 
 
 def _role(tail: OpenTail) -> str:
-    return "head" if tail.is_head else "middle" if tail.route.address else "last"
+    return "head" if tail.is_head else "middle" if tail.route.chain else "last"
 
 
 def run_server(directory: Path) -> None:
@@ -94,7 +95,8 @@ def run_server(directory: Path) -> None:
             _die()
 
     TailService._receive, OpenTail._store, TailFile.append = receiving, storing, appending
-    run_dfs()
+    with sabotage.without(sabotage.LOCAL_PUSHES):
+        run_dfs()
 
 
 def run_appender(directory: Path, config: Path, number: int) -> None:

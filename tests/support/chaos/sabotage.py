@@ -38,6 +38,7 @@ from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
 
 SMALL_PAGES = "small_pages"
 SMALL_PUSHES = "small_pushes"
+LOCAL_PUSHES = "local_pushes"
 PUSH_SIZE_MIN = 2000  # bytes, with SMALL_PUSHES; the chunks are too small for records of the real size
 MOUNT_COMMIT = "mount_commit"  # applied to the mounts instead of the cluster
 PAGE_PAUSE_S = 0.05  # delay between two Locate pages, so that the file is likely to be replaced in between
@@ -126,10 +127,16 @@ def _version_pin() -> contextlib.AbstractContextManager[Any]:
     return stack
 
 
+def _local_pushes() -> contextlib.AbstractContextManager[Any]:
+    """Make a chunk server push records to servers on the same machine too."""
+    return mock.patch("dfs.chunk.tails.pushes.is_on_this_machine", lambda _chain: False)
+
+
 @contextlib.contextmanager
 def _small_pushes() -> Iterator[None]:
     """Make a chunk server push small records too, in several pieces."""
     with (
+        _local_pushes(),
         mock.patch("dfs.chunk.tails.service.PUSH_SIZE_MIN", PUSH_SIZE_MIN),
         mock.patch("dfs.chunk.tails.pushes.PIECE_SIZE_MIN", PUSH_SIZE_MIN // 2),
     ):
@@ -157,7 +164,13 @@ _SAFETIES: dict[str, Callable[[], contextlib.AbstractContextManager[Any]]] = {
 }
 SAFETIES = tuple(_SAFETIES)
 OF_CLIENTS = frozenset({"block_checksums"})
-_PATCHES = {**_SAFETIES, SMALL_PAGES: _small_pages, SMALL_PUSHES: _small_pushes, MOUNT_COMMIT: _mount_commit}
+_PATCHES = {
+    **_SAFETIES,
+    SMALL_PAGES: _small_pages,
+    SMALL_PUSHES: _small_pushes,
+    LOCAL_PUSHES: _local_pushes,
+    MOUNT_COMMIT: _mount_commit,
+}
 
 
 def without(action: str) -> contextlib.AbstractContextManager[Any]:

@@ -164,6 +164,7 @@ def environment(
     wanted += [("dfs.master", "LocksTask", "lease interval", LEASE_INTERVAL_S)]
     wanted += [("dfs.master", "Leadership", "fast forward", str(fast_forward))]
     wanted += [("dfs.master.backup", "early_reason", "disable", None)]  # a restore must find the run's own backup
+    wanted += [("dfs.chunk.tails", "is_on_this_machine", "disable", None)]  # so that records are pushed
     wanted += [("dfs.master.backup", "BackupCoordinator", "hold backups", str(directory / BACKUPS_HELD))]
     wanted += [("dfs.clock", "SystemClock", "jump", str(directory / CLOCKS_AHEAD))] if has_clock_jump else []
     wanted += [("dfs.net", "Channel", "delay", delays)] if delays[0] else []

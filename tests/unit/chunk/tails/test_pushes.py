@@ -141,6 +141,7 @@ def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Chain]:
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, lambda _fd: None)  # durability is not under test
     monkeypatch.setattr(pushes, "PUSH_TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr(pushes, "is_own_address", lambda _address: False)
     with contextlib.ExitStack() as stack:
         gc.disable()
         stack.callback(gc.enable)
@@ -174,6 +175,18 @@ def test_only_large_requests_are_pushed_and_data_crosses_each_link_once(chain: C
     assert chain.push_count(LAST) == 1
     assert chain.batch_sizes(MIDDLE) == chain.batch_sizes(LAST) == [len(small), 0]
     chain.assert_stored(small + large)
+
+
+@pytest.mark.parametrize("remote", [None, MIDDLE, LAST])
+def test_records_are_pushed_only_if_the_chain_leaves_the_machine(
+    chain: Chain, monkeypatch: pytest.MonkeyPatch, remote: int | None
+) -> None:
+    monkeypatch.setattr(
+        pushes, "is_own_address", lambda address: not remote or address != chain.servers[remote].address
+    )
+    assert chain.append(LARGE) == (0,)
+    assert chain.batch_sizes() == [0 if remote else SIZE]
+    chain.assert_stored(LARGE)
 
 
 def test_bytes_reach_the_last_server_before_the_appender_has_finished(chain: Chain) -> None:
