@@ -13,11 +13,12 @@ from tests.support.sim.cluster.regressions import REGRESSIONS
 from tests.support.tiers import sampled
 
 SEEDS = int(os.environ.get("SEEDS", len(LAYOUTS) + 5))
+CI_SEEDS = range(0, SEEDS, 1 if "SEEDS" in os.environ else 2)
 
 
 @pytest.mark.guarantee("Needed replicas are never removed")
 @pytest.mark.guarantee("Lost replicas are re-created")
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", sampled(range(SEEDS), CI_SEEDS))
 def test_no_deletion_loses_data_and_the_cluster_heals(seed):
     assert History(seed).run().events["replica deleted"]
 

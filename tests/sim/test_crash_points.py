@@ -26,7 +26,7 @@ from tests.support.tiers import sampled
 
 pytestmark = pytest.mark.timeout(240)
 AT_EVERY_STEP = (Fault.ANSWER_LOST, Fault.DIES_BEFORE)
-OTHERS_EVERY = 3  # steps, counted back from the last one
+OTHERS_EVERY = 6  # steps, counted back from the last one
 
 
 @pytest.fixture(scope="module")

@@ -19,6 +19,7 @@ from dfs.master.state.tree.namespace import files_below, walk
 from dfs.net import messages as m
 from dfs.net.attributes import with_replication
 from dfs.net.parts import CallId, NewChunk, NewExtent
+from tests.support.tiers import sampled
 
 SERVERS = tuple(ServerId(bytes([number]) * 16) for number in (1, 2, 3))
 
@@ -105,7 +106,7 @@ def random_history(masters: Masters, rng: Random) -> None:
 
 
 @pytest.mark.usefixtures("tiny_pages")
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", sampled(range(3), [0]))
 def test_all_retained_files_are_raised_and_otherwise_unchanged(
     seed: int, masters: Masters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
