@@ -1,8 +1,8 @@
 """Allocate chunks in batches, avoiding servers that failed recently.
 
 A reserve of preallocated chunks lets a small upload contact the masters only once, to commit. The batch size starts at
-one and doubles while batches are used up quickly. A program that uploads one file therefore reserves nothing extra, and
-a chunk that takes long to write is placed by the servers' current load. The tokens of unused allocations expire.
+one and doubles, so a program that uploads one file reserves nothing extra. Unused allocations cost nothing; their
+tokens expire. A large chunk is allocated when it is needed, so that it is placed by the servers' current load.
 
 Chunks belong to no file until the commit. The masters expire an upload that sends no keepalives, which reclaims the
 space of a killed client. A client that abandons a large upload reports that, so the space is freed immediately.
@@ -36,7 +36,8 @@ AGE_MAX_S: Final = 20.0  # an older allocation may name servers that have since 
 TOKEN_SHARE: Final = 0.5  # discard an allocation after this fraction of its token's lifetime
 COMMIT_SHARE: Final = 0.25  # or after this fraction of the time allowed until the commit
 BATCH_MAX: Final = 16  # chunks an upload allocates at a time; few, so that their tokens are still fresh when used
-BATCH_USE_S: Final = 1.0  # a batch that lasts longer is followed by one of half the size
+LARGE_SIZE: Final = 1024 * 1024  # bytes; the transfer of such a chunk takes much longer than an allocation
+LARGE_AGE_MAX_S: Final = 1.0  # of the allocation of a large chunk; about as long as the leader takes to learn the load
 KEPT_SIZE: Final = 8 * 1024 * 1024  # bytes; a smaller upload ends before it could expire, so it needs no keepalives
 KEEPALIVE_FRACTION: Final = 0.2  # keepalive interval as a fraction of the expiry time, so that some may be lost
 ABANDON_TIMEOUT_S: Final = 2.0  # short, because it delays Ctrl-C; on failure the upload simply expires
@@ -46,23 +47,9 @@ log = get_logger(__name__)
 
 
 @dataclass(slots=True)
-class _Batches:
-    """The sizes of successive allocations."""
-
-    size_max: int
-    size: int = 0
-    asked_s: float = 0.0
-
-    def next_size(self, now_s: float) -> int:
-        size = self.size * 2 if now_s - self.asked_s < BATCH_USE_S else self.size // 2
-        self.size, self.asked_s = max(1, min(self.size_max, size)), now_s
-        return self.size
-
-
-@dataclass(slots=True)
 class _Reserve:
     ready: deque[WriteTarget] = field(default_factory=deque)
-    batches: _Batches = field(default_factory=lambda: _Batches(RESERVE_MAX))
+    batch: int = 1
     chunk_size: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -94,7 +81,7 @@ class ChunkReserve:
                 self._refill(reserve, replication, deadline)
             return reserve.chunk_size
 
-    def take(self, replication: int, deadline: Deadline) -> WriteTarget:
+    def take(self, replication: int, deadline: Deadline, *, is_large: bool = False) -> WriteTarget:
         """Return an allocated chunk, avoiding recently failed servers if possible."""
         reserve = self._reserve_for(replication)
         with reserve.lock:
@@ -103,10 +90,10 @@ class ChunkReserve:
             had_any = bool(reserve.ready)
             while reserve.ready:
                 target = reserve.ready.popleft()
-                if now_s < target.fresh_until_s and not target.is_on(bad):
+                if now_s < target.fresh_until_s and not target.is_on(bad) and not (is_large and _is_old(target)):
                     return target
-            if had_any:
-                reserve.batches.size = 0  # the reserve went unused, so restart with the smallest batch
+            if had_any or is_large:
+                reserve.batch = 1  # more would go unused, so restart with the smallest batch
             self._refill(reserve, replication, deadline)
             return reserve.ready.popleft()
 
@@ -125,7 +112,7 @@ class ChunkReserve:
         for reserve in reserves:
             with reserve.lock:
                 reserve.ready.clear()
-                reserve.batches.size = 0
+                reserve.batch = 1
 
     def _reserve_for(self, replication: int) -> _Reserve:
         self._owner.check()
@@ -133,10 +120,11 @@ class ChunkReserve:
             return self._reserves.setdefault(replication, _Reserve())
 
     def _refill(self, reserve: _Reserve, replication: int, deadline: Deadline) -> None:
-        """Preallocate a batch of chunks. Errors from the masters propagate."""
+        """Preallocate a batch of chunks and double the next batch's size. Errors from the masters propagate."""
         bad = tuple(self.health.bad(time.monotonic()))
-        wanted = m.Allocate(reserve.batches.next_size(boot_s()), replication, is_kept=True)
+        wanted = m.Allocate(reserve.batch, replication, is_kept=True)
         reserve.chunk_size, targets = self.allocate(wanted, [bad], deadline)
+        reserve.batch = min(RESERVE_MAX, reserve.batch * 2)
         reserve.ready.extend(targets)
 
     def allocate(
@@ -168,8 +156,12 @@ class ChunkReserve:
                     "a master returned an invalid replication chain; check that it runs this version of dfs"
                 )
             chain = tuple(servers[index] for index in chunk.chain)
-            targets.append(WriteTarget(chunk.handle, chunk.token, chain, *times, chunk.receipt))
+            targets.append(WriteTarget(chunk.handle, chunk.token, chain, *times, chunk.receipt, asked_s))
         return reply.chunk_size, targets
+
+
+def _is_old(target: WriteTarget) -> bool:
+    return boot_s() - target.allocated_s > LARGE_AGE_MAX_S
 
 
 class Keeper:
@@ -232,7 +224,7 @@ class Allocator:
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
         self._ready: deque[WriteTarget] = deque()
-        self._batches = _Batches(BATCH_MAX)
+        self._batch = 1
         self._expected: int | None = None  # total chunks needed, if known
         self._asked = 0
         self._chunk_size = 0
@@ -260,8 +252,8 @@ class Allocator:
         with self._lock:
             self._expected = count
 
-    def take(self, failed: Collection[ServerId] = ()) -> WriteTarget:
-        """Return an allocated chunk, avoiding the servers in `failed` and recently failed ones if possible."""
+    def take(self, failed: Collection[ServerId] = (), length: int = 0) -> WriteTarget:
+        """Return a chunk for `length` bytes, avoiding the servers in `failed` and recently failed ones if possible."""
         deadline = Deadline.after(self._timeout_s)  # includes waiting for another thread's allocation
         with self._lock:
             if self._failure is not None and deadline.has_passed:
@@ -269,16 +261,16 @@ class Allocator:
             if self.lost is not None:
                 raise self.lost
             try:
-                target = self._take(failed, deadline)
+                target = self._take(failed, deadline, is_large=length >= LARGE_SIZE)
             except DfsError as error:
                 self._failure = error
                 raise
             self._first = self._first or target
             return target
 
-    def _take(self, failed: Collection[ServerId], deadline: Deadline) -> WriteTarget:
+    def _take(self, failed: Collection[ServerId], deadline: Deadline, *, is_large: bool) -> WriteTarget:
         if not self._asked and not failed:
-            target = self._reserve.take(self._replication, deadline)
+            target = self._reserve.take(self._replication, deadline, is_large=is_large)
             self._asked = 1
             return target
         excluded = self._reserve.health.bad(time.monotonic()) | set(failed)
@@ -286,9 +278,9 @@ class Allocator:
             target = self._ready.popleft()
             if not target.is_on(excluded):
                 return target
-        count = self._batches.next_size(boot_s())
-        if self._expected is not None:
-            count = max(1, min(count, self._expected - self._asked))
+        self._batch = 1 if is_large else self._batch
+        count = self._batch if self._expected is None else max(1, min(self._batch, self._expected - self._asked))
+        self._batch = min(BATCH_MAX, self._batch * 2)
         wanted = m.Allocate(count, self._replication, is_kept=True)
         if self._first is not None:
             wanted = replace(wanted, first=self._first.handle, receipt=self._first.receipt)

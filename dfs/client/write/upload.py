@@ -347,7 +347,7 @@ class Upload(Caller):
         while True:
             cancellation.check()
             advanced_s = time.monotonic()
-            target = allocator.take(failed)
+            target = allocator.take(failed, part.length)
             allocator.keep(part.length)
             try:
                 return self._writer.write(target, part, advanced, cancellation)

@@ -244,6 +244,7 @@ class ClusterView:
         server.latency.record(heartbeat.disk_wait_ms, now_s, self._interval_s)
         server.last_seen_s = now_s
         server.capacity, server.free = heartbeat.capacity, heartbeat.free
+        started = max(0, heartbeat.active_streams - server.active_streams)  # these must not count twice
         server.chunk_count, server.active_streams = heartbeat.chunk_count, heartbeat.active_streams
         server.disks = heartbeat.disks
         server.copying, server.disk_wait_ms, server.scrub = heartbeat.copying, heartbeat.disk_wait_ms, heartbeat.scrub
@@ -251,7 +252,7 @@ class ClusterView:
         self._add_traffic(server, heartbeat.traffic)
         server.has_heartbeat = server.probes.has_new_heartbeat = True
         server.promised_size //= 2  # decay, because a new chunk takes a few heartbeats to show up in `free`
-        server.promised_count //= 2
+        server.promised_count = max(0, server.promised_count - started) // 2
         return True
 
     def _add_traffic(self, server: ServerView, now: ClientTraffic) -> None:

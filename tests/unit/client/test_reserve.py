@@ -48,21 +48,6 @@ def soon() -> Deadline:
     return Deadline.after(10)
 
 
-@pytest.fixture(autouse=True)
-def long_batch_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pause of the test process must not shrink the batches."""
-    monkeypatch.setattr(allocation, "BATCH_USE_S", 1000.0)
-
-
-def test_chunks_that_take_long_to_write_are_allocated_one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    masters = CountingMasters()
-    allocator = Allocator(made(masters), 3, 10.0)
-    for number in range(16):
-        sleep(monkeypatch, max(0, number - 7) * allocation.BATCH_USE_S)
-        allocator.take()
-    assert [request.count for request in masters.asked] == [1, 1, 2, 4, 2, 1, 1, 1, 1, 1, 1]
-
-
 def test_one_put_reserves_nothing_and_many_ask_rarely() -> None:
     masters = CountingMasters()
     reserve = made(masters)
@@ -147,3 +132,15 @@ def test_first_chunk_of_an_upload_is_a_reserved_one_and_a_second_try_is_not() ->
     masters.fails = True
     with pytest.raises(NoQuorum):
         Allocator(reserve, 3, 10.0).take()
+
+
+def test_large_chunks_are_allocated_when_they_are_needed(monkeypatch: pytest.MonkeyPatch) -> None:
+    masters = CountingMasters()
+    reserve = made(masters)
+    for _ in range(2):
+        reserve.take(3, soon())  # one is left
+    sleep(monkeypatch, 2 * allocation.LARGE_AGE_MAX_S)
+    allocator = Allocator(reserve, 3, 10.0)
+    for _ in range(4):
+        allocator.take((), allocation.LARGE_SIZE)
+    assert [request.count for request in masters.asked] == [1, 2, 1, 1, 1, 1]
