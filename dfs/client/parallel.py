@@ -141,7 +141,11 @@ def in_order(
             try:
                 waiting.append(executor.submit(work, item))
             except RuntimeError as error:
-                raise _no_thread(error) from None
+                if "shutdown" not in str(error):
+                    raise _no_thread(error) from None
+                while waiting:  # the main thread has ended, and executors take no more work
+                    yield result_of(waiting.popleft())
+                yield work(item)
             if len(waiting) >= window:
                 yield result_of(waiting.popleft())
         while waiting:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
@@ -30,7 +31,7 @@ PUSH_SIZE_MIN: Final = 128 * 1024  # bytes; smaller records cross a link faster 
 PIECE_SIZE_MIN: Final = 64 * 1024  # bytes that a server receives before it forwards them
 PIECES_MAX: Final = 16  # per push; each server of the chain adds the transfer time of one piece
 PUSHES_MAX: Final = 64  # that a server sends at a time; each needs a connection
-PUSH_TIMEOUT_S: Final = 2.5  # for each step; with the timeout of a batch, less than an appender waits
+PUSH_TIMEOUT_S: Final = 2.5  # without progress; with the timeout of a batch, less than an appender waits
 HOLD_TIMEOUT_S: Final = 60.0  # how long a server keeps pushed records if the previous server does not release them
 
 log = get_logger(__name__)
@@ -118,24 +119,30 @@ class Push:
         self._peers, self._request = peers, request
         self._channel: Channel | None = None
         self._is_held = False
+        self._report: Callable[[int, float], object] | None = None  # passes downstream progress to the sender
+
+    def _timeout(self) -> StallTimeout:
+        return StallTimeout(time.monotonic() + PUSH_TIMEOUT_S, PUSH_TIMEOUT_S, self._report)
 
     def begin(self, address: str) -> None:
         deadline = Deadline.after(PUSH_TIMEOUT_S)
         try:
             self._channel = self._peers.take(address, deadline)
-            self._channel.send(self._request, deadline, payload_size=sum(self._request.group.lengths))
+            size = sum(self._request.group.lengths)
+            self._channel.send(self._request, deadline, request_id=m.PROGRESS_ID_MIN, payload_size=size)
         except errors.DfsError as error:
             self._fail(error)
 
     def relay(self, upstream: Channel, data: memoryview, timeout: StallTimeout) -> None:
         """Fill `data` with the payload that arrives from `upstream`, and forward it meanwhile."""
+        self._report = timeout.on_slow
         step = len(data) if self._channel is None else max(PIECE_SIZE_MIN, len(data) // PIECES_MAX)
         for start in range(0, len(data), step or 1):
             piece = data[start : start + step]
             upstream.receive_into(piece, timeout)
             if self._channel is not None:
                 try:
-                    self._channel.send_bytes(piece, Deadline.after(PUSH_TIMEOUT_S))
+                    self._channel.send_bytes(piece, self._timeout())
                 except errors.DfsError as error:
                     self._fail(error)
             timeout.received(start + len(piece) - timeout.size)
@@ -144,7 +151,7 @@ class Push:
         """Return whether all downstream servers hold the records."""
         if self._channel is not None:
             try:
-                expect(self._channel.receive(Deadline.after(PUSH_TIMEOUT_S)).message, m.Done)
+                expect(self._channel.receive(self._timeout()).message, m.Done)
                 self._is_held = True
             except errors.DfsError as error:
                 self._fail(error)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TypeGuard
 
 from msgspec import structs
 
@@ -325,7 +325,7 @@ class Download:
         tasks = itertools.chain((first,), tasks)
         if isinstance(first, range) or (split := self._reader.split(first, end - start, split)).size == size_max:
             return tasks, split
-        pieces = ((task,) if isinstance(task, range) else task.pieces(split.size) for task in tasks)
+        pieces = (task.pieces(split.size) if _may_split(task) else (task,) for task in tasks)
         return itertools.chain.from_iterable(pieces), split
 
     def stream(self, version: FileVersion, start: int, end: int) -> Iterator[memoryview]:
@@ -413,6 +413,11 @@ def _tasks(version: FileVersion, start: int, end: int, piece_size: int) -> Itera
         yield from plan_reads(page, page.first_extent, start=position, end=sealed_end, piece_size=piece_size)
     for position in range(max(start, sealed_end), end, STREAM_PIECE_SIZE):
         yield range(position, min(end, position + STREAM_PIECE_SIZE))
+
+
+def _may_split(task: Task) -> TypeGuard[ReadPlan]:
+    """Return False for a whole short chunk: in one reply, its block checksums are compared with its CRC."""
+    return isinstance(task, ReadPlan) and not task.length == task.extent.chunk_length <= STREAM_PIECE_SIZE
 
 
 def _with_mismatches(parts: Iterable[tuple[Task, Buffer]]) -> Iterator[tuple[Task, ReadPlan | None]]:

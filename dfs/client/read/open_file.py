@@ -135,9 +135,17 @@ class DfsFile(io.RawIOBase):
         self._read_all(self._requests(wanted), self._parallel)
 
     def _fill_in_pieces(self, start: int, view: memoryview) -> bool:
-        """Read a byte range from several replicas at a time; return False if one serves it as well."""
+        """Read a part of one chunk from several replicas at a time; return False if it is to be read otherwise.
+
+        A whole chunk is, because only one reply with all of its block checksums is compared with the chunk's CRC.
+        """
         end, whole = start + len(view), Split(RANGE_SIZE_MAX, self._parallel)
-        if end > self._sealed_size or (split := self._reader.split(self._table.find(start), len(view), whole)) is whole:
+        if end > self._sealed_size or end > (located := self._table.find(start)).end:
+            return False
+        if (
+            len(view) == located.extent.chunk_length
+            or (split := self._reader.split(located, len(view), whole)) is whole
+        ):
             return False
         cuts = (start, *range(start - start % BLOCK_SIZE + split.size, end, split.size), end)
         pieces = ([(low, view[low - start : high - start])] for low, high in pairwise(cuts))

@@ -108,7 +108,8 @@ class ChunkWriter:
             nonlocal delivered, taken_s
             self.link.record_slow(head, size, seconds)
             reached(0)
-            delivered, taken_s = delivered + size, taken_s + seconds  # the server does not report its fast periods
+            delivered += size
+            taken_s = min(taken_s + seconds, time.monotonic() - began_s)  # servers do not report their fast periods
             is_late = taken_s > WRITE_STALL_S * max(1.0, delivered / FAST_SPEED)
             if is_late and self._fast_at_s > began_s - SLOW_S:  # the link is not the cause
                 self._fast_at_s = -math.inf

@@ -20,12 +20,13 @@ from dfs.testing.cluster import WAIT_S
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
-DATA = os.urandom(4 * MIB)
+CHUNK = os.urandom(5 * MIB)
+DATA = CHUNK[: 4 * MIB]
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    with MemoryCluster(tmp_path, chunk_size=len(DATA), is_on_disk=True) as running:
+    with MemoryCluster(tmp_path, chunk_size=len(CHUNK), is_on_disk=True) as running:
         yield running
 
 
@@ -35,7 +36,7 @@ def client(cluster, monkeypatch):
     monkeypatch.setattr("dfs.client.read.chunks.is_own_address", lambda _: False)
     monkeypatch.setattr(ReplicaReader, "_record_speed", lambda *_: None)
     with DfsClient(cluster.access(), reads=ReadRules(local=False, hedged=False)) as connected:
-        connected.put(DATA, "/file")
+        connected.put(CHUNK, "/file")
         connected._reader._balancer.piece_size_min = PIECE_SIZE_MIN
         connected._reader.link._probe_until_s = 0.0
         yield connected
@@ -56,13 +57,13 @@ def count_reads(monkeypatch, before=lambda _name: None):
     return sizes
 
 
-def get(client, tmp_path, **part):
-    client.get("/file", tmp_path / "copy", **part)
+def get(client, tmp_path, offset=0, length=4 * MIB):
+    client.get("/file", tmp_path / "copy", offset=offset, length=length)
     return (tmp_path / "copy").read_bytes()
 
 
-def stream(client, _tmp_path, **part):
-    return b"".join(client.read("/file", **part))
+def stream(client, _tmp_path, offset=0, length=4 * MIB):
+    return b"".join(client.read("/file", offset=offset, length=length))
 
 
 def read_at(client, _tmp_path, offset=0, length=4 * MIB):
@@ -95,8 +96,8 @@ def test_a_busy_replica_leaves_the_pieces_to_the_others(client, read, tmp_path, 
 @READS
 def test_pieces_cover_unaligned_ranges_across_chunks(client, read, tmp_path):
     client.append(DATA[: MIB + 7], "/file")
-    for offset, length in ((1, 3 * MIB), (MIB - 1, MIB + 2), (3 * MIB + 12_345, 4 * MIB), (0, 5 * MIB + 7)):
-        assert read(client, tmp_path, offset=offset, length=length) == (DATA + DATA[: MIB + 7])[offset:][:length]
+    for offset, length in ((1, 3 * MIB), (MIB - 1, MIB + 2), (4 * MIB + 12_345, 4 * MIB), (0, 6 * MIB + 7)):
+        assert read(client, tmp_path, offset=offset, length=length) == (CHUNK + DATA[: MIB + 7])[offset:][:length]
 
 
 @READS
@@ -121,7 +122,10 @@ def test_a_dead_replica_fails_no_piece(cluster, client, read, tmp_path):
     assert read(client, tmp_path) == DATA
 
 
-def test_get_notices_a_replica_whose_blocks_match_only_their_own_checksums(client, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("read", "size"), [(get, len(CHUNK)), (get, 2 * MIB), (stream, 2 * MIB), (read_at, 2 * MIB)])
+def test_a_whole_chunk_is_compared_with_its_crc(client, read, size, tmp_path, monkeypatch):
+    """The blocks of the first replica that is read match their own checksums."""
+    client.put(CHUNK[:size], "/file", overwrite=True)
     send_blocks, wrong = ChunkService._send_blocks, []
 
     def sending(service, channel, received, opened, reply, offset, length):
@@ -132,5 +136,14 @@ def test_get_notices_a_replica_whose_blocks_match_only_their_own_checksums(clien
         return channel.send(reply, received.deadline(WAIT_S), request_id=received.request_id, payload=bytes(length))
 
     monkeypatch.setattr(ChunkService, "_send_blocks", sending)
-    assert get(client, tmp_path) == DATA
+    assert read(client, tmp_path, length=size) == CHUNK[:size]
     assert wrong
+
+
+@READS
+def test_a_read_measures_its_replica(cluster, read, tmp_path):
+    with DfsClient(cluster.access(), reads=ReadRules(local=False)) as client:
+        client.put(DATA, "/file")
+        assert read(client, tmp_path) == DATA
+        assert client._reader._balancer._speeds
+        assert not client._reader._balancer._outstanding.total()

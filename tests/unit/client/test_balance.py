@@ -6,7 +6,7 @@ import pytest
 
 from dfs.client.read.balance import MEMORY_FACTOR, Balancer, Split
 from dfs.config import KIB, MIB
-from dfs.mount.fuse.readahead import window_kib
+from dfs.mount.fuse.readahead import KernelReadahead
 from dfs.net.parts import ServerInfo
 
 A, B, C = SERVERS = [ServerInfo(name.encode() * 16, name, f"{name}:1", "", True) for name in "abc"]
@@ -77,5 +77,9 @@ def test_small_reads_say_nothing_about_load():
 
 
 @pytest.mark.parametrize(("mbit", "kib"), [(20, 2048), (100, 512), (500, 1024), (1000, 2048), (10_000, 2048)])
-def test_the_readahead_of_a_mount_follows_the_pieces(mbit, kib):
-    assert window_kib(on_link(mbit).piece_size_min) == kib
+def test_the_readahead_of_a_mount_follows_the_pieces(mbit, kib, tmp_path):
+    readahead = KernelReadahead("0:0")
+    readahead._setting = tmp_path / "read_ahead_kb"
+    for balancer in (Balancer(), on_link(mbit)):
+        readahead.follow(balancer.piece_size_min)
+    assert readahead._setting.read_text() == str(kib)

@@ -167,7 +167,7 @@ def test_slow_upload_survives_several_server_failures(monkeypatch: pytest.Monkey
 
     kept = []
     allocator = cast(
-        Any, SimpleNamespace(inline_size_max=0, take=lambda _: None, keep=lambda _, **how: kept.append(how))
+        Any, SimpleNamespace(inline_size_max=0, take=lambda *_: None, keep=lambda _, **how: kept.append(how))
     )
     masters, writer = cast(Any, (SimpleNamespace(fails_early=True), SimpleNamespace(write=write)))
     upload = Upload(masters, cast(Any, None), 30.0, writer, *cast(Any, (None, 1)))

@@ -247,3 +247,17 @@ def test_a_meter_without_a_callback_counts_nothing() -> None:
     meter.advance(5)
     meter.restart()
     assert meter.part()(3) is None
+
+
+def test_a_thread_that_outlives_the_main_thread_gets_all_results() -> None:
+    program = """
+import threading
+from dfs.client.parallel import Cancellation, in_order
+
+def late():
+    threading.main_thread().join()
+    print(*in_order(abs, range(4), Cancellation(), workers=2, window=2))
+
+threading.Thread(target=late).start()
+"""
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout == b"0 1 2 3\n"

@@ -23,7 +23,7 @@ from dfs.chunk.tails import open_tail, pushes
 from dfs.chunk.tails.pushes import PIECE_SIZE_MIN, PUSH_SIZE_MIN, PUSHES_MAX
 from dfs.chunk.tails.service import TailService
 from dfs.client.appender import APPEND_TIMEOUT_S
-from dfs.clock import SYSTEM_CLOCK
+from dfs.clock import SYSTEM_CLOCK, StallTimeout
 from dfs.ids import new_chunk_handle
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received, expect
@@ -412,6 +412,21 @@ def test_batch_without_its_push_fails(chain: Chain, position: int, is_other: boo
     assert chain.tails[HEAD]._open[chain.handle]._committed == 0
 
 
+@downstream
+def test_progress_of_a_slow_server_reaches_the_appender(chain: Chain, position: int) -> None:
+    def report_then_serve(channel: Channel, received: Received) -> None:
+        channel.payload_timeout(received, WAIT_S).delivered(123, 1.0)
+        TailService.answer(chain.tails[position], channel, received)
+
+    chain.faults[position], reports = report_then_serve, []
+    timeout = StallTimeout(soon(WAIT_S).at_s, WAIT_S, lambda *report: reports.append(report))
+    with chain.connect() as channel:
+        channel.send(chain.request(LARGE), timeout, request_id=m.PROGRESS_ID_MIN, payload=LARGE)
+        expect(channel.receive(timeout).message, m.AppendRecordsReply)
+    assert (123, 1.0) in reports
+    assert chain.batch_sizes() == [0]
+
+
 def test_timeouts_of_a_push_and_a_batch_are_shorter_than_that_of_the_appender() -> None:
     assert pushes.PUSH_TIMEOUT_S + open_tail.BATCH_TIMEOUT_S < APPEND_TIMEOUT_S
 
@@ -419,13 +434,11 @@ def test_timeouts_of_a_push_and_a_batch_are_shorter_than_that_of_the_appender() 
 @pytest.mark.full
 @pytest.mark.no_pauses(reason="the timeouts are the subject")
 @downstream
-def test_appender_learns_of_a_hung_server_before_its_own_timeout(
-    chain: Chain, monkeypatch: pytest.MonkeyPatch, position: int
-) -> None:
-    """After its own timeout, the appender would report the head as failed."""
-    monkeypatch.undo()
+def test_appender_learns_of_a_hung_server(chain: Chain, monkeypatch: pytest.MonkeyPatch, position: int) -> None:
+    monkeypatch.setattr(pushes, "PUSH_TIMEOUT_S", 1.0)
     chain.hung.add(position)
-    reply = chain.send(LARGE * 4).receive(soon(APPEND_TIMEOUT_S)).message
+    reply = chain.send(LARGE * 4).receive(soon(WAIT_S)).message
+    assert chain.push_count(position) == 1
     error = expect(reply, m.ErrorReply).error()
     assert isinstance(error, errors.TailClosed)
     assert error.details["failed"] in [server.address for server in chain.servers[MIDDLE : position + 1]]

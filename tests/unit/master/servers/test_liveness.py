@@ -122,7 +122,7 @@ def test_promised_space_decays_with_heartbeats() -> None:
     it.record_heartbeat(beat(A), 101.0)
     server = it.get(A)
     assert server is not None
-    assert (server.promised_size, server.promised_count) == (200, 2)
+    assert (server.promised_size, server.promised_count) == (200, 1), "one of the four is the stream in the heartbeat"
     it.record_heartbeat(beat(A), 102.0)
     it.record_heartbeat(beat(A), 103.0)
     assert (server.promised_size, server.promised_count) == (50, 0)
