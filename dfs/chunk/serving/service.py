@@ -27,6 +27,7 @@ from dfs.chunk.serving.masking import MaskedReplica
 from dfs.chunk.storage.backups import BACKUP_MESSAGES, BackupStore
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.replicas import ChunkStore, ReplicaReader, checksums_of, ranges_size, read_bytes, read_ranges
+from dfs.chunk.storage.writeback import load_pages
 from dfs.chunk.strays import StoredChunks
 from dfs.chunk.streams import (
     BUFFER_SIZE,
@@ -54,6 +55,7 @@ REPLY_TIMEOUT_S = 30.0  # timeout for sending a small reply
 READ_TIME_MAX_S = 600.0  # upper bound on the wait for a reader that has stopped, regardless of its timeout
 CONVERSION_TIME_MAX_S = 3600.0  # upper bound on computing or verifying parity, likewise
 SMALL_READ_SIZE = BLOCK_SIZE  # reads up to this size are copied into the reply, since sendfile needs more system calls
+PIECE_READ_SIZE = 1024 * 1024  # a shorter random read gets no readahead; other replicas may serve the next bytes
 # Range reads up to this size bypass the memory budget. In the worst case, they double the memory in use.
 UNBUDGETED_SIZE_MAX = RANGES_MEMORY_MAX // READS_MAX
 
@@ -321,6 +323,8 @@ class ChunkService:
                 data = read_bytes(opened, offset, length)
                 channel.send(reply, deadline, request_id=received.request_id, payload=data)
             else:
+                if length < PIECE_READ_SIZE:
+                    load_pages(opened.fd, opened.start + offset, length)
                 channel.send(reply, deadline, request_id=received.request_id, payload_size=length)
                 channel.send_file(opened.fd, opened.start + offset, length, deadline)
         except DiskFailed as error:

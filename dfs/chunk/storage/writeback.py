@@ -1,4 +1,4 @@
-"""Page cache control: start writeback, mark pages dirty again, and drop clean pages."""
+"""Page cache control: start writeback, mark pages dirty again, and load and drop clean pages."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from dfs.system.descriptors import PIECE_SIZE, write_at
+from dfs.system.page_cache import NO_WAIT, read_with_flags
 
 PAGE_SIZE: Final = 4096  # bytes; the granularity of read errors
 _SYNC_FILE_RANGE_WRITE: Final = 2  # linux/fs.h: start, do not wait
@@ -56,6 +57,19 @@ def rewrite_pages(fd: int, start: int, end: int, bad_pages: Collection[int] = ()
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
+
+
+def load_pages(fd: int, offset: int, size: int) -> None:
+    """Start to read exactly this range, unless it continues cached data. This is only a hint, and errors are ignored.
+
+    The kernel takes any sendfile for a sequential read, and would read far beyond the range.
+    """
+    if NO_WAIT and offset:
+        with contextlib.suppress(OSError):
+            try:
+                read_with_flags(fd, [memoryview(bytearray(1))], offset - 1, NO_WAIT)
+            except BlockingIOError:
+                os.posix_fadvise(fd, offset, size, os.POSIX_FADV_WILLNEED)
 
 
 def drop_pages(fd: int, offset: int, size: int) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from dfs.checksum import BLOCK_SIZE, block_checksums
+from dfs.chunk.storage import writeback
 from dfs.chunk.storage.identity import NEW_DISK_FILE
 from dfs.chunk.storage.layout import file_size
 from dfs.chunk.storage.replica_index import INDEX_FILE
@@ -439,3 +440,18 @@ def test_start_without_any_usable_disk_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("not a directory")
     with pytest.raises(DiskFailed):
         FileStore([tmp_path / "file"], "test", disk_reserve=0)
+
+
+@pytest.mark.parametrize("is_sequential", [False, True])
+def test_only_a_random_read_is_loaded_without_readahead(monkeypatch: pytest.MonkeyPatch, is_sequential: bool) -> None:
+    def read_cached(_fd: int, _buffers: object, offset: int, _flags: int) -> int:
+        if not (is_sequential and offset == 99):
+            raise BlockingIOError
+        return 1
+
+    hints = []
+    monkeypatch.setattr(writeback, "NO_WAIT", 8)
+    monkeypatch.setattr(writeback, "read_with_flags", read_cached)
+    monkeypatch.setattr(os, "posix_fadvise", lambda *hint: hints.append(hint))
+    writeback.load_pages(3, 100, 50)
+    assert hints == ([] if is_sequential else [(3, 100, 50, os.POSIX_FADV_WILLNEED)])
