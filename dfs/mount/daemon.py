@@ -232,7 +232,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
             server = Server(fd, filesystem, restart=restart if can_resend else None)
             gc.freeze()
             gc.enable()
-            readahead.follow(reader.piece_size_min)
+            readahead.follow(reader.efficient_size)
             if held.is_first:
                 held.hand_over(fd, can_resend=can_resend)
         except BaseException:
@@ -254,7 +254,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
             if held.is_ending:
                 raise SystemExit
             while not server.run(TICK_S):
-                readahead.follow(reader.piece_size_min)
+                readahead.follow(reader.efficient_size)
         except SystemExit:
             with contextlib.suppress(OSError):
                 detach_own(mount_point, fd, device)

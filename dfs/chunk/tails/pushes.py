@@ -32,6 +32,7 @@ PIECE_SIZE_MIN: Final = 64 * 1024  # bytes that a server receives before it forw
 PIECES_MAX: Final = 16  # per push; each server of the chain adds the transfer time of one piece
 PUSHES_MAX: Final = 64  # that a server sends at a time; each needs a connection
 PUSH_TIMEOUT_S: Final = 2.5  # without progress; with the timeout of a batch, less than an appender waits
+STEP_TIME_MAX_S: Final = 10.0  # for a piece or the reply, despite progress; a batch then finds the slow server
 HOLD_TIMEOUT_S: Final = 60.0  # how long a server keeps pushed records if the previous server does not release them
 
 log = get_logger(__name__)
@@ -122,7 +123,16 @@ class Push:
         self._report: Callable[[int, float], object] | None = None  # passes downstream progress to the sender
 
     def _timeout(self) -> StallTimeout:
-        return StallTimeout(time.monotonic() + PUSH_TIMEOUT_S, PUSH_TIMEOUT_S, self._report)
+        began_s = time.monotonic()
+
+        def on_slow(size: int, seconds: float) -> None:
+            if time.monotonic() - began_s > STEP_TIME_MAX_S:
+                raise errors.DeadlineExceeded("a downstream server receives pushed records too slowly")
+            if self._report is not None:
+                with contextlib.suppress(errors.DfsError):  # a dead sender is no failure of the push
+                    self._report(size, seconds)
+
+        return StallTimeout(began_s + PUSH_TIMEOUT_S, PUSH_TIMEOUT_S, on_slow)
 
     def begin(self, address: str) -> None:
         deadline = Deadline.after(PUSH_TIMEOUT_S)

@@ -38,6 +38,7 @@ class Balancer:
     """Thread-safe; one for each client. `piece_size_min` is the length for which a reader stays with one replica."""
 
     def __init__(self) -> None:
+        self.efficient_size = USUAL_PIECE_SIZE  # of the shortest request that keeps the link and a hard disk busy
         self.piece_size_min = USUAL_PIECE_SIZE
         self._lock = threading.Lock()
         self._peak_speed = 1.0  # of one request, in bytes per second
@@ -77,5 +78,6 @@ class Balancer:
         with self._lock:
             self._speeds[server.server_id] = size / seconds, now_s + min(MEMORY_MAX_S, MEMORY_FACTOR * seconds)
             self._peak_speed = max(self._peak_speed, size / seconds)
+            self.efficient_size = max(PIECE_SIZE_MIN, round(self._peak_speed * (PIECE_TIME_S + connect_s)))
             if self._peak_speed >= SPEED_MIN:
-                self.piece_size_min = max(PIECE_SIZE_MIN, round(self._peak_speed * (PIECE_TIME_S + connect_s)))
+                self.piece_size_min = self.efficient_size

@@ -299,9 +299,9 @@ class ReplicaReader:
         self._balancer.record(server, size, began_s, time.monotonic(), self._pool.connect_s)
 
     @property
-    def piece_size_min(self) -> int:
+    def efficient_size(self) -> int:
         """The size of the shortest request that keeps the link and a hard disk busy."""
-        return self._balancer.piece_size_min
+        return self._balancer.efficient_size
 
     def split(self, source: Located | ReadPlan, length: int, most: Split) -> Split:
         """Return how to read `length` bytes that begin in the extent of `source`, so that its replicas share them."""

@@ -417,7 +417,7 @@ def _tasks(version: FileVersion, start: int, end: int, piece_size: int) -> Itera
 
 def _may_split(task: Task) -> TypeGuard[ReadPlan]:
     """Return False for a whole short chunk: in one reply, its block checksums are compared with its CRC."""
-    return isinstance(task, ReadPlan) and not task.length == task.extent.chunk_length <= STREAM_PIECE_SIZE
+    return isinstance(task, ReadPlan) and not task.block_length == task.extent.chunk_length <= STREAM_PIECE_SIZE
 
 
 def _with_mismatches(parts: Iterable[tuple[Task, Buffer]]) -> Iterator[tuple[Task, ReadPlan | None]]:

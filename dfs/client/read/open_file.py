@@ -137,7 +137,7 @@ class DfsFile(io.RawIOBase):
     def _fill_in_pieces(self, start: int, view: memoryview) -> bool:
         """Read a part of one chunk from several replicas at a time; return False if it is to be read otherwise.
 
-        A whole chunk is, because only one reply with all of its block checksums is compared with the chunk's CRC.
+        A whole chunk is not split, because only a reply with all of its block checksums is compared with its CRC.
         """
         end, whole = start + len(view), Split(RANGE_SIZE_MAX, self._parallel)
         if end > self._sealed_size or end > (located := self._table.find(start)).end:

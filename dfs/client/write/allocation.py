@@ -92,10 +92,12 @@ class ChunkReserve:
                 target = reserve.ready.popleft()
                 if now_s < target.fresh_until_s and not target.is_on(bad) and not (is_large and _is_old(target)):
                     return target
-            if had_any or is_large:
-                reserve.batch = 1  # more would go unused, so restart with the smallest batch
-            self._refill(reserve, replication, deadline)
-            return reserve.ready.popleft()
+            if had_any:
+                reserve.batch = 1  # the reserve went unused, so restart with the smallest batch
+            if not is_large:
+                self._refill(reserve, replication, deadline)
+                return reserve.ready.popleft()
+        return self.allocate(m.Allocate(1, replication, is_kept=True), [tuple(bad)], deadline)[1][0]
 
     def inline_size_max(self, replication: int) -> int:
         """Return the largest chunk that may be stored on the masters instead of on chunk servers; 0 if none may."""

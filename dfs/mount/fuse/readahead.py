@@ -13,9 +13,9 @@ from typing import Final
 WINDOWS_KIB: Final = (2048, 1024, 512)  # the largest is two concurrent read requests; the kernel's default is 128
 
 
-def window_kib(piece_size: int) -> int:
-    """Return the readahead for a client whose shortest efficient request has `piece_size` bytes."""
-    return next((kib for kib in WINDOWS_KIB if kib * 1024 <= piece_size), WINDOWS_KIB[-1])
+def window_kib(efficient_size: int) -> int:
+    """Return the readahead for a client whose shortest efficient request has `efficient_size` bytes."""
+    return next((kib for kib in WINDOWS_KIB if kib * 1024 <= efficient_size), WINDOWS_KIB[-1])
 
 
 class KernelReadahead:
@@ -25,9 +25,9 @@ class KernelReadahead:
         self._setting = Path(f"/sys/class/bdi/{device}/read_ahead_kb")
         self._kib = 0
 
-    def follow(self, piece_size: int) -> None:
+    def follow(self, efficient_size: int) -> None:
         """Adapt the setting. This is best effort: only root can, and it affects only speed."""
-        if (kib := window_kib(piece_size)) != self._kib:
+        if (kib := window_kib(efficient_size)) != self._kib:
             self._kib = kib
             with contextlib.suppress(OSError):
                 self._setting.write_text(str(kib), encoding="ascii")

@@ -76,10 +76,10 @@ def test_small_reads_say_nothing_about_load():
     assert balancer.choose([B, A], 1.0) == A
 
 
-@pytest.mark.parametrize(("mbit", "kib"), [(20, 2048), (100, 512), (500, 1024), (1000, 2048), (10_000, 2048)])
+@pytest.mark.parametrize(("mbit", "kib"), [(20, 512), (100, 512), (500, 1024), (1000, 2048), (10_000, 2048)])
 def test_the_readahead_of_a_mount_follows_the_pieces(mbit, kib, tmp_path):
     readahead = KernelReadahead("0:0")
     readahead._setting = tmp_path / "read_ahead_kb"
     for balancer in (Balancer(), on_link(mbit)):
-        readahead.follow(balancer.piece_size_min)
+        readahead.follow(balancer.efficient_size)
     assert readahead._setting.read_text() == str(kib)

@@ -427,6 +427,36 @@ def test_progress_of_a_slow_server_reaches_the_appender(chain: Chain, position: 
     assert chain.batch_sizes() == [0]
 
 
+def test_appender_that_cannot_be_told_of_progress_does_not_fail_its_push(
+    chain: Chain, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_report: object) -> None:
+        raise errors.ConnectionFailed("the appender has died")
+
+    def report_then_serve(channel: Channel, received: Received) -> None:
+        channel.send(m.Progress(1, 1), soon())
+        TailService.answer(chain.tails[MIDDLE], channel, received)
+
+    chain.faults[MIDDLE] = report_then_serve
+    monkeypatch.setattr(Channel, "_send_progress", fail)
+    with chain.connect() as channel:
+        channel.send(chain.request(LARGE), soon(), request_id=m.PROGRESS_ID_MIN, payload=LARGE)
+        wait_until(chain.batch_sizes, WAIT_S, "the batch has arrived")
+    assert chain.batch_sizes() == [0]
+
+
+def test_progress_does_not_prolong_a_push_forever(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pushes, "STEP_TIME_MAX_S", -1.0)
+
+    def only_report(channel: Channel, received: Received) -> None:
+        channel.skip_payload(received.payload_size, soon())
+        channel.send(m.Progress(1, 1), soon())
+
+    chain.faults[MIDDLE] = only_report
+    assert chain.append(LARGE) == (0,)
+    assert chain.batch_sizes() == [SIZE]
+
+
 def test_timeouts_of_a_push_and_a_batch_are_shorter_than_that_of_the_appender() -> None:
     assert pushes.PUSH_TIMEOUT_S + open_tail.BATCH_TIMEOUT_S < APPEND_TIMEOUT_S
 
