@@ -49,7 +49,7 @@ class Balancer:
         """Return how to read `length` bytes from equally near replicas. `most` is what the caller does by default."""
         size = max(self.piece_size_min, length // PIECE_COUNT)
         size += -size % BLOCK_SIZE
-        if replica_count < 2 or size >= min(length, most.size):
+        if replica_count < 2 or size >= min(length, most.size) or self.piece_size_min > USUAL_PIECE_SIZE:
             return most
         # A second request to one replica would only take the choice away from the one that finishes first.
         return Split(size, min(replica_count, most.workers) if size < USUAL_PIECE_SIZE else most.workers)

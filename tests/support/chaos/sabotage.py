@@ -129,7 +129,7 @@ def _version_pin() -> contextlib.AbstractContextManager[Any]:
 
 def _local_pushes() -> contextlib.AbstractContextManager[Any]:
     """Make a chunk server push records to servers on the same machine too."""
-    return mock.patch("dfs.chunk.tails.pushes.is_on_this_machine", lambda _chain: False)
+    return mock.patch("dfs.chunk.tails.pushes.is_on_this_machine", return_value=False)
 
 
 @contextlib.contextmanager

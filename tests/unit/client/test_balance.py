@@ -39,6 +39,12 @@ def test_a_read_is_split_only_if_the_pieces_take_longer_than_a_seek(balancer, le
     assert balancer.split(length, replicas, MOST) == split
 
 
+def test_a_download_is_split_unless_the_link_is_known_to_be_fast():
+    chunks = Split(256 * MIB, 4)
+    assert Balancer().split(64 * MIB, 3, chunks) == Split(4 * MIB, 4)
+    assert on_link(10_000).split(64 * MIB, 3, chunks) == chunks
+
+
 def test_pieces_stay_long_when_a_fast_link_is_overloaded():
     balancer = on_link(10_000)
     for second in range(100):
