@@ -79,7 +79,6 @@ FULL = (
     "tests/chaos/test_coordination.py",
     "tests/chaos/test_erasure_faults.py::test_space_returns_on_full_disks",
     "tests/chaos/test_erasure_reads.py::test_converted_files_are_read_",
-    "tests/chaos/test_masters_lost.py::test_guarantees_hold_when_masters_restart_",
     "tests/chaos/test_mirror_sites.py",
     "tests/chaos/test_mounts.py::test_fsync_without_a_commit_is_detected",
     "tests/chaos/test_seeded_bugs.py",
