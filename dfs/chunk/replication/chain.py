@@ -390,6 +390,7 @@ class PeerConnections:
         self._key = key
         self._lock = threading.Lock()
         self._idle: dict[str, deque[tuple[Channel, float]]] = {}
+        self._is_closed = False
 
     def take(self, address: str, deadline: Deadline) -> Channel:
         """Return a connection for exclusive use; raise like `Channel.connect`."""
@@ -409,7 +410,7 @@ class PeerConnections:
         """Return a connection to the pool, or close it if it is broken or the pool is full."""
         with self._lock:
             idle = self._idle.setdefault(channel.address, deque())
-            is_cached = not channel.is_broken and len(idle) < IDLE_MAX
+            is_cached = not (channel.is_broken or self._is_closed) and len(idle) < IDLE_MAX
             if is_cached:
                 idle.append((channel, time.monotonic()))
         if not is_cached:
@@ -428,4 +429,6 @@ class PeerConnections:
             channel.close()
 
     def close(self) -> None:
+        """Close the idle connections. Borrowed ones are closed when they are returned."""
+        self._is_closed = True
         self.close_idle(0.0)

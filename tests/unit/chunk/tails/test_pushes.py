@@ -425,6 +425,7 @@ def test_progress_of_a_slow_server_reaches_the_appender(chain: Chain, position: 
         expect(channel.receive(timeout).message, m.AppendRecordsReply)
     assert (123, 1.0) in reports
     assert chain.batch_sizes() == [0]
+    chain.assert_stored(LARGE)
 
 
 def test_appender_that_cannot_be_told_of_progress_does_not_fail_its_push(
@@ -443,6 +444,7 @@ def test_appender_that_cannot_be_told_of_progress_does_not_fail_its_push(
         channel.send(chain.request(LARGE), soon(), request_id=m.PROGRESS_ID_MIN, payload=LARGE)
         wait_until(chain.batch_sizes, WAIT_S, "the batch has arrived")
     assert chain.batch_sizes() == [0]
+    wait_until(chain.is_released, WAIT_S, "the append has ended")
 
 
 def test_progress_does_not_prolong_a_push_forever(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -455,6 +457,7 @@ def test_progress_does_not_prolong_a_push_forever(chain: Chain, monkeypatch: pyt
     chain.faults[MIDDLE] = only_report
     assert chain.append(LARGE) == (0,)
     assert chain.batch_sizes() == [SIZE]
+    chain.assert_stored(LARGE)
 
 
 def test_timeouts_of_a_push_and_a_batch_are_shorter_than_that_of_the_appender() -> None:
