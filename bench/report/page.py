@@ -27,7 +27,8 @@ from dfs.config import MIB
 GROUPS: Final = ("bulk", "tree", "calls")  # the groups that contain the page's workloads
 INTRODUCTION: Final = (
     "This page has the measured speed of the [mount](#mount), the [client library](#client-library) and the "
-    "[S3 gateway](#s3), the results at [scale](#scale), and the costs of [erasure coding](#erasure-coding), "
+    "[S3 gateway](#s3), the throughput on [limited links](#limited-links), the results at [scale](#scale), and the "
+    "costs of [erasure coding](#erasure-coding), "
     "[TLS](#tls) and [small overwrites](#aging). [Reliability](reliability.md) has the duration of a failover."
 )
 
