@@ -399,10 +399,11 @@ class ReplicaReader:
 
         They are none if the first is on this machine: it has no link to fill, and changing servers costs CPU time.
         """
+        if not order or not (distance := self._distance(order[0])):
+            return []
         missing = self._missing.among(extent.handle, order, now_s)
         good = [server for server in order if self._health.is_good(server, now_s) and server not in missing]
-        distance = self._distance(good[0]) if good else 0
-        return [server for server in good if self._distance(server) == distance] if distance else []
+        return [server for server in good if self._distance(server) == distance]
 
     def _order(self, extent: LocatedExtent, servers: Sequence[ServerInfo], now_s: float, turn: int) -> list[ServerInfo]:
         """Return `servers` in order of preference for a read; `turn` rotates equally good ones to spread the load."""
