@@ -289,7 +289,7 @@ class ReplicaReader:
             return None
         return Asked(server, channel, now_s)
 
-    def answered(self, asked: Asked, size: int = 0) -> None:
+    def answered(self, asked: Asked, size: int) -> None:
         """Return the connection of a completed request for `size` bytes to the pool, and count one remote read."""
         self._pool.give(asked.server.address, asked.channel, bulk=True)
         self.count(remote=1)

@@ -99,7 +99,9 @@ def sums_match(extent: LocatedExtent, checksums: Buffer) -> bool:
 
     If the CRC is hidden from an access key, the server has compared it with the token instead.
     """
-    return extent.chunk_crc in (CRC_HIDDEN, combine_blocks(checksums, extent.chunk_length))
+    if extent.chunk_crc == CRC_HIDDEN:
+        return True
+    return combine_blocks(checksums, extent.chunk_length) == extent.chunk_crc
 
 
 def check_sums(extent: LocatedExtent, address: str, checksums: Buffer) -> None:
