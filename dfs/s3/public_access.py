@@ -73,6 +73,10 @@ class PublicAccess:
         """Whether everyone may delete an object. `authorize` has refreshed the settings."""
         return self._decide(self._buckets.cached(bucket), bucket, actions.DELETE_OBJECT, key) is not None
 
+    def may_read(self, bucket: str, key: str) -> bool:
+        """Whether everyone may read an object, by the cached settings, so that a listing can ask for each key."""
+        return self._decide(self._buckets.cached(bucket), bucket, GET_OBJECT, key) is not None
+
     def is_readable(self, bucket: str, key: str) -> bool:
         """Whether everyone may read an object or, if `key` is empty, list the whole bucket."""
         return self._grantor(bucket, GET_OBJECT if key else LIST_BUCKET, key) is not None
