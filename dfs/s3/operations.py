@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from dfs.client.object_metadata import digests
 from dfs.http.messages import Response
 from dfs.s3.context import Context
 from dfs.s3.handlers import (
@@ -148,7 +149,7 @@ _MISSING_WRITE_FEATURES: Final = (  # the same for PUT and POST; S3 ignores them
     *("x-amz-write-offset-bytes", "x-amz-rename-source", checksums.HEADER),
 )
 _IMPLEMENTED: Final = frozenset(  # exceptions to these prefixes
-    checksums.HEADER + it for it in ("algorithm", "mode", "type", *checksums.ALGORITHMS)
+    checksums.HEADER + it for it in ("algorithm", "mode", "type", *digests.ALGORITHMS)
 )
 _RANGE_FROM_START: Final = re.compile(r"bytes 0-(-1|[0-9]{1,18})/([0-9]{1,18})")
 _DEFAULT_VALUES: Final = {  # values, in lower case, that ask for nothing new; an empty value never does

@@ -8,12 +8,13 @@ from contextlib import suppress
 from typing import Any, Final
 from xml.etree.ElementTree import Element
 
+from dfs.client.object_metadata.stored_tags import decode_tags, encode_tags
 from dfs.s3.bucket_settings import SettingKind, SettingTable
 from dfs.s3.protocol import cors, lifecycle
 from dfs.s3.protocol.bucket_policy import parse_policy
 from dfs.s3.protocol.documents import element, escaped, parse_document
 from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.tags import BUCKET_TAGS_MAX, checked_tags, decode_tags, encode_tags
+from dfs.s3.protocol.tags import BUCKET_TAGS_MAX, checked_tags
 from dfs.site_settings.document import Directory, Lifecycle, Policy
 
 STORED_KINDS: Final[Mapping[str, SettingKind]] = {  # by field of `Directory`

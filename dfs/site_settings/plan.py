@@ -14,10 +14,9 @@ from dfs import paths
 from dfs.client.keys import parse_rights
 from dfs.erasure import Code
 from dfs.formatting import count_text, shell_quote, size_text, utc_time
-from dfs.master.state.cluster.topology import why_unplaceable
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
-from dfs.protection import UNKNOWN_LAYOUT, Layout
+from dfs.protection import UNKNOWN_LAYOUT, Layout, why_unplaceable
 from dfs.s3.bucket_settings import OWNER_RIGHTS, Setting
 from dfs.s3.credentials import REVOKED_SUFFIX
 from dfs.s3.protocol import lifecycle

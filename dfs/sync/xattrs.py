@@ -1,7 +1,7 @@
 """Read and set the extended attributes and ACLs that a sync with -X or -A copies.
 
-In the cluster, S3 metadata is converted to and from its portable form. dfs.s3.portable is imported only then, because
-it would add a fifth to the start-up time of every sync.
+In the cluster, S3 metadata is converted to and from its portable form. The module for that is imported only then,
+because it would add to the start-up time of every sync.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def remote_xattrs(status: FileStatus, preserve: Preserve) -> Xattrs:
     """Return the extended attributes of a cluster entry that the options select."""
     if not (status.xattrs and preserve.has_xattrs):
         return ()
-    from dfs.s3 import portable  # noqa: PLC0415
+    from dfs.client.object_metadata import portable  # noqa: PLC0415
 
     return tuple(sorted(xattr for xattr in portable.exported(status).items() if preserve.copies_xattr(xattr[0])))
 
@@ -56,7 +56,7 @@ def without_restored(changes: XattrChanges, existing: Xattrs) -> XattrChanges:
     """Omit S3 metadata that a cluster file has already got, although it was not stored verbatim."""
     if (new := changes.get(PORTABLE_XATTR)) is None or (old := dict(existing).get(PORTABLE_XATTR)) is None:
         return changes
-    from dfs.s3 import portable  # noqa: PLC0415
+    from dfs.client.object_metadata import portable  # noqa: PLC0415
 
     return _others(changes) if portable.is_restored(new, old) else changes
 
@@ -102,7 +102,7 @@ def set_remote_xattrs(client: DfsClient, path: str, changes: XattrChanges, *, fo
         client.set_attributes(path, new, follow_symlinks=follow_symlinks)
     if PORTABLE_XATTR not in changes:
         return
-    from dfs.s3 import portable  # noqa: PLC0415
+    from dfs.client.object_metadata import portable  # noqa: PLC0415
 
     status = client.stat(path, with_xattrs=True) if follow_symlinks else core_of(client).entry(path, with_xattrs=True)
     if not portable.is_converted(status, encoded := changes[PORTABLE_XATTR]):
@@ -119,7 +119,7 @@ def set_remote_xattrs(client: DfsClient, path: str, changes: XattrChanges, *, fo
 
 def initial_xattrs(client: DfsClient, path: Path, preserve: Preserve) -> tuple[tuple[str, bytes | None], ...]:
     """Return the attributes with which to create the copy of a local entry. See `UnchangedFile` for its content."""
-    from dfs.s3 import portable  # noqa: PLC0415
+    from dfs.client.object_metadata import portable  # noqa: PLC0415
 
     xattrs = dict(local_xattrs(path, preserve))
     if not portable.is_metadata(xattrs.get(PORTABLE_XATTR, b"")):
@@ -133,7 +133,7 @@ def initial_xattrs(client: DfsClient, path: Path, preserve: Preserve) -> tuple[t
 
 
 def _converted(client: DfsClient, encoded: bytes, size: int, read: Callable[[int], bytes]) -> NewAttributes:
-    from dfs.s3 import portable  # noqa: PLC0415
+    from dfs.client.object_metadata import portable  # noqa: PLC0415
 
     if not core_of(client).has_feature_level(LEVEL_OBJECTS):  # the metadata would outlive the content
         raise Unsupported(f"S3 metadata requires feature level {LEVEL_OBJECTS}")

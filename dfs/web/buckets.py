@@ -15,6 +15,8 @@ import msgspec
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
+from dfs.client.object_metadata import portable
+from dfs.client.object_metadata.record import metadata_of
 from dfs.documents import Json, file_json
 from dfs.errors import NotFound, Unsupported
 from dfs.feature_level import LEVEL_BUCKET_SETTINGS
@@ -23,12 +25,11 @@ from dfs.health.observation import BucketSetting
 from dfs.http.auditing import ForwardingClient
 from dfs.net.messages import KeyRecord
 from dfs.net.parts import FileStatus, Kind
-from dfs.s3 import portable
 from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind, bucket_status, may_configure, settings_of
 from dfs.s3.protocol import cors, lifecycle
 from dfs.s3.protocol.bucket_policy import Policy, stored_policy
 from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.metadata import etag_of, metadata_of, stored_headers
+from dfs.s3.protocol.metadata import etag_of, stored_headers
 from dfs.s3.setting_survey import ACTING, ENTRIES_MAX, gateway_roots, settings_of_keys
 from dfs.web import bucket_presets as presets
 from dfs.web.bucket_marks import Effects

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from dfs.client import ClusterAccess, DfsClient
+from dfs.client.object_metadata import record
 from dfs.config import load_config
 from dfs.master.state.content.extent_tree import PAGE_MAX
 from dfs.net.messages import FileRange
 from dfs.s3 import uploads
-from dfs.s3.protocol import metadata
 from dfs.upload_names import part_name
 from tests.compat.commands import Commands
 
@@ -58,7 +58,7 @@ def store_objects(client: DfsClient, base: str) -> None:
     """Store an object, an unfinished multipart upload, and a file with several pages of extents."""
     client.make_directory(f"{base}/bucket")
     bucket = client.objects(f"{base}/bucket")
-    stored = metadata.Metadata(len(OBJECT), hashlib.md5(OBJECT, usedforsecurity=False).digest(), HEADERS)
+    stored = record.Metadata(len(OBJECT), hashlib.md5(OBJECT, usedforsecurity=False).digest(), HEADERS)
     bucket.put("object", OBJECT, attributes=stored.attributes())
     upload = f"{base}/bucket/{uploads.UPLOADS}/{uploads.new_upload_id(1_700_000_000_000)}"
     part = f"{upload}/{part_name(1)}"
@@ -94,7 +94,7 @@ def follow_new_addresses(dfs: Commands, cluster_ini: Path) -> None:
 def check_objects_and_key(dfs: Commands, cluster_ini: Path, base: str) -> None:
     """Check that the S3 gateway understands the stored metadata, and that the archived key file gives access."""
     with _client(cluster_ini) as client:
-        stored = metadata.metadata_of(client.stat(f"{base}/bucket/object"))
+        stored = record.metadata_of(client.stat(f"{base}/bucket/object"))
         assert (stored.md5, stored.headers) == (hashlib.md5(OBJECT, usedforsecurity=False).digest(), HEADERS)
         assert [upload for _, upload in uploads.uploads_in(client, f"{base}/bucket")] == [UPLOAD]
         client.write_at(f"{base}/third", 0, b"THREE")

@@ -33,7 +33,6 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView
 from dfs.master.state.cluster.erasure_policies import Policy
-from dfs.master.state.cluster.topology import domain_limit, why_unplaceable
 from dfs.master.state.commands import ExpandMembers
 from dfs.master.state.operations.declarations import read, request
 from dfs.master.state.operations.lookups import LITERAL
@@ -42,6 +41,7 @@ from dfs.master.state.queries.groups import why_code_is_refused
 from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.protection import domain_limit, why_unplaceable
 
 PASS_MIN_S: Final = 30.0  # a pass ends after this time, once the duty cycle allows a new plan
 FAILURES_MAX: Final = 8  # failed jobs that end a pass

@@ -12,9 +12,8 @@ from dfs.ids import ServerId
 from dfs.master.healing.copysets import copysets
 from dfs.master.healing.placement import choose_server
 from dfs.master.healing.server_set import ServerSnapshot
-from dfs.master.state.cluster.topology import domain_limit
 from dfs.master.state.views import ChunkView
-from dfs.protection import Occupancy
+from dfs.protection import Occupancy, domain_limit
 
 TRIES_MAX: Final = 200  # assignments of data members to their replicas; the first nearly always fits
 SETS_TRIED_MAX: Final = 8  # copysets, before any servers are used

@@ -19,9 +19,8 @@ from dfs.ids import ServerId
 from dfs.master.healing.copysets import is_restricted, replacement_rank
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Work, assess
-from dfs.master.state.cluster.topology import domain_limit
 from dfs.master.state.content.groups import Slot
-from dfs.protection import Losses, Occupancy, group_losses, promised_losses, replica_losses
+from dfs.protection import Losses, Occupancy, domain_limit, group_losses, promised_losses, replica_losses
 
 HOMES_PREFERRED = 2  # of the possible new homes of a member, in a large cluster
 _MAY_RETURN = (Availability.AWAITED, Availability.EXCUSED)

@@ -1,4 +1,4 @@
-"""Stores the S3 metadata that programs set as an extended attribute (dfs.s3.portable).
+"""Stores the S3 metadata that programs set as an extended attribute (dfs.client.object_metadata.portable).
 
 The masters remove S3 metadata at each change of the content, but programs need not set it last:
 
@@ -15,6 +15,8 @@ import os
 import stat
 from contextlib import suppress
 
+from dfs.client.object_metadata import portable
+from dfs.client.object_metadata.record import Metadata
 from dfs.errors import AlreadyExists, Conflict, DfsError, NoAttribute, Unsupported
 from dfs.feature_level import LEVEL_OBJECTS
 from dfs.mount.cache.freshness import NEVER
@@ -26,8 +28,6 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE, GrowingStatus, version_of, with_mtime
 from dfs.net.attributes import XATTR_CREATE, XATTR_REPLACE
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
-from dfs.s3 import portable
-from dfs.s3.protocol.metadata import Metadata
 
 
 class ObjectMetadata:

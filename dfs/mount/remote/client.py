@@ -16,6 +16,7 @@ from dfs.client.calls.locks import LockHolder
 from dfs.client.core import Core
 from dfs.client.keys import Keys
 from dfs.client.namespace import NamespaceCalls
+from dfs.client.object_metadata import portable
 from dfs.client.quotas import Quotas
 from dfs.client.read.download import is_hole
 from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
@@ -48,7 +49,6 @@ from dfs.net.parts import (
     FileStatus,
     NewAttributes,
 )
-from dfs.s3 import portable
 
 OPEN_EXTENTS: Final = 64  # extents located with a file's status, unless the range being read has more
 INODES_MAX: Final = 20_000_000  # the capacity to report if the masters do not tell theirs

@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from dfs.client.object_metadata.record import metadata_of
 from dfs.errors import AuthenticationFailed, Conflict, ConnectionFailed, DeadlineExceeded, DfsError, NoQuorum, NotFound
 from dfs.http.messages import Response
 from dfs.s3.context import Context
 from dfs.s3.protocol.conditions import matches, precondition_failed
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document
 from dfs.s3.protocol.errors import S3Error, from_dfs, not_implemented
-from dfs.s3.protocol.metadata import etag_of, metadata_of
+from dfs.s3.protocol.metadata import etag_of
 from dfs.s3.protocol.request import check_key, check_version_id, normalized_key
 from dfs.s3.public_access import anonymous_denied
 

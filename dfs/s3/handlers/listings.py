@@ -8,12 +8,13 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
 
+from dfs.client.object_metadata.record import metadata_of
 from dfs.client.objects import KeyPage
 from dfs.http.messages import Response
 from dfs.s3.context import Context
 from dfs.s3.protocol.documents import document, element, escaped, fields, timestamp
 from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.metadata import etag_of, metadata_of
+from dfs.s3.protocol.metadata import etag_of
 from dfs.s3.protocol.request import S3Request, check_version_id
 from dfs.upload_names import UPLOADS
 

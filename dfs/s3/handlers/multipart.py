@@ -13,6 +13,8 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from dfs import paths
+from dfs.client.object_metadata import digests
+from dfs.client.object_metadata.record import PARTS_MAX, Metadata, metadata_of, part_runs
 from dfs.client.objects import ABSENT, FileRange, ObjectTree
 from dfs.errors import AlreadyExists, Conflict, DfsError, NotFound
 from dfs.http.messages import Response
@@ -35,7 +37,7 @@ from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import copied_range
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document, timestamp
 from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.metadata import PARTS_MAX, Metadata, etag_of, headers_to_store, metadata_of, part_runs, pseudo_md5
+from dfs.s3.protocol.metadata import etag_of, headers_to_store, pseudo_md5
 from dfs.s3.protocol.request import parse_number
 from dfs.s3.protocol.tags import tags_to_store
 from dfs.s3.uploads import Upload, first_uploads, new_upload_id, remove_upload, started_ms, upload_of
@@ -71,7 +73,7 @@ def create_multipart_upload(context: Context) -> Response:
     name = request.headers.get("x-amz-checksum-algorithm")
     algorithm = checksums.checked_algorithm(name) if name else ""
     kind = request.headers.get("x-amz-checksum-type", "FULL_OBJECT" if algorithm == "crc64nvme" else "COMPOSITE")
-    if kind != "COMPOSITE" and not (kind == "FULL_OBJECT" and checksums.is_combinable(algorithm)):
+    if kind != "COMPOSITE" and not (kind == "FULL_OBJECT" and digests.is_combinable(algorithm)):
         raise S3Error("InvalidRequest", "The checksum type must be COMPOSITE, or FULL_OBJECT with a CRC.")
     is_composite, tags = bool(algorithm) and kind == "COMPOSITE", tags_to_store(request.headers)
     upload = Upload(request.key, headers_to_store(request.headers), algorithm, is_composite, tags)
@@ -96,7 +98,7 @@ def upload_part(context: Context) -> Response:
     _check_size(context, context.payload.declared_size or 0)
     with _parts_of(context, directory) as parts:
         status, metadata = store(context, parts, name, _part_version(context), algorithm=upload.algorithm)
-    headers = metadata.checksum_headers()
+    headers = checksums.response_headers(metadata)
     headers.pop("x-amz-checksum-type", None)
     return Response(headers={"ETag": etag_of(status, metadata), **headers})
 
@@ -112,7 +114,7 @@ def upload_part_copy(context: Context) -> Response:
             ranges, version = source.ranges(selected), _part_version(context)
             status = parts.compose(name, ranges, attributes=metadata.attributes(), version=version)
         result = fields(ETag=etag_of(status, metadata), LastModified=timestamp(status.mtime_ms))
-        return document("CopyPartResult", result, fields(**metadata.checksum_fields()))
+        return document("CopyPartResult", result, fields(**checksums.response_fields(metadata)))
 
     return with_source(context, copy)
 
@@ -150,9 +152,9 @@ def complete_multipart_upload(context: Context) -> Response:
         Bucket=request.bucket,
         Key=request.key,
         ETag=etag_of(status, metadata),
-        ChecksumType=metadata.checksum_type() if metadata.algorithm else None,
+        ChecksumType=checksums.checksum_type(metadata) if metadata.algorithm else None,
     )
-    result += fields(**metadata.checksum_fields())
+    result += fields(**checksums.response_fields(metadata))
     return document("CompleteMultipartUploadResult", result, headers=expiration_header(context, status))
 
 
@@ -206,7 +208,7 @@ def _is_described_by(status: FileStatus, entry: Element) -> bool:
     part = metadata_of(status)
     given = {child.tag: child.text.strip() for child in entry if child.tag.startswith("Checksum") and child.text}
     has_etag = bool(part.md5) and entry.findtext("ETag", "").strip().strip('"') == etag_of(status, part).strip('"')
-    return has_etag and (not part.algorithm or given.items() <= part.checksum_fields().items())
+    return has_etag and (not part.algorithm or given.items() <= checksums.response_fields(part).items())
 
 
 def _joined_metadata(context: Context, upload: Upload, statuses: Sequence[FileStatus]) -> Metadata:
@@ -214,16 +216,16 @@ def _joined_metadata(context: Context, upload: Upload, statuses: Sequence[FileSt
     headers, parts = context.request.headers, [metadata_of(status) for status in statuses]
     declared, expected = checksums.declared_checksum(headers)
     algorithm, checksum = upload.algorithm or declared, b""
-    is_composite = upload.is_composite if upload.algorithm else "-" in expected or not checksums.is_combinable(declared)
+    is_composite = upload.is_composite if upload.algorithm else "-" in expected or not digests.is_combinable(declared)
     if algorithm:
         if declared not in ("", algorithm) or any(part.algorithm != algorithm for part in parts):
             raise S3Error("InvalidRequest", "The upload, its parts and this request must use one checksum algorithm.")
-        checksum = checksums.of_parts(algorithm, [(it.checksum, it.size) for it in parts], is_composite=is_composite)
+        checksum = digests.of_parts(algorithm, [(it.checksum, it.size) for it in parts], is_composite=is_composite)
     md5 = hashlib.md5(b"".join(part.md5 for part in parts), usedforsecurity=False).digest()
     size, runs = sum(part.size for part in parts), part_runs(part.size for part in parts)
     upload_id, is_composite = context.request.query["uploadId"], is_composite and bool(algorithm)
     metadata = Metadata(size, md5, upload.headers, algorithm, checksum, len(parts), runs, is_composite, upload_id)
-    if declared and expected not in (metadata.checksum_text(), checksums.encoded(checksum)):
+    if declared and expected not in (metadata.checksum_text(), digests.encoded(checksum)):
         raise S3Error("BadDigest", f"The object does not match {checksums.HEADER}{declared}.")
     if headers.get("x-amz-mp-object-size", str(size)) != str(size):
         raise S3Error("InvalidRequest", f"The parts have {size} bytes, which differs from x-amz-mp-object-size.")
@@ -274,7 +276,7 @@ def _part_element(number: int, status: FileStatus) -> str:
     metadata = metadata_of(status)
     etag, modified = etag_of(status, metadata), timestamp(status.mtime_ms)
     values = fields(PartNumber=number, LastModified=modified, ETag=etag, Size=status.size)
-    return element("Part", values + fields(**metadata.checksum_fields()))
+    return element("Part", values + fields(**checksums.response_fields(metadata)))
 
 
 @_hiding_paths

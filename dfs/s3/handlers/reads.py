@@ -11,6 +11,8 @@ from urllib.parse import urlencode
 from dfs import paths
 from dfs.client import DfsFile
 from dfs.client.namespace import core_of
+from dfs.client.object_metadata.record import STANDARD_HEADERS, Metadata, is_valid_header, metadata_of
+from dfs.client.object_metadata.stored_tags import tags_of
 from dfs.client.objects import try_open, try_stat
 from dfs.client.read.open_file import inline_bytes
 from dfs.errors import NotFound
@@ -19,12 +21,12 @@ from dfs.net.parts import FileStatus
 from dfs.s3.accounts import Account
 from dfs.s3.context import Context
 from dfs.s3.handlers.lifecycle import expiration_header
+from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import http_date, is_modified, part_range, requested_range
 from dfs.s3.protocol.documents import document, element, fields
 from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.metadata import STANDARD_HEADERS, Metadata, etag_of, is_valid_header, metadata_of, stored_headers
+from dfs.s3.protocol.metadata import etag_of, stored_headers
 from dfs.s3.protocol.request import S3Request, parse_number
-from dfs.s3.protocol.tags import tags_of
 
 PIECE_SIZE: Final = 2 * 1024 * 1024  # bytes read at a time; a download holds two pieces
 REOPEN_SIZE: Final = 512 * 1024  # from this many bytes on, the data is read with the cluster secret
@@ -116,10 +118,10 @@ def get_object_attributes(context: Context) -> Response:
     if not is_modified(headers, etag, mtime_s):
         return Response(304, {"ETag": etag, "Last-Modified": http_date(mtime_s)})
     # Unlike in a header, a composite checksum has no "-PARTS" suffix here.
-    checksum = fields(**{name: text.partition("-")[0] for name, text in metadata.checksum_fields().items()})
+    checksum = fields(**{name: text.partition("-")[0] for name, text in checksums.response_fields(metadata).items()})
     values = {
         "ETag": etag.strip('"'),
-        "Checksum": checksum and checksum + fields(ChecksumType=metadata.checksum_type()),
+        "Checksum": checksum and checksum + fields(ChecksumType=checksums.checksum_type(metadata)),
         "ObjectParts": _object_parts(headers, metadata) if metadata.part_count else "",
         "StorageClass": "STANDARD",
         "ObjectSize": str(metadata.size),
@@ -189,7 +191,7 @@ def _response(context: Context, status: FileStatus) -> tuple[Response, range]:
         if metadata.part_count:
             headers["x-amz-mp-parts-count"] = str(metadata.part_count)
     if selected is None and request.headers.get("x-amz-checksum-mode", "").upper() == "ENABLED":
-        headers |= metadata.checksum_headers()
+        headers |= checksums.response_headers(metadata)
     if selected:
         headers["Content-Range"] = f"bytes {selected.start}-{selected.stop - 1}/{size}"
     content = range(size) if selected is None else selected

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from dfs.client.object_metadata.stored_tags import XATTR, Tags, decode_tags, encode_tags, tag_xattrs, tags_of
 from dfs.client.objects import FileRange
 from dfs.errors import Conflict, NoAttribute
 from dfs.http.messages import Response
@@ -13,18 +14,7 @@ from dfs.s3.handlers.reads import no_such_key
 from dfs.s3.handlers.writes import ATTEMPTS_MAX
 from dfs.s3.protocol.documents import document, element
 from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.tags import (
-    BUCKET_TAGS_MAX,
-    TAGGING_SIZE_MAX,
-    XATTR,
-    Tags,
-    decode_tags,
-    encode_tags,
-    parse_tagging,
-    tag_elements,
-    tag_xattrs,
-    tags_of,
-)
+from dfs.s3.protocol.tags import BUCKET_TAGS_MAX, TAGGING_SIZE_MAX, parse_tagging, tag_elements
 
 
 def get_object_tagging(context: Context) -> Response:

@@ -12,6 +12,9 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.client.namespace import core_of
+from dfs.client.object_metadata import digests
+from dfs.client.object_metadata.record import Metadata, metadata_of
+from dfs.client.object_metadata.stored_tags import Tags, tags_of
 from dfs.client.objects import ABSENT, FileRange, ObjectTree
 from dfs.errors import AlreadyExists, Conflict
 from dfs.feature_level import LEVEL_EFFECTS
@@ -25,9 +28,9 @@ from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import check_write, is_modified, precondition_failed
 from dfs.s3.protocol.documents import document, fields, timestamp
 from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.metadata import Metadata, etag_of, headers_to_store, metadata_of
+from dfs.s3.protocol.metadata import etag_of, headers_to_store
 from dfs.s3.protocol.request import parse_copy_source
-from dfs.s3.protocol.tags import Tags, tags_of, tags_to_store
+from dfs.s3.protocol.tags import tags_to_store
 
 T = TypeVar("T")
 BODY_SIZE_MAX: Final = 64 * 1024**3  # bytes of one PutObject or UploadPart; S3 allows 5 GiB
@@ -41,7 +44,7 @@ def put_object(context: Context) -> Response:
     headers, tags = headers_to_store(request.headers), tags_to_store(request.headers)
     with write_condition(context) as version:
         status, metadata = store(context, context.bucket, request.key, version, headers, tags=tags)
-    described = metadata.checksum_headers() | expiration_header(context, status)
+    described = checksums.response_headers(metadata) | expiration_header(context, status)
     return Response(headers={"ETag": etag_of(status, metadata), **described})
 
 
@@ -169,7 +172,7 @@ def with_source(context: Context, copy: Callable[[Source], T]) -> T:
 
 def digests_of(context: Context, source: Source, selected: range, algorithm: str) -> tuple[bytes, bytes]:
     """Read a range of the source, and return its MD5 and checksum. The commit fails if the source changes meanwhile."""
-    md5, digest = hashlib.md5(usedforsecurity=False), checksums.new_digest(algorithm)
+    md5, digest = hashlib.md5(usedforsecurity=False), digests.new_digest(algorithm)
     if selected:
         with context.client.open(source.status.path) as file:
             for offset in selected[::PIECE_SIZE]:
@@ -210,7 +213,7 @@ def copy_object(context: Context) -> Response:
             else:
                 status = context.bucket.put(request.key, b"", attributes=attributes, version=version)
         result = fields(ETag=etag_of(status, metadata), LastModified=timestamp(status.mtime_ms))
-        result += fields(**metadata.checksum_fields())
+        result += fields(**checksums.response_fields(metadata))
         return document("CopyObjectResult", result, headers=expiration_header(context, status))
 
     return with_source(context, copy)

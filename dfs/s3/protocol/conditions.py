@@ -9,8 +9,8 @@ from email.utils import formatdate, parsedate_tz
 from functools import lru_cache
 from typing import Final
 
+from dfs.client.object_metadata.record import Metadata
 from dfs.s3.protocol.errors import S3Error, not_implemented
-from dfs.s3.protocol.metadata import Metadata
 
 _RANGE: Final = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
 

@@ -13,6 +13,7 @@ from functools import cache
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from dfs.client.object_metadata import digests
 from dfs.errors import InvalidArgument
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.documents import element, fields, malformed, parse_document
@@ -28,7 +29,7 @@ METHODS: Final = ("GET", "HEAD", "PUT", "POST", "DELETE")
 DEFAULT_MAX_AGE_S: Final = 600
 DEFAULT_EXPOSED: Final = (  # a browser ignores the `*` if the request has cookies, so the usual names are listed too
     *("ETag", "Location", "Date", "Accept-Ranges", "Content-Range", "Content-Disposition", "Content-Encoding"),
-    *("x-amz-request-id", *(checksums.HEADER + name for name in checksums.ALGORITHMS), "*"),
+    *("x-amz-request-id", *(checksums.HEADER + name for name in digests.ALGORITHMS), "*"),
 )
 _ELEMENTS: Final = ("ID", "AllowedOrigin", "AllowedMethod", "AllowedHeader", "ExposeHeader", "MaxAgeSeconds")
 _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")

@@ -15,11 +15,12 @@ from typing import Final
 from xml.etree.ElementTree import Element, SubElement
 
 from dfs import paths
+from dfs.client.object_metadata.stored_tags import OBJECT_TAGS_MAX, Tags, tags_of
 from dfs.net.parts import FileStatus, Kind
 from dfs.s3.protocol.documents import element, escaped, malformed, parse_document
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.request import parse_number
-from dfs.s3.protocol.tags import OBJECT_TAGS_MAX, Tags, checked_tags, tags_of
+from dfs.s3.protocol.tags import checked_tags
 from dfs.upload_names import UPLOADS
 
 ROOT: Final = "LifecycleConfiguration"

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from dfs.client.object_metadata import digests
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.chunked import decode_chunks
 from dfs.s3.protocol.errors import S3Error, not_implemented
@@ -57,13 +58,13 @@ class Payload:
             raise S3Error("InvalidRequest", f"The upload uses the checksum {algorithm}, but the part has {declared}.")
         self.algorithm = algorithm or declared
         md5, sha256 = hashlib.md5(usedforsecurity=False), hashlib.sha256()
-        checksum = checksums.new_digest(self.algorithm) if self.algorithm else None
-        digests = [md5, *([sha256] if self._sha256 else []), *([checksum] if checksum else [])]
+        checksum = digests.new_digest(self.algorithm) if self.algorithm else None
+        running = [md5, *([sha256] if self._sha256 else []), *([checksum] if checksum else [])]
         _check_size(self.declared_size or 0, size_max)
         for piece in self._body:
             self.size += len(piece)
             _check_size(self.size, size_max)
-            for digest in digests:
+            for digest in running:
                 digest.update(piece)
             yield piece
         if self.declared_size not in (None, self.size):
@@ -75,7 +76,7 @@ class Payload:
         if list(self._trailers) != ([self._trailer] if self._trailer else []):
             raise S3Error("MalformedTrailerError", "The trailers of the body differ from x-amz-trailer.")
         self.md5, self.checksum = md5.digest(), checksum.digest() if checksum else b""
-        if declared and checksums.encoded(self.checksum) != self._trailers.get(self._trailer, expected):
+        if declared and digests.encoded(self.checksum) != self._trailers.get(self._trailer, expected):
             raise S3Error("BadDigest", f"The body does not match {checksums.HEADER}{declared}.")
 
     def read(self, size_max: int, *, algorithm: str = "", has_checksum: bool = True) -> bytes:

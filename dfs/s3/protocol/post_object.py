@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote, urlencode, urlsplit
 
+from dfs.client.object_metadata.record import USER_PREFIX
 from dfs.http.messages import Response
 from dfs.s3.protocol.documents import PROLOG, element, fields
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.form import Form
-from dfs.s3.protocol.metadata import USER_PREFIX
 from dfs.s3.protocol.post_policy import parse_post_policy
 from dfs.s3.protocol.request import SUBRESOURCES, S3Request, check_key, normalized_key
 from dfs.s3.protocol.tags import parse_tagging

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
+from dfs.client.object_metadata import digests
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.documents import unique_members
 from dfs.s3.protocol.errors import S3Error
@@ -24,7 +25,7 @@ _RANGE: Final = "content-length-range"
 _UNCONDITIONAL: Final = frozenset(  # a signature cannot cover itself, and a checksum can only make an upload fail
     {
         *("policy", "x-amz-signature", "signature", "awsaccesskeyid"),
-        *(checksums.HEADER + name for name in ("algorithm", *checksums.ALGORITHMS)),
+        *(checksums.HEADER + name for name in ("algorithm", *digests.ALGORITHMS)),
     }
 )
 _ESCAPE: Final = re.compile(rb"\\.")

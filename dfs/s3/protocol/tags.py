@@ -1,33 +1,23 @@
-"""The tags of objects and buckets: their limits, and their forms in requests, in responses and in storage.
-
-The tags of an object are an extended attribute of their own, so changing them cannot change other metadata, and a
-gateway that does not know them still reads the object. The masters remove the attribute when the content changes.
-"""
+"""The tags of objects and buckets in requests and responses."""
 
 from __future__ import annotations
 
-import unicodedata
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 from xml.etree.ElementTree import Element
 
-import msgspec
-
-from dfs.net.parts import CONTENT_XATTRS, FileStatus
+from dfs.client.object_metadata import stored_tags
+from dfs.client.object_metadata.stored_tags import OBJECT_TAGS_MAX, Tags, sorted_tags
+from dfs.errors import InvalidArgument
 from dfs.s3.protocol.documents import element, fields, malformed, parse_document
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.request import decoded
 
-Tags: TypeAlias = tuple[tuple[str, str], ...]  # (key, value), sorted by key
-
-XATTR: Final = CONTENT_XATTRS + "s3-tags"
-OBJECT_TAGS_MAX: Final = 10
 BUCKET_TAGS_MAX: Final = 50
-KEY_LENGTH_MAX: Final = 128  # characters
-VALUE_LENGTH_MAX: Final = 256
 TAGGING_SIZE_MAX: Final = 128 * 1024  # bytes of a Tagging document
-_PUNCTUATION: Final = " _+-=.:/@"
-_DECODER: Final = msgspec.msgpack.Decoder(Tags)
+# The manuals of earlier releases name these limits in this module.
+KEY_LENGTH_MAX: Final = stored_tags.KEY_LENGTH_MAX
+VALUE_LENGTH_MAX: Final = stored_tags.VALUE_LENGTH_MAX
 
 
 def parse_tagging(content: bytes, count_max: int = OBJECT_TAGS_MAX) -> Tags:
@@ -58,49 +48,11 @@ def tags_to_store(headers: Mapping[str, str]) -> Tags:
 
 def checked_tags(pairs: Iterable[tuple[str, str]], count_max: int) -> Tags:
     """Sort tags; raise `InvalidTag` unless they follow S3's rules."""
-    tags: dict[str, str] = {}
-    for key, value in pairs:
-        if not 1 <= len(key) <= KEY_LENGTH_MAX or len(value) > VALUE_LENGTH_MAX:
-            raise S3Error(
-                "InvalidTag", f"A tag key has 1 to {KEY_LENGTH_MAX} characters, and a value at most {VALUE_LENGTH_MAX}."
-            )
-        if not all(it in _PUNCTUATION or unicodedata.category(it)[0] in "LMN" for it in key + value):
-            raise S3Error("InvalidTag", f"The tag {key!r} may contain only letters, digits, spaces and{_PUNCTUATION}")
-        if key.startswith("aws:"):
-            raise S3Error("InvalidTag", "Tag keys that begin with aws: are reserved.")
-        if key in tags:
-            raise S3Error("InvalidTag", f"The tag key {key!r} is given twice.")
-        if len(tags) == count_max:
-            raise S3Error("InvalidTag", f"There must not be more than {count_max} tags.")
-        tags[key] = value
-    return tuple(sorted(tags.items()))
+    try:
+        return sorted_tags(pairs, count_max)
+    except InvalidArgument as error:
+        raise S3Error("InvalidTag", str(error)) from None
 
 
 def tag_elements(tags: Tags) -> str:
     return "".join(element("Tag", fields(Key=key, Value=value)) for key, value in tags)
-
-
-def encode_tags(tags: Tags) -> bytes:
-    """Return the stored form of tags."""
-    return msgspec.msgpack.encode(tags)
-
-
-def decode_tags(stored: bytes) -> Tags:
-    """Return stored tags. Any client can set the attribute of an object, so an invalid one is ignored."""
-    try:
-        tags: Tags = _DECODER.decode(stored)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
-        return ()
-    return tags
-
-
-def tags_of(status: FileStatus) -> Tags:
-    for name, value in status.xattrs:
-        if name == XATTR:
-            return decode_tags(value)
-    return ()
-
-
-def tag_xattrs(tags: Tags) -> tuple[tuple[str, bytes], ...]:
-    """Return the extended attributes that give a new object these tags."""
-    return ((XATTR, encode_tags(tags)),) if tags else ()

@@ -9,11 +9,11 @@ import os
 import pytest
 
 from dfs import errors
+from dfs.client.object_metadata import portable
+from dfs.client.object_metadata.record import Metadata, metadata_of
+from dfs.client.object_metadata.stored_tags import tag_xattrs, tags_of
 from dfs.mount.fuse import protocol as k
 from dfs.net.parts import PORTABLE_XATTR, NewAttributes
-from dfs.s3 import portable
-from dfs.s3.protocol.metadata import Metadata, metadata_of
-from dfs.s3.protocol.tags import tag_xattrs, tags_of
 from tests.support.mount.daemon import begin
 from tests.support.mount.machine import CHUNK
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import base64
 from contextlib import suppress
 
+from dfs.client.object_metadata.record import is_valid_header
 from dfs.http.messages import Request
 from dfs.s3.protocol import cors
 from dfs.s3.protocol.documents import element
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.form import FIELDS_MAX, FIELDS_SIZE_MAX, Form, read_form
-from dfs.s3.protocol.metadata import is_valid_header
 from dfs.s3.protocol.post_object import form_request
 from dfs.s3.protocol.post_policy import CONDITIONS_MAX, parse_post_policy
 from dfs.s3.protocol.request import parse_request

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from dfs.client.object_metadata import stored_tags
 from dfs.net.parts import FileStatus, Kind
 from dfs.s3.protocol import lifecycle, tags
 from dfs.s3.protocol.errors import S3Error
@@ -26,17 +27,20 @@ _RULES = (
 )
 
 
-def _check_tags(found: tags.Tags) -> None:
-    assert len(dict(found)) == len(found) <= tags.OBJECT_TAGS_MAX
-    assert all(0 < len(key) <= tags.KEY_LENGTH_MAX and len(value) <= tags.VALUE_LENGTH_MAX for key, value in found)
-    assert tags.decode_tags(tags.encode_tags(found)) == found
+def _check_tags(found: stored_tags.Tags) -> None:
+    assert len(dict(found)) == len(found) <= stored_tags.OBJECT_TAGS_MAX
+    assert all(
+        0 < len(key) <= stored_tags.KEY_LENGTH_MAX and len(value) <= stored_tags.VALUE_LENGTH_MAX
+        for key, value in found
+    )
+    assert stored_tags.decode_tags(stored_tags.encode_tags(found)) == found
     assert tags.parse_tagging(f"<Tagging><TagSet>{tags.tag_elements(found)}</TagSet></Tagging>".encode()) == found
 
 
 def s3_tags(data: bytes) -> None:
     """Parse the input as a document, as a header, and as a stored attribute."""
-    tags.tag_elements(tags.decode_tags(data)).encode()
-    found: tags.Tags = ()
+    tags.tag_elements(stored_tags.decode_tags(data)).encode()
+    found: stored_tags.Tags = ()
     with suppress(S3Error):
         found = tags.parse_tagging(data)
     with suppress(S3Error):
@@ -53,7 +57,7 @@ def s3_lifecycle(data: bytes) -> None:
     assert lifecycle.normalized(stored) == stored
     rules, now_ms = lifecycle.enabled_rules(stored), 1_900_000_000_000
     assert [rule.prefix for rule in rules] == [rule.prefix for rule in lifecycle.enabled_rules(data)]
-    xattrs = tags.tag_xattrs((("k", "v 1"),))
+    xattrs = stored_tags.tag_xattrs((("k", "v 1"),))
     status = FileStatus("/b/a/k", Kind.FILE, 10, 10, 0, 2, 2, 1, 1, ctime_us=now_ms * 1000, xattrs=xattrs)
     expiry = lifecycle.expiry_of(rules, "a/k", status)
     assert expiry is None or expiry[0] > now_ms + lifecycle.DAY_MS
@@ -62,7 +66,11 @@ def s3_lifecycle(data: bytes) -> None:
 LIFECYCLE_TARGETS: dict[str, Target] = {
     "s3_tags": Target(
         s3_tags,
-        (f"<Tagging><TagSet>{_TAG}</TagSet></Tagging>".encode(), b"a=b+c&%C3%A4", tags.encode_tags((("k", "v"),))),
+        (
+            f"<Tagging><TagSet>{_TAG}</TagSet></Tagging>".encode(),
+            b"a=b+c&%C3%A4",
+            stored_tags.encode_tags((("k", "v"),)),
+        ),
     ),
     "s3_lifecycle": Target(
         s3_lifecycle, tuple(f"<LifecycleConfiguration>{rule}</LifecycleConfiguration>".encode() for rule in _RULES)

@@ -6,10 +6,11 @@ from contextlib import suppress
 
 import msgspec
 
+from dfs.client.object_metadata import record
 from dfs.http.messages import Request
 from dfs.net.parts import FileStatus, Kind
 from dfs.s3.operations import select_operation
-from dfs.s3.protocol import conditions, metadata
+from dfs.s3.protocol import checksums, conditions, metadata
 from dfs.s3.protocol.bucket_policy import GET_OBJECT, LIST_BUCKET, POLICY_SIZE_MAX, parse_policy
 from dfs.s3.protocol.chunked import decode_chunks
 from dfs.s3.protocol.documents import parse_document
@@ -34,7 +35,7 @@ _REQUESTS = (
     ),
     "PUT /b/k?AWSAccessKeyId=AB&Expires=1700000001&Signature=AA%3D&x-amz-meta-a=b&content-type=c",
 )
-_METADATA = metadata.Metadata(10, b"m" * 16, (("content-type", "a/b"),), "crc32", b"1234", 2, ((5, 2),), True, "id")
+_METADATA = record.Metadata(10, b"m" * 16, (("content-type", "a/b"),), "crc32", b"1234", 2, ((5, 2),), True, "id")
 
 
 def s3_request(data: bytes) -> None:
@@ -80,10 +81,10 @@ def s3_document(data: bytes) -> None:
 
 
 def s3_metadata(data: bytes) -> None:
-    status = FileStatus("/b/k", Kind.FILE, 10, 10, 0, 2, 2, 1, 1, xattrs=((metadata.XATTR, data),))
-    stored = metadata.metadata_of(status)
+    status = FileStatus("/b/k", Kind.FILE, 10, 10, 0, 2, 2, 1, 1, xattrs=((record.XATTR, data),))
+    stored = record.metadata_of(status)
     headers = {"etag": metadata.etag_of(status, stored), **metadata.stored_headers("k", stored)}
-    assert all(metadata.is_valid_header(*header) for header in (headers | stored.checksum_headers()).items())
+    assert all(record.is_valid_header(*header) for header in (headers | checksums.response_headers(stored)).items())
     with suppress(S3Error):
         assert conditions.part_range(stored, 2).stop <= 10
 

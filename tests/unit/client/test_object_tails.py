@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from dfs.client.object_metadata.record import metadata_of
 from dfs.client.objects import ObjectTree
 from dfs.errors import NotEnoughServers
 from dfs.net import messages as m
-from dfs.s3.protocol.metadata import etag_of, metadata_of
+from dfs.s3.protocol.metadata import etag_of
 from tests.support.in_process.cluster import MemoryCluster
 
 

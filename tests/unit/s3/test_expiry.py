@@ -8,6 +8,8 @@ import pytest
 
 from dfs import paths
 from dfs.client.namespace import core_of
+from dfs.client.object_metadata import stored_tags
+from dfs.client.object_metadata.record import Metadata
 from dfs.client.objects import ObjectTree
 from dfs.clock import SYSTEM_CLOCK
 from dfs.master import cluster_clock
@@ -18,9 +20,7 @@ from dfs.s3 import expiry
 from dfs.s3.bucket_settings import BucketSettings, Setting
 from dfs.s3.context import Settings
 from dfs.s3.metrics import ExpiryCounters
-from dfs.s3.protocol import tags
 from dfs.s3.protocol.lifecycle import DAY_MS, Rule, normalized
-from dfs.s3.protocol.metadata import Metadata
 from dfs.s3.uploads import Upload, new_upload_id, uploads_in
 from dfs.upload_names import UPLOADS, upload_name
 from tests.support.in_process.cluster import MemoryCluster
@@ -171,7 +171,7 @@ CHANGES = {
     "undelete": lambda it: _undelete(it, "d/f"),
     "undelete a directory": lambda it: _undelete(it, "d"),
     "restore a snapshot": _restore,
-    "tag": lambda it: it.node.setxattr(f"{it.path}/d/f", tags.XATTR, tags.encode_tags((("k", "keep"),))),
+    "tag": lambda it: it.node.setxattr(f"{it.path}/d/f", stored_tags.XATTR, stored_tags.encode_tags((("k", "keep"),))),
 }
 
 

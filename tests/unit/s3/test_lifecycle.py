@@ -2,10 +2,10 @@
 
 import pytest
 
+from dfs.client.object_metadata.stored_tags import tag_xattrs
 from dfs.net.parts import FileStatus, Kind
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.lifecycle import DAY_MS, Rule, enabled_rules, expiry_of, normalized
-from dfs.s3.protocol.tags import tag_xattrs
 
 DAYS = "<Expiration><Days>2</Days></Expiration>"
 ABORT = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>3</DaysAfterInitiation></AbortIncompleteMultipartUpload>"

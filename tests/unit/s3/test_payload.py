@@ -9,7 +9,7 @@ import zlib
 
 import pytest
 
-from dfs.s3.protocol import checksums
+from dfs.client.object_metadata import digests
 from dfs.s3.protocol.documents import escaped, parse_document
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.payload import Payload
@@ -97,12 +97,12 @@ def test_a_wrong_length_or_a_missing_trailer_is_refused():
 )
 def test_the_crc_of_an_object_follows_from_its_parts(algorithm, check_value):
     def crc(data):
-        digest = checksums.new_digest(algorithm)
+        digest = digests.new_digest(algorithm)
         digest.update(memoryview(data))
         return digest.digest()
 
     parts = [(crc(data), len(data)) for data in (b"1234", b"", b"56789")]
-    assert checksums.of_parts(algorithm, parts, is_composite=False).hex() == crc(b"123456789").hex() == check_value
+    assert digests.of_parts(algorithm, parts, is_composite=False).hex() == crc(b"123456789").hex() == check_value
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

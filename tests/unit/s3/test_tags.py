@@ -3,10 +3,11 @@
 import msgspec
 import pytest
 
+from dfs.client.object_metadata import stored_tags
+from dfs.client.object_metadata.record import Metadata, metadata_of
 from dfs.net.parts import FileStatus, Kind
 from dfs.s3.protocol import tags
 from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.metadata import Metadata, metadata_of
 from dfs.s3.uploads import Upload
 
 
@@ -74,8 +75,12 @@ def test_tags_do_not_change_the_stored_metadata():
     metadata = Metadata(1, b"m" * 16)
     plain, tagged = metadata.attributes().xattrs, metadata.attributes((("k", "v"),)).xattrs
     assert tagged[:-1] == plain
-    assert (metadata_of(status_with(tagged)), tags.tags_of(status_with(tagged))) == (metadata, (("k", "v"),))
-    assert tags.tags_of(status_with(plain)) == tags.tags_of(status_with(((tags.XATTR, b"\xc1"),))) == ()
+    assert (metadata_of(status_with(tagged)), stored_tags.tags_of(status_with(tagged))) == (metadata, (("k", "v"),))
+    assert (
+        stored_tags.tags_of(status_with(plain))
+        == stored_tags.tags_of(status_with(((stored_tags.XATTR, b"\xc1"),)))
+        == ()
+    )
 
 
 def test_uploads_are_readable_across_a_rolling_upgrade():

@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence
 from dfs.erasure import Code
 from dfs.feature_level import LEVEL_MACHINES
 from dfs.ids import ChunkHandle, ServerId
-from dfs.master.state.cluster.topology import domain_limit, why_unplaceable
 from dfs.master.state.legacy.racks import layout_by_labels, why_labels_are_unsafe
 from dfs.master.state.parts import StateParts
 from dfs.master.state.views import ChunkView, Group
+from dfs.protection import domain_limit, why_unplaceable
 
 
 def why_code_is_refused(parts: StateParts, code: Code) -> str:

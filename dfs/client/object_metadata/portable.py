@@ -17,18 +17,17 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from dfs.client.object_metadata import digests, record, stored_tags
+from dfs.client.object_metadata.record import PARTS_MAX, Count, Metadata
 from dfs.errors import InvalidArgument
 from dfs.net.attributes import removal
 from dfs.net.parts import CONTENT_XATTRS, PORTABLE_XATTR, FileStatus, NewAttributes
-from dfs.s3.protocol import checksums, metadata, tags
-from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.metadata import PARTS_MAX, Count, Metadata
 
 PENDING: Final = CONTENT_XATTRS + "s3-pending"  # the size and digests that an empty file expects of its next content
 PLAIN_SIZE_MAX: Final = 2048  # a longer value is compressed, because ext4 has 4 KiB for all attributes of a file
 TEXT_SIZE_MAX: Final = 128 * 1024  # of a decompressed value
 PIECE_SIZE: Final = 1024 * 1024
-_STORED: Final = (metadata.XATTR, tags.XATTR, PENDING)
+_STORED: Final = (record.XATTR, stored_tags.XATTR, PENDING)
 _ZLIB_START: Final = b"\x78"
 REMOVAL: Final = NewAttributes(xattrs=removal((*_STORED, PORTABLE_XATTR)))
 
@@ -71,10 +70,10 @@ def decode(encoded: bytes) -> Portable:
     """Parse a value; raise `InvalidArgument` if it is malformed, or has headers or tags that S3 would refuse."""
     value = _parsed(encoded)
     try:
-        tags.checked_tags(value.tags.items(), tags.OBJECT_TAGS_MAX)
-    except S3Error as error:
+        stored_tags.sorted_tags(value.tags.items())
+    except InvalidArgument as error:
         raise InvalidArgument(f"{PORTABLE_XATTR} has invalid tags: {error}") from None
-    if invalid := value.headers.keys() - metadata.valid_headers(value.headers.items()).keys():
+    if invalid := value.headers.keys() - record.valid_headers(value.headers.items()).keys():
         raise InvalidArgument(f"{PORTABLE_XATTR} has an invalid header {min(invalid)[:60]!r}")
     return value
 
@@ -86,14 +85,14 @@ def has_metadata(status: FileStatus) -> bool:
 
 def of_status(status: FileStatus) -> Portable:
     """Return the metadata and tags that the gateway serves for an entry, but with the pending size and digests."""
-    stored, valid_tags = metadata.metadata_of(status), {}
-    with suppress(S3Error):  # any client can set the stored attributes
-        valid_tags = dict(tags.checked_tags(tags.tags_of(status), tags.OBJECT_TAGS_MAX))
-    headers = metadata.valid_headers(stored.headers)
+    stored, valid_tags = record.metadata_of(status), {}
+    with suppress(InvalidArgument):  # any client can set the stored attributes
+        valid_tags = dict(stored_tags.sorted_tags(stored_tags.tags_of(status)))
+    headers = record.valid_headers(stored.headers)
     if encoded := dict(status.xattrs).get(PENDING):
         with suppress(InvalidArgument):
             return replace(decode(encoded), headers=headers, tags=valid_tags)
-    has_checksum = stored.algorithm in checksums.ALGORITHMS
+    has_checksum = stored.algorithm in digests.ALGORITHMS
     return Portable(
         stored.size,
         stored.etag_text(),
@@ -128,8 +127,8 @@ def exported(status: FileStatus) -> dict[str, bytes]:
 
 def pending(value: Portable) -> NewAttributes:
     """Return the change that replaces the metadata of an empty file with a value for it and for its next content."""
-    digests = encode(replace(value, headers={}, tags={}))
-    return NewAttributes(xattrs=(*replacement(value, verify(value, 0, bytes)).xattrs, (PENDING, digests)))
+    expected = encode(replace(value, headers={}, tags={}))
+    return NewAttributes(xattrs=(*replacement(value, verify(value, 0, bytes)).xattrs, (PENDING, expected)))
 
 
 def replacement(value: Portable, verified: Metadata) -> NewAttributes:
@@ -147,20 +146,18 @@ def verify(value: Portable, size: int, read: Callable[[int], bytes]) -> Metadata
 
     `read` returns the next bytes of the content. It is called only if there is something to verify.
     """
-    found = Metadata(size, b"" if size else metadata.EMPTY_MD5, tuple(value.headers.items()))
+    found = Metadata(size, b"" if size else record.EMPTY_MD5, tuple(value.headers.items()))
     if size != value.size or not (value.etag or value.checksum):
         return found
     part_count, parts_size = sum(count for _, count in value.parts), sum(one * count for one, count in value.parts)
     runs = value.parts if 0 < part_count <= PARTS_MAX and parts_size == size else ()
     sizes = [part_size for part_size, count in runs for _ in range(count)]
-    algorithm = value.algorithm if value.algorithm in checksums.ALGORITHMS else ""
+    algorithm = value.algorithm if value.algorithm in digests.ALGORITHMS else ""
     is_composite = bool(runs) and "-" in value.checksum
     md5, checksum = _digests(
         read, sizes or [size], algorithm or "crc32c", is_multipart=bool(runs), is_composite=is_composite
     )
-    actual = Metadata(
-        size, md5, found.headers, algorithm, checksum, len(sizes), metadata.part_runs(sizes), is_composite
-    )
+    actual = Metadata(size, md5, found.headers, algorithm, checksum, len(sizes), record.part_runs(sizes), is_composite)
     if actual.etag_text() == value.etag:
         found = replace(found, md5=md5, part_count=actual.part_count, part_runs=actual.part_runs)
     if algorithm and actual.checksum_text() == value.checksum and (found.part_count or not is_composite):
@@ -172,9 +169,9 @@ def _digests(
     read: Callable[[int], bytes], sizes: list[int], algorithm: str, *, is_multipart: bool, is_composite: bool
 ) -> tuple[bytes, bytes]:
     """Return the MD5 and the checksum that an upload of parts with these sizes gets."""
-    md5s, whole = [], checksums.new_digest(algorithm)
+    md5s, whole = [], digests.new_digest(algorithm)
     for size in sizes:
-        md5, digest = hashlib.md5(usedforsecurity=False), checksums.new_digest(algorithm) if is_composite else whole
+        md5, digest = hashlib.md5(usedforsecurity=False), digests.new_digest(algorithm) if is_composite else whole
         for offset in range(0, size, PIECE_SIZE):
             piece = read(min(PIECE_SIZE, size - offset))
             md5.update(piece)

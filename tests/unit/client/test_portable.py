@@ -8,12 +8,11 @@ import zlib
 import pytest
 from msgspec.structs import replace
 
+from dfs.client.object_metadata import digests, portable
+from dfs.client.object_metadata.record import XATTR, Metadata, part_runs
 from dfs.errors import InvalidArgument
 from dfs.net.attributes import DIRECTORY, changed
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, Kind
-from dfs.s3 import portable
-from dfs.s3.protocol import checksums
-from dfs.s3.protocol.metadata import XATTR, Metadata, part_runs
 
 PARTS = [b"first", b"other", b"end"]
 CONTENT = b"".join(PARTS)
@@ -22,7 +21,7 @@ TAGS = (("a", ""), ("städte", "東京"))
 
 
 def digest(algorithm, data):
-    found = checksums.new_digest(algorithm)
+    found = digests.new_digest(algorithm)
     found.update(data)
     return found.digest()
 
@@ -32,7 +31,7 @@ def uploaded(algorithm, *, in_parts=True, is_composite=False):
         return Metadata(len(CONTENT), digest("md5", CONTENT), HEADERS, algorithm, digest(algorithm, CONTENT))
     md5 = digest("md5", b"".join(digest("md5", part) for part in PARTS))
     parts = [(digest(algorithm, part), len(part)) for part in PARTS]
-    checksum = checksums.of_parts(algorithm, parts, is_composite=is_composite)
+    checksum = digests.of_parts(algorithm, parts, is_composite=is_composite)
     return Metadata(len(CONTENT), md5, HEADERS, algorithm, checksum, 3, part_runs(map(len, PARTS)), is_composite)
 
 
