@@ -40,10 +40,14 @@ _ACTIONS: Final = {  # the operations that can be anonymous, and the action that
 
 
 class PublicAccess:
-    """A new policy applies at once, because a refusal never rests on cached settings. Thread-safe."""
+    """A new Allow applies at once, because a refusal never rests on cached settings. Thread-safe."""
 
-    def __init__(self, accounts: Accounts, buckets: BucketSettings, root: str) -> None:
-        self._accounts, self._buckets, self._root = accounts, buckets, root
+    def __init__(self, accounts: Accounts, buckets: BucketSettings, root: str, *, is_tls: bool = False) -> None:
+        self._accounts, self._buckets, self._root, self._is_tls = accounts, buckets, root, is_tls
+
+    def for_connection(self, *, is_tls: bool) -> PublicAccess:
+        """Return what is allowed on a connection with or without TLS."""
+        return PublicAccess(self._accounts, self._buckets, self._root, is_tls=is_tls)
 
     def authorize(self, request: S3Request, operation: str) -> Account:
         """Return the account that an anonymous request acts as, or raise `S3Error`."""
@@ -82,13 +86,17 @@ class PublicAccess:
         return self._grantor(bucket, GET_OBJECT if key else LIST_BUCKET, key) is not None
 
     def has_policy(self, bucket: str) -> bool:
-        """Whether the bucket has a policy that is in effect."""
+        """Whether the bucket has a policy that is in effect and allows something."""
         policy = self._buckets.read(bucket).get("policy")
         return bool(policy and stored_policy(policy.content, bucket).grants and self._active(policy.key_id))
 
     def _is_visibly_missing(self, bucket: str, key: str) -> bool:
-        """Whether a key does not exist, and an anonymous listing could show that."""
-        if lister := self._decide(self._buckets.cached(bucket), bucket, LIST_BUCKET, key):
+        """Whether a key does not exist, and an anonymous listing could show that. A Deny hides it."""
+        settings = self._buckets.cached(bucket)
+        lister = self._decide(settings, bucket, LIST_BUCKET, key)
+        if lister and not stored_policy(settings["policy"].content, bucket).denies(
+            GET_OBJECT, key, is_tls=self._is_tls
+        ):
             require_thread()
             try:
                 lister.client.objects(paths.join(self._root, bucket)).head(key)
@@ -106,7 +114,7 @@ class PublicAccess:
         if (setting := settings.get("policy")) is None:
             return None
         policy = stored_policy(setting.content, bucket)
-        is_allowed = action in policy.grants if name is None else policy.allows(action, name)
+        is_allowed = action in policy.grants if name is None else policy.allows(action, name, is_tls=self._is_tls)
         return self._active(setting.key_id) if is_allowed else None
 
     def _active(self, key_id: bytes) -> Account | None:

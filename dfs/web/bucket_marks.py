@@ -36,8 +36,8 @@ class Effects:
         elif status.kind is Kind.FILE:
             expiry = expiry_of(self.rules, key, status)
             found = {
-                "read": "all" if self.policy.allows(GET_OBJECT, key) else "",
-                "write": "all" if any(self.policy.allows(action, key) for action in WRITE_ACTIONS) else "",
+                "read": "all" if self.policy.allows(GET_OBJECT, key, is_tls=True) else "",
+                "write": "all" if any(self.policy.allows(it, key, is_tls=True) for it in WRITE_ACTIONS) else "",
                 "expires_ms": expiry and min(expiry[0], TIME_MS_MAX),
             }
         return found if any(found.values()) else None

@@ -53,7 +53,8 @@ def describe_policy(content: bytes | None, bucket: str) -> Json:
     policy, document = stored_policy(content, bucket), content.decode(errors="replace")
     prefix = next((it.removesuffix("*") for patterns in policy.key_patterns.values() for it in patterns), "")
     access = next((name for name in ACCESS if _is_preset(policy, name, bucket, prefix)), "custom")
-    return {"access": access, "prefix": "" if access == "custom" else prefix, "document": document}
+    described: Json = {"access": access, "prefix": "" if access == "custom" else prefix, "document": document}
+    return described | ({"has_deny": True} if "Deny" in policy.effects else {})
 
 
 def _is_preset(policy: Policy, access: str, bucket: str, prefix: str) -> bool:

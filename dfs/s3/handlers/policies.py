@@ -20,7 +20,14 @@ _ALL_USERS: Final = "http://acs.amazonaws.com/groups/global/AllUsers"
 def put_bucket_policy(context: Context) -> Response:
     context.require_bucket()
     content = context.payload.read(POLICY_SIZE_MAX)
-    parse_policy(content, context.request.bucket)
+    policy = parse_policy(content, context.request.bucket)
+    # Such a policy can only be meant for signed requests, unless it ends public access, as in `mc anonymous set none`.
+    if "Allow" not in policy.effects and context.setting("policy") is None:
+        raise S3Error(
+            "NotImplemented",
+            "A policy without an Allow would have no effect: the bucket is already private, and a Deny applies only to "
+            "anonymous requests. To restrict signed requests, use an access key with fewer rights.",
+        )
     text = content.decode(json.detect_encoding(content), "surrogatepass")  # clients expect UTF-8 without a BOM
     context.store_setting("policy", text.encode(errors="backslashreplace"))
     return Response(204)
@@ -47,7 +54,7 @@ def get_acl(context: Context) -> Response:
     _require_target(context)
     owner = context.owner("Grantee").replace("<Grantee>", _GRANTEE.format("CanonicalUser"), 1)
     grants = [element("Grant", owner + fields(Permission="FULL_CONTROL"))]
-    if context.public.is_readable(context.request.bucket, context.request.key):
+    if context.public.for_connection(is_tls=True).is_readable(context.request.bucket, context.request.key):
         everyone = f"{_GRANTEE.format('Group')}{fields(URI=_ALL_USERS)}</Grantee>"
         grants.append(element("Grant", everyone + fields(Permission="READ")))
     return document("AccessControlPolicy", context.owner(), element("AccessControlList", grants))

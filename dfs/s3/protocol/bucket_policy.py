@@ -1,4 +1,4 @@
-"""Bucket policies: the statements that let everyone read, list, write or delete objects.
+"""Bucket policies: the statements that allow or deny anonymous requests. As in MinIO, none affects signed requests.
 
 A policy with any other statement is refused, because accepting it would promise something that nothing enforces.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import fnmatch
 import json
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
@@ -33,6 +33,27 @@ LIST_PARTS: Final = "s3:ListMultipartUploadParts"
 WRITE_ACTIONS: Final = (PUT_OBJECT, DELETE_OBJECT, ABORT_UPLOAD)
 _OBJECT_ACTIONS: Final = (GET_OBJECT, GET_OBJECT_VERSION, *WRITE_ACTIONS, LIST_PARTS)
 _ACTIONS: Final = (*_OBJECT_ACTIONS, LIST_BUCKET, LIST_UPLOADS, GET_BUCKET_LOCATION)
+_READS: Final = frozenset((GET_OBJECT, GET_OBJECT_VERSION))
+# A Deny may also name these, which are never anonymous. Any other name is refused, so that a typo exposes nothing.
+_SIGNED_ACTIONS: Final = tuple(
+    f"s3:{verb}{noun}"
+    for verbs, nouns in (
+        ("Get Put Delete", "BucketCors BucketPolicy BucketWebsite ObjectTagging ObjectVersionTagging"),
+        ("Get Put", "BucketAcl BucketLogging BucketNotification BucketObjectLockConfiguration BucketTagging"),
+        ("Get Put", "BucketPublicAccessBlock BucketVersioning ObjectAcl ObjectLegalHold ObjectRetention"),
+        ("Get Put", "ObjectVersionAcl EncryptionConfiguration LifecycleConfiguration ReplicationConfiguration"),
+        ("Get", "BucketPolicyStatus ObjectAttributes ObjectVersionAttributes"),
+        ("Create Delete ForceDelete", "Bucket"),
+        ("Delete", "ObjectVersion"),
+        ("List", "AllMyBuckets BucketVersions"),
+        ("Listen", "BucketNotification Notification"),
+        ("Bypass", "GovernanceRetention"),
+        ("Restore", "Object"),
+    )
+    for verb in verbs.split()
+    for noun in nouns.split()
+)
+_WITHOUT_TLS: Final = [{"Bool": {"aws:SecureTransport": it}} for it in ("false", ["false"], False, [False])]
 ARN: Final = "arn:aws:s3:::"
 _EVERYONE: Final = ("*", {"AWS": "*"}, {"AWS": ["*"]})
 _NEVER_PUBLIC: Final = frozenset((paths.SNAPSHOTS, UPLOADS))
@@ -40,35 +61,65 @@ _NEVER_PUBLIC: Final = frozenset((paths.SNAPSHOTS, UPLOADS))
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """For each allowed action, the names to which it applies: keys, or the prefixes of listings."""
+    """For each action, the names for which it is allowed or denied: keys, or the prefixes of listings.
+
+    `grants` omits what a Deny cancels completely.
+    """
 
     grants: dict[str, re.Pattern[str]]
     key_patterns: dict[str, frozenset[str]] = field(default_factory=dict)  # of the actions on objects, with wildcards
+    denials: dict[str, re.Pattern[str]] = field(default_factory=dict)
+    denied_key_patterns: dict[str, frozenset[str]] = field(default_factory=dict)
+    denials_without_tls: dict[str, re.Pattern[str]] = field(default_factory=dict)
+    effects: frozenset[str] = frozenset()  # of the statements: Allow and Deny
 
     @property
     def allows_writes(self) -> bool:
         return not self.grants.keys().isdisjoint(WRITE_ACTIONS)
 
-    def allows(self, action: str, name: str) -> bool:
-        names = self.grants.get(action)
-        return names is not None and names.fullmatch(name) is not None and _NEVER_PUBLIC.isdisjoint(name.split("/"))
+    def allows(self, action: str, name: str, *, is_tls: bool = False) -> bool:
+        return (
+            _selects(self.grants, action, name)
+            and not self.denies(action, name, is_tls=is_tls)
+            and _NEVER_PUBLIC.isdisjoint(name.split("/"))
+        )
+
+    def denies(self, action: str, name: str, *, is_tls: bool = False) -> bool:
+        """Whether a Deny statement applies."""
+        return _selects(self.denials, action, name) or (not is_tls and _selects(self.denials_without_tls, action, name))
 
     def extent_below(self, actions: Collection[str], prefix: str) -> Extent:
-        """Return to how many of the possible keys that begin with `prefix` one of the actions may apply."""
+        """Return to how many of the possible keys that begin with `prefix` one of the actions may apply, over TLS."""
         extent: Extent = ""
-        for pattern in (it for action in actions for it in self.key_patterns.get(action, ())):
-            literal = re.split(r"[*?]", pattern)[0]
-            if pattern == literal + "*" and prefix.startswith(literal):
+        for action in actions:
+            allowed = _extent(self.key_patterns.get(action, ()), prefix)
+            denied = _extent(self.denied_key_patterns.get(action, ()), prefix)
+            if allowed == "all" and not denied:
                 return "all"
-            if literal.startswith(prefix) or (literal != pattern and prefix.startswith(literal)):
+            if allowed and denied != "all":
                 extent = "some"
         return extent
 
 
-class _Grant(NamedTuple):
+def _selects(names: dict[str, re.Pattern[str]], action: str, name: str) -> bool:
+    return action in names and names[action].fullmatch(name) is not None
+
+
+def _extent(patterns: Iterable[str], prefix: str) -> Extent:
+    extent: Extent = ""
+    for pattern in patterns:
+        literal = re.split(r"[*?]", pattern)[0]
+        if pattern == literal + "*" and prefix.startswith(literal):
+            return "all"
+        if literal.startswith(prefix) or (literal != pattern and prefix.startswith(literal)):
+            extent = "some"
+    return extent
+
+
+class _Rule(NamedTuple):
     action: str
     names: str  # a regular expression
-    key_pattern: str = ""  # the same with wildcards, for an action on objects
+    pattern: str = ""  # the same with wildcards; empty for a condition on the prefix
 
 
 @lru_cache(maxsize=256)
@@ -91,74 +142,115 @@ def parse_policy(content: bytes, bucket: str) -> Policy:
     if policy.get("Version", "2012-10-17") not in ("2012-10-17", "2008-10-17"):
         raise _malformed("its Version must be 2012-10-17")
     statements = policy["Statement"] if isinstance(policy["Statement"], list) else [policy["Statement"]]
-    grants = {grant for statement in statements for grant in _grants(statement, bucket)}
-    if len(grants) > PATTERNS_MAX:
+    rules: dict[str, set[_Rule]] = {"Allow": set(), "Deny": set(), "Deny without TLS": set()}
+    for statement in statements:
+        _check_elements(statement)
+        effect, condition = statement["Effect"], statement.get("Condition", {})
+        if effect == "Deny" and condition in _WITHOUT_TLS:
+            effect, condition = "Deny without TLS", {}
+        rules[effect].update(_rules(statement, condition, bucket))
+    if sum(map(len, rules.values())) > PATTERNS_MAX:
         raise _malformed(f"it has more than {PATTERNS_MAX} combinations of an action with a resource or prefix")
-    by_action = {action: sorted(it for it in grants if it.action == action) for action in {it.action for it in grants}}
+    denied = rules["Deny"]
+    # A pattern without `?` that matches the text of another pattern also matches all of that pattern's names.
+    covering = _expressions([it for it in denied if it.pattern and "?" not in it.pattern])
+    allowed = [it for it in rules["Allow"] - denied if not _selects(covering, it.action, it.pattern)]
     return Policy(
-        {action: re.compile("|".join(it.names for it in own)) for action, own in by_action.items()},
-        {
-            action: frozenset(it.key_pattern for it in own)
-            for action, own in by_action.items()
-            if action in _OBJECT_ACTIONS
-        },
+        _expressions(allowed),
+        _key_patterns(allowed),
+        _expressions(denied),
+        _key_patterns(denied),
+        _expressions(rules["Deny without TLS"]),
+        frozenset(statement["Effect"] for statement in statements),
     )
 
 
-def _grants(statement: object, bucket: str) -> Iterator[_Grant]:
-    """Yield what a statement allows. A wildcard in an action stands for the actions that dfs can allow."""
+def _expressions(rules: Collection[_Rule]) -> dict[str, re.Pattern[str]]:
+    names = {action: sorted(it.names for it in rules if it.action == action) for action in _ACTIONS}
+    return {action: re.compile("|".join(own)) for action, own in names.items() if own}
+
+
+def _key_patterns(rules: Collection[_Rule]) -> dict[str, frozenset[str]]:
+    patterns = {action: frozenset(it.pattern for it in rules if it.action == action) for action in _OBJECT_ACTIONS}
+    return {action: own for action, own in patterns.items() if own}
+
+
+def _check_elements(statement: object) -> None:
     if not isinstance(statement, dict):
         raise _malformed("a statement must be an object")
     if unknown := statement.keys() - {"Sid", "Effect", "Principal", "Action", "Resource", "Condition"}:
         raise _not_enforced(f"the element {min(unknown)[:40]!r}")
     if not statement.keys() >= {"Effect", "Principal", "Action", "Resource"}:
         raise _malformed("a statement needs Effect, Principal, Action and Resource")
-    if statement["Effect"] != "Allow":
-        raise _not_enforced("an Effect other than Allow")
+    if statement["Effect"] not in ("Allow", "Deny"):
+        raise _not_enforced("an Effect other than Allow and Deny")
     if statement["Principal"] not in _EVERYONE:
         raise _not_enforced("a Principal other than *")
-    resources = {rest for resource in _strings(statement["Resource"], "Resource") for rest in _below(bucket, resource)}
-    condition = statement.get("Condition", {})
+
+
+def _rules(statement: dict[str, Any], condition: object, bucket: str) -> Iterator[_Rule]:
+    """Yield what a statement selects. A wildcard in an action stands for the actions that dfs can allow."""
+    is_deny, listed = statement["Effect"] == "Deny", _strings(statement["Resource"], "Resource")
+    resources = {rest for resource in listed for rest in _below(bucket, resource, is_deny=is_deny)}
+    prefixes = _prefixes(condition)
     for name in _strings(statement["Action"], "Action"):
-        actions = [action for action in _ACTIONS if re.fullmatch(_wildcards(name.lower()), action.lower())]
-        if not actions:
+        actions = _matching(name, _ACTIONS)
+        if not actions and not (is_deny and _matching(name, _SIGNED_ACTIONS)):
             raise _not_enforced(f"the action {name[:60]!r}")
-        grants = [grant for action in actions for grant in _grants_of(action, resources, condition)]
-        if not grants:
+        if is_deny and not _READS.isdisjoint(actions):  # both read the same object
+            actions += sorted(_READS)
+        rules = [rule for action in actions for rule in _rules_of(action, resources, prefixes)]
+        if actions and not rules:
             needed = f"{ARN}{bucket}/*" if actions[0] in _OBJECT_ACTIONS else ARN + bucket
             raise _malformed(f"{actions[0]} applies to no resource of its statement; it needs one such as {needed}")
-        yield from grants
+        yield from rules
 
 
-def _grants_of(action: str, resources: set[str], condition: object) -> list[_Grant]:
-    if condition != {} and action != LIST_BUCKET:
-        raise _not_enforced(f"a Condition for {action}")
+def _matching(name: str, actions: Iterable[str]) -> list[str]:
+    pattern = re.compile(_wildcards(name.lower()))
+    return [action for action in actions if pattern.fullmatch(action.lower())]
+
+
+def _rules_of(action: str, resources: set[str], prefixes: list[str]) -> list[_Rule]:
+    if prefixes and action != LIST_BUCKET:
+        raise _not_enforced(f"a Condition on s3:prefix for {action}")
     if action in _OBJECT_ACTIONS:
-        return [_Grant(action, _wildcards(resource[1:]), resource[1:]) for resource in resources if resource[1:]]
-    return [_Grant(action, names) for names in _prefixes(condition)] if "" in resources else []
+        return [_Rule(action, _wildcards(resource[1:]), resource[1:]) for resource in resources if resource[1:]]
+    if "" not in resources:
+        return []
+    return [_Rule(action, names) for names in prefixes] or [_Rule(action, _wildcards("*"), "*")]
 
 
-def _below(bucket: str, resource: str) -> tuple[str, ...]:
-    """Return what follows the bucket in a resource: nothing, a slash and a pattern for keys, or both."""
-    if resource == ARN + "*":
+def _below(bucket: str, resource: str, *, is_deny: bool) -> tuple[str, ...]:
+    """Return what follows the bucket in a resource: nothing for the bucket itself, or a slash and a key pattern."""
+    if resource in (ARN + "*", f"{ARN}{bucket}*"):
         return "", "/*"
     head, slash, keys = resource.partition("/")
     if head not in (ARN + bucket, ARN + "*"):
         raise _malformed(f"the resource {resource[:100]!r} is not {ARN}{bucket} or below it")
     if keys.startswith("/") or "//" in keys:
         raise _malformed(f"the resource {resource[:100]!r} has two slashes in a row, so it matches no key")
+    # A Deny must not match less than in MinIO, where a wildcard for the bucket also spans directories, and a resource
+    # without wildcards also names the key with a trailing slash.
+    if is_deny and keys and head == ARN + "*":
+        return f"/{keys}", f"/*/{keys}"
+    if is_deny and keys and not re.search(r"[*?]|/$", keys):
+        return f"/{keys}", f"/{keys}/"
     return (slash + keys,)
 
 
 def _prefixes(condition: object) -> list[str]:
+    """Return regular expressions for the prefixes that a condition selects; none if the condition is empty."""
     match condition:
         case {**operators} if not operators:
-            return [_wildcards("*")]
+            return []
         case {"StringEquals": {"s3:prefix": values, **keys}, **operators} if not keys and not operators:
             return [re.escape(prefix) for prefix in _strings(values, "s3:prefix")]
         case {"StringLike": {"s3:prefix": values, **keys}, **operators} if not keys and not operators:
             return [_wildcards(prefix) for prefix in _strings(values, "s3:prefix")]
-    raise _not_enforced("a Condition other than one StringEquals or StringLike on s3:prefix")
+    raise _not_enforced(
+        "a Condition other than one StringEquals or StringLike on s3:prefix, or a Deny if aws:SecureTransport is false,"
+    )
 
 
 def _wildcards(pattern: str) -> str:
@@ -183,5 +275,6 @@ def _not_enforced(feature: str) -> S3Error:
     actions = ", ".join(_ACTIONS)
     return S3Error(
         "NotImplemented",
-        f"dfs does not implement {feature} in a bucket policy, which can only allow everyone {actions}.",
+        f"dfs does not implement {feature} in a bucket policy, which can only allow or deny everyone {actions}. "
+        "Removing a Deny or a Condition widens access; narrow or remove the Allow instead.",
     )

@@ -68,13 +68,14 @@ const save = ({ path, version }, setting) => (values) => post(`bucket/${setting}
 const replaces = (what) => h("p.notice.warn", `Saving replaces ${what}, which this form cannot express.`);
 
 function editAccess(bucket) {
-  const { access, prefix } = bucket.policy;
+  const { access, prefix, has_deny } = bucket.policy;
   const warning = h("p.notice.bad", "Anyone who can reach the gateway can then replace and delete these files, and fill the cluster. Set a quota.");
   const show = (value) => void (warning.hidden = value !== "upload" && value !== "public");
   show(access);
   return formDialog({
     title: `Access to ${name(leafOf(bucket.path))}`,
-    message: access === "custom" && replaces("the current policy"),
+    message: has_deny ? h("p.notice.bad", "Saving replaces the current policy and removes its Deny statements. The files that they protect can become public.")
+      : access === "custom" && replaces("the current policy"),
     fields: [
       { name: "access", label: "Access", value: access, options: Object.entries(ACCESS), onchange: ({ target }) => show(target.value) },
       warning,

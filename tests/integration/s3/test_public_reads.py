@@ -220,6 +220,60 @@ def test_a_rotation_during_anonymous_writes_stores_no_partial_object(gateway, cl
     assert gateway.send("PUT", f"/{bucket}/k", b"third")[0] == 200
 
 
+def all_except(bucket, action="s3:*", resource="/private/*", **more):
+    arn = f"arn:aws:s3:::{bucket}"
+    allow = {"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": [arn, f"{arn}/*"]}
+    deny = allow | {"Effect": "Deny", "Action": action, "Resource": arn + resource, **more}
+    return json.dumps({"Version": "2012-10-17", "Statement": [allow, deny]})
+
+
+def test_a_deny_applies_to_every_anonymous_operation_and_to_no_signed_one(gateway, anonymous, s3, client, bucket):
+    upload = s3.create_multipart_upload(Bucket=bucket, Key="private/new")["UploadId"]
+    s3.put_bucket_policy(Bucket=bucket, Policy=all_except(bucket))
+    denied = [f"{method} /private/{key}" for method in ("GET", "HEAD", "PUT", "DELETE") for key in ("", "b", "none")]
+    denied += [f"{method} /private/b?versionId=null" for method in ("GET", "HEAD", "DELETE")]
+    denied += [f"{method} /private/new?uploadId={upload}" for method in ("GET", "POST", "DELETE")]
+    denied += ["POST /private/b?uploads", f"PUT /private/new?uploadId={upload}&partNumber=1"]
+    expected = dict.fromkeys(denied, 403) | {"GET /pub/a": 200, "GET /pub/none": 404, "GET ?prefix=private/": 200}
+    assert statuses(gateway, bucket, *expected) == expected
+
+    target = {"Bucket": bucket, "Key": "pub/copy"}
+    part = target | {"UploadId": anonymous.create_multipart_upload(**target)["UploadId"], "PartNumber": 1}
+    anonymous.copy_object(**target, CopySource=f"{bucket}/pub/a")
+    for source in (f"{bucket}/private/b", f"/{bucket}//private/b?versionId=null"):
+        assert error_code(anonymous.copy_object, **target, CopySource=source) == "AccessDenied"
+        assert error_code(anonymous.upload_part_copy, **part, CopySource=source) == "AccessDenied"
+    keys = [{"Key": key} for key in ("pub/copy", "/private/b", "pub/../private/b", "./private/b")]
+    result = anonymous.delete_objects(Bucket=bucket, Delete={"Objects": keys})
+    assert [it["Key"] for it in result["Deleted"]] == ["pub/copy"]
+
+    assert s3.get_object(Bucket=bucket, Key="private/b")["Body"].read() == b"private/b"
+    assert [len(s3.get_object_acl(Bucket=bucket, Key=key)["Grants"]) for key in ("pub/a", "private/b")] == [2, 1]
+
+
+def test_no_other_spelling_of_a_key_or_prefix_avoids_a_deny(gateway, s3, client, bucket):
+    client.symlink("../private", f"/{bucket}/pub/link")
+    client.link(f"/{bucket}/private/b", f"/{bucket}/pub/hard")
+    spellings = ["/private/", "./private/", "private//", "private/./", "pub/../private/", "%70rivate%2F", "pub/link/"]
+    s3.put_bucket_policy(Bucket=bucket, Policy=all_except(bucket, "s3:GetObject", "/private/b"))
+    assert 200 not in statuses(gateway, bucket, "GET /private/b/", *(f"GET /{it}b" for it in spellings)).values()
+    assert gateway.send("GET", f"/{bucket}/pub/hard")[2] == b"private/b"  # a hard link is an object of its own
+
+    condition = {"StringEquals": {"s3:prefix": "private/"}}
+    s3.put_bucket_policy(Bucket=bucket, Policy=all_except(bucket, "s3:ListBucket", "", Condition=condition))
+    assert [it for it in spellings if b"b</Key>" in gateway.send("GET", f"/{bucket}?prefix={it}")[2]] == []
+
+
+def test_a_policy_without_an_allow_can_only_end_public_access(gateway, s3, bucket):
+    deny = policy(bucket).replace("Allow", "Deny")
+    assert error_code(s3.put_bucket_policy, Bucket=bucket, Policy=deny) == "NotImplemented"
+    for ending in (deny, all_except(bucket, resource="*")):
+        s3.put_bucket_policy(Bucket=bucket, Policy=policy(bucket))
+        s3.put_bucket_policy(Bucket=bucket, Policy=ending)
+        assert gateway.send("GET", f"/{bucket}/pub/a")[0] == 403
+        assert not s3.get_bucket_policy_status(Bucket=bucket)["PolicyStatus"]["IsPublic"]
+
+
 def test_doctor_warns_of_public_writes(cluster, anonymous, bucket):
     findings = json.loads(cluster.run_cli("doctor", "--json").stdout)["findings"]
     assert any(it["code"] == "bucket_publicly_writable" and it["level"] == "WARN" for it in findings)

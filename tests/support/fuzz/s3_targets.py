@@ -93,7 +93,7 @@ def s3_bucket_policy(data: bytes) -> None:
     """A policy has at most `POLICY_SIZE_MAX` bytes, and none makes a snapshot or an unfinished upload public."""
     with suppress(S3Error):
         policy = parse_policy(data[:POLICY_SIZE_MAX], "b")
-        assert policy.grants, "a policy without an effect was accepted"
+        assert policy.grants or "Deny" in policy.effects, "a policy without an effect was accepted"
         assert not policy.allows("s3:PutObject", "a")
         for action in (GET_OBJECT, LIST_BUCKET):
             policy.allows(action, "a" * 1024)

@@ -6,10 +6,14 @@ import pytest
 
 from dfs.s3.protocol.bucket_policy import GET_OBJECT, LIST_BUCKET, parse_policy, stored_policy
 from dfs.s3.protocol.errors import S3Error
+from dfs.web.bucket_presets import describe_policy
 
 BUCKET = "arn:aws:s3:::b"
 READ = {"Effect": "Allow", "Principal": "*", "Action": GET_OBJECT, "Resource": f"{BUCKET}/*"}
 LIST = READ | {"Action": LIST_BUCKET, "Resource": BUCKET}
+ALL = READ | {"Action": "s3:*", "Resource": [BUCKET, f"{BUCKET}/*"]}
+DENY = READ | {"Effect": "Deny", "Resource": f"{BUCKET}/private/*"}
+WITHOUT_TLS = {"Condition": {"Bool": {"aws:SecureTransport": "false"}}}
 
 
 def text(*statements):
@@ -56,7 +60,15 @@ def test_a_condition_selects_the_prefixes_of_listings(operator, allowed):
 @pytest.mark.parametrize(
     "statement",
     [
-        READ | {"Effect": "Deny"},
+        READ | {"Effect": "deny"},
+        READ | WITHOUT_TLS,
+        DENY | {"Action": "s3:GetObjects"},
+        DENY | {"Principal": {"AWS": "arn:aws:iam::1:root"}},
+        DENY | {"NotResource": f"{BUCKET}/public/*"},
+        DENY | {"Condition": {"NotIpAddress": {"aws:SourceIp": "10.0.0.0/8"}}},
+        DENY | {"Condition": {"Bool": {"aws:SecureTransport": "true"}}},
+        DENY | {"Condition": {"Bool": {"aws:SecureTransport": "false", "aws:ViaAWSService": "false"}}},
+        DENY | {"Action": "s3:PutObjectAcl", "Condition": {"StringEquals": {"s3:x-amz-acl": "public-read"}}},
         READ | {"Principal": {"AWS": ["*", "arn:aws:iam::1:root"]}},
         READ | {"Action": [GET_OBJECT, "s3:PutBucketPolicy"]},
         READ | {"Action": "s3:Describe*"},
@@ -84,6 +96,9 @@ def test_a_statement_that_is_not_enforced_is_refused(statement):
         text({"Effect": "Allow"}),
         text(READ | {"Resource": BUCKET}),
         text(LIST | {"Resource": f"{BUCKET}/*"}),
+        text(READ, DENY | {"Resource": BUCKET}),
+        text(ALL, DENY | {"Action": LIST_BUCKET}),
+        text(READ, DENY | {"Resource": f"{BUCKET}2/private/*"}),
         text(READ | {"Resource": f"{BUCKET}2/*"}),
         text(READ | {"Resource": [1]}),
         text(READ | {"Resource": f"{BUCKET}//pub/*"}),
@@ -128,3 +143,56 @@ def test_a_wildcard_stands_for_the_actions_that_apply_to_the_resources():
 def test_the_extent_of_a_grant_below_a_directory(pattern, extents):
     policy = parsed(READ | {"Resource": f"{BUCKET}/{pattern}"})
     assert [policy.extent_below([GET_OBJECT], prefix) for prefix in ("", "pub/", "other/")] == extents
+
+
+@pytest.mark.parametrize("action", [GET_OBJECT, "s3:GetObjectVersion", "s3:Get*", "s3:*", "*"])
+def test_a_deny_of_either_read_overrides_an_allow_of_both(action):
+    for policy in (parsed(ALL, DENY | {"Action": action}), parsed(DENY | {"Action": action}, ALL)):
+        for read in (GET_OBJECT, "s3:GetObjectVersion"):
+            assert [policy.allows(read, key, is_tls=True) for key in ("k", "private/k")] == [True, False]
+
+
+def test_a_deny_may_name_actions_that_are_never_anonymous():
+    policy = parsed(READ, DENY | {"Action": ["s3:DeleteBucket", "s3:PutBucket*", "s3:GetObjectTagging"]})
+    assert policy.allows(GET_OBJECT, "private/k")
+
+
+def test_a_deny_may_depend_on_tls():
+    policy = parsed(ALL, DENY | WITHOUT_TLS)
+    assert [policy.allows(GET_OBJECT, "private/k", is_tls=it) for it in (True, False)] == [True, False]
+    assert policy.allows(GET_OBJECT, "k", is_tls=False)
+
+
+@pytest.mark.parametrize(
+    ("allowed", "denied", "is_left"),
+    [
+        ("*", "*", False),
+        ("a/*.png", "a/*", False),
+        ("a?", "a?", False),
+        ("a*", "a?", True),
+        ("a?", "a", True),
+        ("a*", "a/*", True),
+    ],
+)
+def test_an_allow_that_is_denied_completely_grants_nothing(allowed, denied, is_left):
+    allow, deny = ALL | {"Resource": f"{BUCKET}/{allowed}"}, ALL | {"Effect": "Deny", "Resource": f"{BUCKET}/{denied}"}
+    assert (bool(parsed(allow, deny).grants), parsed(allow, deny).allows_writes) == (is_left, is_left)
+    assert parsed(allow, deny | WITHOUT_TLS).allows_writes
+
+
+def test_a_deny_of_some_prefixes_leaves_the_other_listings():
+    policy = parsed(LIST, LIST | {"Effect": "Deny", "Condition": {"StringEquals": {"s3:prefix": ["", "*"]}}})
+    assert [prefix for prefix in ("", "*", "a") if policy.allows(LIST_BUCKET, prefix)] == ["a"]
+    assert not parsed(LIST | {"Condition": {"StringLike": {"s3:prefix": "a*"}}}, LIST | {"Effect": "Deny"}).grants
+
+
+def test_a_deny_reduces_the_extent_of_its_actions():
+    policy, prefixes = parsed(ALL, DENY), ("", "pub/", "private/", "private/d/")
+    assert [policy.extent_below([GET_OBJECT], it) for it in prefixes] == ["some", "all", "", ""]
+    assert {policy.extent_below([GET_OBJECT, "s3:PutObject"], it) for it in prefixes} == {"all"}
+
+
+@pytest.mark.parametrize("deny", [DENY, DENY | WITHOUT_TLS, DENY | {"Action": "s3:DeleteBucket"}])
+def test_a_policy_with_a_deny_is_no_preset(deny):
+    assert describe_policy(text(READ).encode(), "b")["access"] == "read"
+    assert describe_policy(text(READ, deny).encode(), "b").items() >= {"access": "custom", "has_deny": True}.items()
