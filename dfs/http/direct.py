@@ -7,37 +7,39 @@ so it alone completes responses and enforces the limits on slow clients.
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Final
 
 from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 
 from dfs.clock import Deadline
-
-PATIENCE_S: Final = 0.5  # for the client to accept one piece
+from dfs.http.send_queue import SendQueue
 
 
 class DirectSender:
     """Writes the body of the response `cycle` to a duplicate of its socket. The event loop must not write meanwhile."""
 
-    def __init__(self, duplicate: socket.socket, cycle: RequestResponseCycle) -> None:
-        duplicate.settimeout(PATIENCE_S)  # the descriptor, whose flags the event loop shares, stays non-blocking
-        self._socket, self._cycle = duplicate, cycle
+    def __init__(self, duplicate: socket.socket, cycle: RequestResponseCycle, queue: SendQueue) -> None:
+        self._socket, self._cycle, self._queue = duplicate, cycle, queue
         self.sent_size = 0
+        self.deadline: Deadline | None = None  # for the client to accept the current piece
 
-    def send(self, pieces: Iterator[bytes]) -> memoryview | None:
+    def send(self, pieces: Iterator[bytes], patience_s: Callable[[], float]) -> memoryview | None:
         """Send pieces, and close the duplicate. Return the first unsent bytes, or None if the pieces have ended."""
         with self._socket:
             for piece in pieces:
-                if rest := self._write(memoryview(piece)):
+                if rest := self._write(memoryview(piece), patience_s()):
                     return rest
                 del piece, rest  # so that the next piece reuses the memory
+                self._queue.lengthen(self._socket)
         return None
 
-    def _write(self, data: memoryview) -> memoryview:
+    def _write(self, data: memoryview, patience_s: float) -> memoryview:
         """Return the part of `data` that is left to the event loop."""
-        cycle, deadline = self._cycle, Deadline.after(PATIENCE_S)
+        if self._socket.gettimeout() != patience_s:
+            self._socket.settimeout(patience_s)  # the descriptor, whose flags the event loop shares, stays non-blocking
+        cycle = self._cycle
+        deadline = self.deadline = Deadline.after(patience_s)
         with suppress(OSError):  # a timeout, or a failure that the event loop will see too
             while 0 < len(data) < cycle.expected_content_length and not (cycle.disconnected or deadline.has_passed):
                 size = self._socket.send(data)

@@ -22,13 +22,16 @@ _TCP_INFO: Final = struct.Struct("=120xQ16xI")  # tcpi_bytes_acked and tcpi_nots
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The limits of one worker process. A share is the requests of one access key; it gets half of the connections."""
+    """The limits of one worker process. A share is the requests of one access key; it gets 2/3 of the connections."""
 
-    connections: int = 1024
+    connections: int = 4096
     requests: int = 256  # in progress; each needs a thread
-    queued: int = 512  # requests that wait for one of those slots
+    queued: int = 1536  # requests that wait for one of those slots
     share_requests: int = 128
-    share_queued: int = 384
+    share_queued: int = 1024
+    share_slow_downloads: int = 1536  # that wait for their clients without a slot; further ones keep theirs
+    share_slow_reads: int = 64  # of pieces for those downloads at a time; a worker has threads for twice as many
+    slow_buffers: int = 128  # responses that wait without a slot, although they cannot free their large buffer
     queue_s: float = 50.0  # that a request may wait; below the response timeout of common clients and proxies
     head_size: int = 16 * 1024  # bytes of the request line and the headers
     head_s: float = 75.0  # to send a complete request head; above the idle timeout of common connection pools

@@ -9,6 +9,8 @@ from collections.abc import Callable, Generator, Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias, runtime_checkable
 
+from dfs.http.pieces import Pieces
+
 
 class BodyIncomplete(Exception):
     """The client disconnected, or was too slow, before the end of the request body."""
@@ -41,7 +43,8 @@ class Request:
     has seen the true end. Its first use sends "100 Continue". `peer` is the client's IP address.
 
     A handler calls `claim` with the name of the user, before it reads the body or has any effect. The request then
-    counts towards that user's share of the server until its response is sent. `claim` raises `ShareFull`.
+    counts towards that user's share of the server until its response is sent or waits for the client. `claim` raises
+    `ShareFull`.
     """
 
     method: str
@@ -63,14 +66,14 @@ class Request:
 
 @dataclass(slots=True)
 class Response:
-    """An HTTP response. A streamed body needs a Content-Length header; if it raises, the connection is closed.
+    """An HTTP response. `Pieces` need a Content-Length header. If a streamed body raises, the connection is closed.
 
     `on_sent` is called in the event loop with the number of body bytes that were sent, and whether that was all.
     """
 
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
-    body: bytes | Generator[bytes, None, None] = b""
+    body: bytes | Pieces | Generator[bytes, None, None] = b""
     on_sent: Callable[[int, bool], None] | None = None
 
 

@@ -8,16 +8,18 @@ pipelined requests, and closes a socket that has unread input, which resets the 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 import httptools
+from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from dfs.http.direct import DirectSender
+from dfs.http.send_queue import SendQueue
 
 PIPELINE_MAX: Final = 64  # requests that wait behind the running one; the connection is closed after the last
 RECEPTION: Final = "dfs.reception"  # the key of a request's `Reception` in the `state` of its ASGI scope
@@ -39,7 +41,8 @@ class Reception:
 
     peer: PeerState
     expects_continue: bool
-    drain: Callable[[], Awaitable[None]]  # waits until the connection's write buffer has room, or the peer is lost
+    flow: FlowControl  # its `drain` waits until the connection's write buffer has room, or the peer is lost
+    queue: SendQueue
     lend_socket: Callable[[], DirectSender | None]
     has_ended: bool = False
     prefetching_since_s: float | None = None  # the event loop's time, while the body is awaited before any handler
@@ -88,6 +91,10 @@ class StrictProtocol(HttpToolsProtocol):
         self._is_discarding = False  # no further input is parsed
         self._has_discarded = self._is_closing = False
 
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self._queue = SendQueue(transport.get_extra_info("socket"))
+
     @property
     def _owes_response(self) -> bool:
         return not (self._is_closing or self._running is None or self.cycle.response_complete)
@@ -135,7 +142,7 @@ class StrictProtocol(HttpToolsProtocol):
         if not self.url.startswith(b"/") and (authority := urlsplit(self.url).netloc):  # RFC 9112, section 3.2.2
             self.headers[:] = [(b"host", authority), *(header for header in self.headers if header[0] != b"host")]
         self.expect_100_continue &= self.parser.get_http_version() == "1.1"
-        reception = Reception(self._peer, self.expect_100_continue, self.flow.drain, self.lend_socket)
+        reception = Reception(self._peer, self.expect_100_continue, self.flow, self._queue, self.lend_socket)
         self.scope["state"][RECEPTION] = reception
         super().on_headers_complete()
         self._receiving = reception
@@ -171,7 +178,7 @@ class StrictProtocol(HttpToolsProtocol):
         if transport.is_closing() or transport.get_write_buffer_size():
             return None
         try:
-            return DirectSender(transport.get_extra_info("socket").dup(), cycle)
+            return DirectSender(transport.get_extra_info("socket").dup(), cycle, self._queue)
         except OSError:  # no descriptor is free
             return None
 

@@ -36,6 +36,7 @@ from dfs.system import allocator, signals
 
 SHUTDOWN_S: Final = 20  # for requests in progress to finish after SIGTERM
 RESTART_PAUSE_S: Final = 1.0  # before a worker that died is replaced
+DESCRIPTORS_PER_REQUEST: Final = 16  # for connections to the cluster, and local replicas
 _PROCESSES: Final = multiprocessing.get_context("spawn")  # the supervisor has threads, so it cannot fork
 
 log = logs.get_logger(__name__)
@@ -230,7 +231,7 @@ def _worker_server(
     logging.getLogger("uvicorn").setLevel(logging.ERROR)  # any peer could flood the log with its warnings
     allocator.limit_arenas()
     allocator.retain_buffers()  # for the pieces of uploads and downloads
-    raise_descriptor_limit(8 * options.limits.connections)
+    raise_descriptor_limit(options.limits.connections + DESCRIPTORS_PER_REQUEST * options.limits.requests)
     with (
         closing(factory(number)) as application,
         closing(Bridge(application, options.limits, options.proxies)) as bridge,

@@ -27,7 +27,7 @@ class Slots:
             self._used[name] += 1
             return True
 
-    async def wait(self, until_s: float, name: Hashable = None) -> bool:
+    async def wait(self, until_s: float | None, name: Hashable = None) -> bool:
         """Acquire a slot by the event loop's time `until_s`. Return False after that time, or if the queue is full."""
         if self.try_acquire(name):
             return True
@@ -37,7 +37,7 @@ class Slots:
         turn: asyncio.Future[None] = loop.create_future()
         self.queues.setdefault(name, deque()).append(turn)
         try:
-            await asyncio.wait([turn], timeout=max(0.0, until_s - loop.time()))
+            await asyncio.wait([turn], timeout=None if until_s is None else max(0.0, until_s - loop.time()))
         except asyncio.CancelledError:
             if turn.done():
                 self.release(name)

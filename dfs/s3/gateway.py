@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Generator
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -12,6 +11,7 @@ from dfs.client import DfsClient
 from dfs.errors import AuthenticationFailed, DfsError
 from dfs.http.auditing import DenialReporter, ForwardingClient, on_behalf_of
 from dfs.http.messages import BodyIncomplete, Continuation, Request, Response, ShareFull, WouldBlock
+from dfs.http.pieces import Pieces
 from dfs.log import get_logger
 from dfs.s3.admission import Admission
 from dfs.s3.bucket_settings import BucketSettings
@@ -128,13 +128,10 @@ class Gateway:
             error.response(trace.http.id) if isinstance(error, ForeignRequest) else error_document(error, trace.http.id)
         )
 
-    def _traced(self, trace: Trace, pieces: Generator[bytes, None, None]) -> Generator[bytes, None, None]:
-        """Record the error that cuts a download short, such as the revocation of its key."""
-        try:
-            yield from pieces
-        except (S3Error, DfsError) as error:
+    def _cut_short(self, trace: Trace, error: Exception) -> None:
+        """Record the error that ends a download, such as the revocation of its key."""
+        if isinstance(error, S3Error | DfsError):
             self._refuse(trace, _as_s3_error(error, trace))
-            raise
 
     def _finish(self, trace: Trace, response: Response) -> Response:
         response.headers["x-amz-request-id"] = trace.http.id
@@ -143,8 +140,8 @@ class Gateway:
         size = len(response.body) if isinstance(response.body, bytes) else int(response.headers["Content-Length"])
         seconds = time.monotonic() - trace.http.began_s
         self._counters.record(self._worker, trace.operation, response.status, seconds, trace.received_size, size)
-        if not isinstance(response.body, bytes):
-            response.body = self._traced(trace, response.body)
+        if isinstance(response.body, Pieces):
+            response.body.on_error = partial(self._cut_short, trace)
         if self._settings.logs_requests:
             response.on_sent = partial(trace.write, response.status)
         return response

@@ -11,11 +11,11 @@ from urllib.parse import quote
 from dfs import paths
 from dfs.client import DfsFile
 from dfs.http.messages import Request, Response
+from dfs.http.pieces import PIECE_SIZE, Pieces
 from dfs.s3.protocol.conditions import requested_range
 from dfs.s3.protocol.errors import S3Error
 from dfs.web.sessions import Session
 
-PIECE_SIZE: Final = 2 * 1024 * 1024  # bytes of a download that are read at a time
 _NOT_PORTABLE: Final = re.compile(r'[^ -~]|["%;\\]')  # in the plain `filename` parameter; RFC 6266, appendix D
 
 
@@ -46,9 +46,9 @@ def send_file(request: Request, session: Session, file: DfsFile, name: str) -> R
         headers["Content-Length"] = str(len(selected))
         if request.method == "HEAD":
             return Response(status, headers)
-        first = file.read_at(selected.start, len(selected[:PIECE_SIZE]))  # an error here still gets its own status
+        pieces = Pieces(file.read_at, selected, session.check_secret, file.close)  # the session keeps the client open
         stack.pop_all()
-        return Response(status, headers, _body(session, file, first, selected[PIECE_SIZE:]))
+        return Response(status, headers, pieces)
 
 
 def read_pieces(session: Session, file: DfsFile, selected: range) -> Generator[bytes, None, None]:
@@ -56,10 +56,3 @@ def read_pieces(session: Session, file: DfsFile, selected: range) -> Generator[b
     for start in selected[::PIECE_SIZE]:
         session.check_secret()
         yield file.read_at(start, min(PIECE_SIZE, selected.stop - start))
-
-
-def _body(session: Session, file: DfsFile, first: bytes, rest: range) -> Generator[bytes, None, None]:
-    """The reference to the session keeps the file's client open."""
-    with file:
-        yield first
-        yield from read_pieces(session, file, rest)

@@ -16,10 +16,11 @@ from dfs.documents import Json, fields, file_json, trash_entry_json
 from dfs.errors import AlreadyExists, NotFound
 from dfs.feature_level import LEVEL_OBJECT_LINKS
 from dfs.http.messages import Response
+from dfs.http.pieces import PIECE_SIZE
 from dfs.net.parts import FileStatus, Kind
 from dfs.web.buckets import Buckets
 from dfs.web.calls import Call, Routes
-from dfs.web.downloads import PIECE_SIZE, send_file
+from dfs.web.downloads import send_file
 from dfs.web.errors import WebError, bad_request
 from dfs.web.sessions import Session
 from dfs.web.sorting import Order

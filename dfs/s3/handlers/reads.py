@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Final, NoReturn
@@ -17,6 +17,7 @@ from dfs.client.objects import try_open, try_stat
 from dfs.client.read.open_file import inline_bytes
 from dfs.errors import NotFound
 from dfs.http.messages import Continuation, Response
+from dfs.http.pieces import PIECE_SIZE_MIN, Pieces
 from dfs.net.parts import FileStatus
 from dfs.s3.accounts import Account
 from dfs.s3.context import Context
@@ -28,7 +29,6 @@ from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.metadata import etag_of, stored_headers
 from dfs.s3.protocol.request import S3Request, parse_number
 
-PIECE_SIZE: Final = 2 * 1024 * 1024  # bytes read at a time; a download holds two pieces
 REOPEN_SIZE: Final = 512 * 1024  # from this many bytes on, the data is read with the cluster secret
 PARTS_PAGE_MAX: Final = 1000
 ATTRIBUTES: Final = ("ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize")
@@ -86,24 +86,17 @@ def _bucket_path(context: Context) -> str:
 
 
 def _download(account: Account, file: DfsFile, response: Response, selected: range) -> Response:
-    """Add the body to a response. The first piece is read now, so that an error can still get its own status.
+    """Add the body to a response, which continues for as long as the access key is valid.
 
     Reads at an offset start no readahead, so the file holds nothing that must be closed.
     """
     if len(selected) >= REOPEN_SIZE:
         file = core_of(account.node).transfers.adopt(file)
-    first = file.read_at(selected.start, min(len(selected), PIECE_SIZE))
-    response.body = first if len(first) == len(selected) else _pieces(account, file, first, selected[len(first) :])
+    if len(selected) <= PIECE_SIZE_MIN:
+        response.body = file.read_at(selected.start, len(selected))
+    else:
+        response.body = Pieces(file.read_at, selected, account.check_active)
     return response
-
-
-def _pieces(account: Account, file: DfsFile, first: bytes, rest: range) -> Generator[bytes, None, None]:
-    """Yield the content for as long as the access key is valid."""
-    yield first
-    del first
-    for offset in rest[::PIECE_SIZE]:
-        account.check_active()
-        yield file.read_at(offset, min(PIECE_SIZE, rest.stop - offset))
 
 
 def get_object_attributes(context: Context) -> Response:

@@ -19,11 +19,12 @@ from dfs.client.objects import ABSENT, FileRange, ObjectTree
 from dfs.errors import AlreadyExists, Conflict
 from dfs.feature_level import LEVEL_EFFECTS
 from dfs.http.messages import Response
+from dfs.http.pieces import PIECE_SIZE
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.s3.context import Context
 from dfs.s3.handlers.lifecycle import expiration_header
-from dfs.s3.handlers.reads import PIECE_SIZE, no_such_key
+from dfs.s3.handlers.reads import no_such_key
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import check_write, is_modified, precondition_failed
 from dfs.s3.protocol.documents import document, fields, timestamp

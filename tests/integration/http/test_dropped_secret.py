@@ -19,7 +19,6 @@ from dfs.s3 import accounts
 from dfs.s3.protocol.errors import S3Error
 from dfs.system.files import Sync, publish_file
 from dfs.testing.cluster import ClusterUnderTest
-from dfs.web import downloads
 from dfs.web.dashboard import Dashboard
 from dfs.web.errors import WebError
 from dfs.web.links import LoginLinks
@@ -109,7 +108,7 @@ def test_key_session_lasts_as_long_as_its_secret_is_valid_for_keys(other, dashbo
 
 
 def test_download_in_progress_ends_with_its_secret(other, dashboard, monkeypatch):
-    monkeypatch.setattr(downloads, "PIECE_SIZE", 2)
+    monkeypatch.setattr("dfs.http.pieces.PIECE_SIZE", 2)
     pieces = operator(dashboard, other.access).send("GET", "file", path="/data/f").body
     assert next(pieces) + next(pieces) == b"0123"
     other.become(None)

@@ -14,6 +14,7 @@ import uvicorn
 from dfs.http.bridge import Bridge
 from dfs.http.limits import Limits
 from dfs.http.messages import BodyIncomplete, Response
+from dfs.http.pieces import Pieces
 from dfs.http.server import ServerOptions, uvicorn_config
 
 WAIT_S = 30
@@ -27,6 +28,9 @@ class Application:
         self.entered, self.released, self.stream_closed = threading.Semaphore(0), threading.Event(), threading.Event()
         self.incomplete = threading.Event()
         self.producers = []  # the thread of each piece
+        self.reads = []  # the offset and size of each piece of /range
+        self.may_read = threading.Event()
+        self.may_read.set()
         self.stored = []  # the requests that were read to their end, with their bodies
 
     def handle(self, request):
@@ -39,6 +43,10 @@ class Application:
             return Response(200, {"Content-Length": str(2**40)}, self._stream(request.path))
         if request.path.startswith("/pieces/"):  # the number of pieces, which may contradict the length
             return Response(200, {"Content-Length": str(len(PATTERN))}, self._pieces(int(request.path[8:])))
+        if request.path.startswith("/range/"):  # the start of the range
+            selected = range(int(request.path[7:]), len(PATTERN))
+            pieces = Pieces(self._read, selected, lambda: self.may_read.wait(WAIT_S), self.stream_closed.set)
+            return Response(200, {"Content-Length": str(len(selected))}, pieces)
         if request.path == "/large":
             return Response(body=bytes(LARGE_SIZE))
         if request.path == "/refuse":
@@ -52,6 +60,10 @@ class Application:
             return Response(408)
         self.stored.append((request, body))
         return Response(body=b"%d" % len(body))
+
+    def _read(self, offset, size):
+        self.reads.append((offset, size))
+        return PATTERN[offset : offset + size]
 
     def _stream(self, path):
         try:
@@ -86,7 +98,7 @@ def serving(certificate=None, private_key=None, proxies=(), loop="auto", **limit
         config = uvicorn_config(bridge, options)
         config.loop = loop
         server, port = uvicorn.Server(config), listener.getsockname()[1]
-        application.bridge, application.connections = bridge, server.server_state.connections
+        application.capacity, application.connections = bridge.capacity, server.server_state.connections
         application.stop = lambda: setattr(server, "should_exit", True)
         thread = threading.Thread(target=server.run, args=([listener],))
         thread.start()
@@ -101,6 +113,7 @@ def serving(certificate=None, private_key=None, proxies=(), loop="auto", **limit
                 yield application, connect
         finally:
             application.released.set()
+            application.may_read.set()
             application.stop()
             thread.join()
 

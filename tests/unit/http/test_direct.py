@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from dfs.http import direct
+from dfs.http import capacity, direct
 from dfs.testing.cluster import wait_until
 from tests.support.frontends.http_server import PATTERN, PIECE_COUNT, WAIT_S, ask, serving
 
@@ -22,7 +22,7 @@ def server(request):
 @pytest.fixture
 def senders(monkeypatch):
     found, send = [], direct.DirectSender.send
-    monkeypatch.setattr(direct.DirectSender, "send", lambda self, pieces: found.append(self) or send(self, pieces))
+    monkeypatch.setattr(direct.DirectSender, "send", lambda self, *rest: found.append(self) or send(self, *rest))
     return found
 
 
@@ -35,7 +35,7 @@ def bodies(connection, *paths):
 
 
 def test_one_thread_produces_and_sends_all_pieces_but_the_last(server, senders, monkeypatch):
-    monkeypatch.setattr(direct, "PATIENCE_S", WAIT_S)
+    monkeypatch.setattr(capacity, "PATIENCE_S", WAIT_S)
     application, connection = server[0], server[1]()
     assert ask(connection, "GET", WHOLE) == (200, PATTERN)
     assert len(set(application.producers)) == 1
@@ -44,7 +44,7 @@ def test_one_thread_produces_and_sends_all_pieces_but_the_last(server, senders, 
 
 
 def test_the_event_loop_continues_at_the_byte_where_a_client_has_paused(server, senders, monkeypatch):
-    monkeypatch.setattr(direct, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(capacity, "PATIENCE_S", 0.01)
     application, connection = server[0], server[1]()
     connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 256 * 1024)
     connection.request("GET", WHOLE)

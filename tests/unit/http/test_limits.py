@@ -105,22 +105,12 @@ def test_a_share_waits_for_its_slots_and_delays_no_other():
         connections = [connect() for _ in range(7)]
         for connection in connections:
             connection.request("PUT", "/wait", b"body", {"share": "busy"})
-        wait_until(lambda: len(application.bridge.shares.queues.get("busy", ())) == 5, WAIT_S, "the queue is full")
+        wait_until(lambda: len(application.capacity.shares.queues.get("busy", ())) == 5, WAIT_S, "the queue is full")
         assert ask(connect(), "GET", "/", headers={"share": "busy"})[0] == 503
         assert ask(connect(), "GET", "/", headers={"share": "other"})[0] == 200
         application.released.set()
         assert [connection.getresponse().read() for connection in connections] == [b"4"] * 7
         assert ask(connect(), "GET", "/", headers={"share": "busy"})[0] == 200
-
-
-@pytest.mark.parametrize("path", ["/endless", "/large"])
-def test_a_download_keeps_the_slot_of_its_share_and_a_wait_ends(path):
-    with serving(share_requests=1, queue_s=0.01) as (application, connect):
-        download = connect()
-        download.request("GET", path, headers={"share": "a"})
-        with download.getresponse():
-            assert ask(connect(), "GET", "/", headers={"share": "a"})[0] == 503
-        assert not application.bridge.shares.queues
 
 
 def test_a_waiting_request_is_dropped_if_its_client_has_given_up():
@@ -131,7 +121,7 @@ def test_a_waiting_request_is_dropped_if_its_client_has_given_up():
         abandoned.request("PUT", "/", b"stale")
         abandoned.sock.shutdown(socket.SHUT_WR)
         last.request("PUT", "/", b"new")
-        wait_until(lambda: len(application.bridge.slots.queues.get(None, ())) == 2, WAIT_S, "two requests wait")
+        wait_until(lambda: len(application.capacity.slots.queues.get(None, ())) == 2, WAIT_S, "two requests wait")
         application.released.set()
         assert [connection.getresponse().status for connection in (first, abandoned, last)] == [200, 503, 200]
         assert [body for _, body in application.stored] == [b"", b"new"]

@@ -17,11 +17,12 @@ from dfs.client.namespace import core_of
 from dfs.client.rpc import leader_channel
 from dfs.errors import Conflict
 from dfs.http.messages import Request, Response, ShareFull
+from dfs.http.pieces import PIECE_SIZE
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.s3 import accounts, bucket_settings
 from dfs.s3.context import Settings
 from dfs.s3.gateway import Gateway
-from dfs.s3.handlers.reads import PIECE_SIZE, REOPEN_SIZE
+from dfs.s3.handlers.reads import REOPEN_SIZE
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.frontends.s3 import REGION, new_credentials
 from tests.support.in_process.cluster import MemoryCluster
