@@ -122,7 +122,7 @@ class BucketClient:
         headers: dict[str, str] | None = None,
     ) -> HTTPResponse:
         if (url := self._urls.get((method, key, query))) is None:
-            url = self._urls[method, key, query] = self._presigned(method, key, query)
+            url = self._urls[method, key, query] = self.presigned(method, key, query)
         try:
             self._connection.request(method, url, body, headers or {})
             response = self._connection.getresponse()
@@ -132,7 +132,7 @@ class BucketClient:
             raise Failure(f"{self._name}: {method} /{self._bucket}/{key}: {response.status} {response.read(300)!r}")
         return response
 
-    def _presigned(self, method: str, key: str, query: str) -> str:
+    def presigned(self, method: str, key: str, query: str) -> str:
         """Sign with version 4. The names in `query` are sorted and in lower case, so they follow `X-Amz-*`."""
         path = quote(f"/{self._bucket}/{key}" if key else f"/{self._bucket}")
         query = f"{self._query}&{query}" if query else self._query

@@ -23,6 +23,7 @@ BENCHMARKS: Final = {
     "network": "reads, writes, record appends and repair on links of limited speed, as in the GFS paper",
     "raft": "throughput, latency and failover of the Raft log",
     "serve": "the start-up time and idle memory of `dfs serve`",
+    "slow_downloads": "the latency and memory of a gateway with a thousand slow downloads",
     "state_scale": "a master's memory, checkpoints and restart with a million files",
 }
 

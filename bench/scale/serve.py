@@ -13,24 +13,35 @@ import re
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
-from typing import Final
+from typing import Final, NamedTuple
 
+from bench.harness.aims import DFS
 from bench.harness.machine import noise_checked
+from bench.harness.s3_client import S3Server
 from bench.harness.signals import exit_on_signals
 from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE
 
+BUCKET: Final = "bench"
 _PROC: Final = Path("/proc")
 
 
+class Served(NamedTuple):
+    pid: int
+    ready_s: float  # from its start
+    gateway: S3Server
+
+
 @contextmanager
-def serving(directory: Path) -> Iterator[tuple[int, float]]:
-    """Run `dfs serve`; yield its pid and the seconds until it was ready."""
-    command = [sys.executable, "-P", "-m", "dfs", "serve", str(directory), "--bucket", "bench"]
+def serving(directory: Path) -> Iterator[Served]:
+    """Run `dfs serve` with a bucket and credentials."""
+    command = [sys.executable, "-P", "-m", "dfs", "serve", str(directory), "--bucket", BUCKET]
     command += ["--s3-listen", "127.0.0.1:0", "--web-listen", "127.0.0.1:0"]
     environ = {**os.environ, ID_VARIABLE: "bench", SECRET_VARIABLE: os.urandom(16).hex()}
     environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -38,14 +49,16 @@ def serving(directory: Path) -> Iterator[tuple[int, float]]:
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environ) as process:
         try:
             for line in process.stderr or ():
-                if line.startswith("dfs is ready"):
-                    yield process.pid, time.monotonic() - began_s
+                if line.startswith("  S3 endpoint"):
+                    gateway = S3Server(DFS, line.split()[2], environ[ID_VARIABLE], environ[SECRET_VARIABLE])
+                    threading.Thread(target=deque, args=(process.stderr, 0), daemon=True).start()  # discards the log
+                    yield Served(process.pid, time.monotonic() - began_s, gateway)
                     return
                 lines.append(line)
             sys.exit(f"dfs serve failed:\n{''.join(lines)}")
         finally:
             process.terminate()
-            process.communicate()
+            process.wait()
 
 
 def stat_of(pid: int) -> list[str]:
@@ -103,11 +116,11 @@ def main() -> None:
         for kind in ("new", "existing"):
             times = []
             for number in range(given.rounds):
-                with serving(Path(scratch, str(number))) as (_, ready_s):
-                    times.append(ready_s)
+                with serving(Path(scratch, str(number))) as served:
+                    times.append(served.ready_s)
             print(f"ready, {kind} directory: median {median(times):.2f} s, {min(times):.2f} to {max(times):.2f} s")
-        with serving(Path(scratch, "0")) as (pid, _):
-            show_idle(pid, given.idle)
+        with serving(Path(scratch, "0")) as served:
+            show_idle(served.pid, given.idle)
 
 
 if __name__ == "__main__":

@@ -253,6 +253,13 @@ def test_home_link_benchmark_measures_both_paths_in_both_directions() -> None:
     assert all(float(row[6]) > 1 for row in rows)
 
 
+def test_slow_downloads_benchmark_serves_more_downloads_than_a_key_has_slots() -> None:
+    command = [sys.executable, "-m", "bench", "scale", "slow_downloads", "--count=140", "--rounds=1", "--seconds=3"]
+    output = subprocess.check_output(command, cwd=ROOT, text=True)
+    assert "GET beside 140 downloads: median" in output
+    assert "slowest download: 0 KiB/s" not in output
+
+
 def test_coded_chunk_takes_at_most_500_bytes_of_master_memory() -> None:
     figures = dict(erasure.measure_memory(20_000, 6))
     assert 0 < figures["master_bytes_per_replicated_chunk"] < figures["master_bytes_per_coded_chunk"] <= 500
