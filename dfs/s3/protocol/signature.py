@@ -1,4 +1,4 @@
-"""Verification of AWS request signatures: version 4 in a header, and version 4 or 2 in a presigned URL or a form.
+"""Verification of AWS request signatures: version 4 or 2, in a header, a presigned URL or a form.
 
 `parse_signature` extracts the claim of a request. The caller looks up the secret of its access key, and then calls
 `Signature.verify`.
@@ -14,6 +14,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import product
 from time import gmtime, strftime
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
@@ -29,6 +30,13 @@ EXPIRES_MAX_S: Final = 7 * 24 * 60 * 60
 V2_PARAMETERS: Final = ("AWSAccessKeyId", "Expires", "Signature")
 _FORM_V4_FIELDS: Final = ("x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature")
 _FORM_V2_FIELDS: Final = ("awsaccesskeyid", "signature")
+_V2_SUBRESOURCES: Final = frozenset(  # those that every client of version 2 signs; the others are newer than some
+    {
+        *("acl", "cors", "delete", "lifecycle", "location", "logging", "notification", "partNumber", "policy"),
+        *("requestPayment", "tagging", "torrent", "uploadId", "uploads", "versionId", "versioning", "versions"),
+        "website",
+    }
+)
 _TIME: Final = re.compile(r"([12][0-9]{3})(0[1-9]|1[0-2])([0-3][0-9])T([0-2][0-9])([0-5][0-9])([0-6][0-9])Z")
 _TIME_MAX_S: Final = 2**35  # beyond the year 3000
 _CREDENTIAL: Final = re.compile(r"(.+)/(([0-9]{8})/[!-.0-~]{0,64}/s3/aws4_request)")
@@ -61,17 +69,22 @@ class ChunkSigner:
 
 @dataclass(frozen=True, slots=True)
 class Signature:
-    """The claim that the holder of `key_id` signed `text`. `scope` is empty for version 2."""
+    """The claim that the holder of `key_id` signed `text`, or one of the `variants` of version 2.
+
+    `scope` is empty for version 2.
+    """
 
     key_id: str
     value: str
     text: bytes
     time: str = ""
     scope: str = ""
+    variants: tuple[bytes, ...] = ()
 
     def verify(self, secret: str) -> bool:
         if not self.scope:
-            return _is_equal(base64.b64encode(hmac.digest(secret.encode(), self.text, "sha1")).decode(), self.value)
+            digests = (hmac.digest(secret.encode(), text, "sha1") for text in (self.text, *self.variants))
+            return any(_is_equal(base64.b64encode(digest).decode(), self.value) for digest in digests)
         return _is_equal(hmac.digest(_signing_key(secret, self.scope), self.text, "sha256").hex(), self.value)
 
     def chunk_signer(self, secret: str) -> ChunkSigner:
@@ -119,6 +132,8 @@ def parse_form_signature(fields: Mapping[str, str]) -> Signature:
 
 def _from_header(request: S3Request, now_s: float) -> Signature:
     algorithm, _, rest = request.headers["authorization"].partition(" ")
+    if algorithm == "AWS":
+        return _from_v2_header(request, rest, now_s)
     if algorithm != ALGORITHM:
         raise S3Error("InvalidRequest", f"Unsupported authorization mechanism; use {ALGORITHM} (signature version 4).")
     fields = {name: value for name, _, value in (part.strip().partition("=") for part in rest.split(","))}
@@ -126,13 +141,29 @@ def _from_header(request: S3Request, now_s: float) -> Signature:
         raise S3Error("AuthorizationHeaderMalformed", "Authorization needs Credential, SignedHeaders and Signature.")
     time = request.headers.get("x-amz-date") or _basic_time(request.headers.get("date", ""))
     if abs(skew_s := _seconds(time) - now_s) > SKEW_MAX_S:
+        raise _skewed(skew_s)
+    payload = request.headers.get("x-amz-content-sha256") or _undeclared_payload(request.headers)
+    return _version_4(request, fields, time, payload, "AuthorizationHeaderMalformed")
+
+
+def _undeclared_payload(headers: Mapping[str, str]) -> str:
+    """Return the payload hash of a request without x-amz-content-sha256, as curl 7.88 sends it.
+
+    With `--upload-file`, curl signs the hash of an empty body too. That signature does not authorize any content.
+    """
+    if "transfer-encoding" in headers or headers.get("content-length", "0") != "0":
         raise S3Error(
-            "RequestTimeTooSkewed",
-            f"The request time differs from the gateway's clock by {skew_s:+.0f} s; the limit is {SKEW_MAX_S} s.",
+            "InvalidRequest",
+            f"A request with a body needs the header x-amz-content-sha256, with its SHA-256 or {UNSIGNED_PAYLOAD}.",
         )
-    if "x-amz-content-sha256" not in request.headers:
-        raise S3Error("InvalidRequest", "The x-amz-content-sha256 header is required.")
-    return _version_4(request, fields, time, request.headers["x-amz-content-sha256"], "AuthorizationHeaderMalformed")
+    return _EMPTY_SHA256
+
+
+def _skewed(skew_s: float) -> S3Error:
+    return S3Error(
+        "RequestTimeTooSkewed",
+        f"The request time differs from the gateway's clock by {skew_s:+.0f} s; the limit is {SKEW_MAX_S} s.",
+    )
 
 
 def _from_query(request: S3Request, now_s: float) -> Signature:
@@ -184,25 +215,46 @@ def _from_v2_query(request: S3Request, now_s: float) -> Signature:
     for name in ("content-md5", "content-type"):
         if name in request.query:
             request.headers[name] = request.query.pop(name).encode().decode("latin-1")
+    return Signature(key_id, value, _v2_text(request, expires, _v2_path(request), SUBRESOURCES))
+
+
+def _from_v2_header(request: S3Request, credential: str, now_s: float) -> Signature:
+    """Parse `Authorization: AWS KEY:SIGNATURE`. Clients differ in three details of the text that they sign."""
+    key_id, _, value = credential.strip().rpartition(":")
+    if not key_id or not value:
+        raise S3Error("InvalidArgument", "Authorization of version 2 must have the form AWS KEY:SIGNATURE.")
+    date, amazon_date = request.headers.get("date", ""), request.headers.get("x-amz-date")
+    if abs(skew_s := _seconds(_basic_time(date if amazon_date is None else amazon_date)) - now_s) > SKEW_MAX_S:
+        raise _skewed(skew_s)
+    dates = {date} if amazon_date is None else {"", date}  # S3 omits Date beside x-amz-date, and MinIO does not
+    path = _v2_path(request)
+    paths = {path, path.removesuffix("/")} if request.bucket and not request.key else {path}
+    text, *variants = {_v2_text(request, *it) for it in product(dates, paths, (SUBRESOURCES, _V2_SUBRESOURCES))}
+    return Signature(key_id, value, text, variants=tuple(variants))
+
+
+def _v2_path(request: S3Request) -> str:
+    path = f"/{request.bucket}{request.raw_path}" if request.is_virtual_hosted else request.raw_path
+    return path.rstrip("/") + "/" if request.bucket and not request.key else path
+
+
+def _v2_text(request: S3Request, time: str, path: str, subresources: frozenset[str]) -> bytes:
     amazon = {name: text.encode("latin-1") for name, text in request.headers.items() if name.startswith("x-amz-")}
     amazon |= {name.lower(): text.encode() for name, text in request.query.items() if name.lower().startswith("x-amz-")}
     resources = [
         f"{name}={text}" if text else name
         for name, text in sorted(request.query.items())
-        if name in SUBRESOURCES or name.startswith("response-")
+        if name in subresources or name.startswith("response-")
     ]
-    path = f"/{request.bucket}{request.raw_path}" if request.is_virtual_hosted else request.raw_path
-    if request.bucket and not request.key:
-        path = path.rstrip("/") + "/"
     lines = (
         request.method.encode(),
         request.headers.get("content-md5", "").encode("latin-1"),
         request.headers.get("content-type", "").encode("latin-1"),
-        expires.encode(),
+        time.encode("latin-1"),
         *[name.encode() + b":" + text for name, text in sorted(amazon.items())],
         path.encode("latin-1") + (f"?{'&'.join(resources)}" if resources else "").encode(),
     )
-    return Signature(key_id, value, b"\n".join(lines))
+    return b"\n".join(lines)
 
 
 def _basic_time(date: str) -> str:

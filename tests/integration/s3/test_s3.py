@@ -7,7 +7,9 @@ import hashlib
 import io
 import itertools
 import random
+import shutil
 import socket
+import subprocess
 import urllib.request
 import zlib
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +17,8 @@ from urllib.parse import urlsplit
 
 import pytest
 from boto3.s3.transfer import TransferConfig
+from botocore.auth import SigV4Auth
+from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError, IncompleteReadError
 
@@ -22,7 +26,7 @@ from dfs.local.ports import free_ports
 from dfs.s3.uploads import expire_uploads
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.upload_names import upload_name
-from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
+from tests.support.frontends.s3 import REGION, error_code, new_credentials, running_gateway
 
 MIB = 1024 * 1024
 DATA = random.Random(0).randbytes(12 * MIB)
@@ -600,6 +604,40 @@ def test_an_upload_that_cannot_be_removed_does_not_stop_the_expiry(s3, bucket, c
     client.snapshots.create(f"/s3/{bucket}/.s3-uploads/{upload_name('a', first)}", "kept")
     expire_uploads(client, "/s3", 2**62)
     assert [upload["UploadId"] for upload in s3.list_multipart_uploads(Bucket=bucket)["Uploads"]] == [first]
+
+
+def test_signature_version_2_works_in_a_header(gateway, credentials, bucket):
+    with gateway.boto3(credentials, signature_version="s3") as old:
+        old.complete_multipart_upload(**upload_parts(old, bucket, "a b+ü", [b"part"], Metadata={"a": "b"}))
+        assert read(old, bucket, "a b+ü", ResponseContentType="a/b c") == b"part"
+        assert error_code(old.put_object, Bucket=bucket, Key="k", ContentMD5="A" * 22 + "==") == "BadDigest"
+        assert keys_in(old, bucket) == ["a b+ü"]
+    with gateway.boto3(Credentials(credentials.access_key, "wrong"), signature_version="s3") as wrong:
+        assert error_code(read, wrong, bucket, "a b+ü") == "SignatureDoesNotMatch"
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
+def test_curl_signs_requests(gateway, credentials, bucket):
+    def curl(target, *options):
+        command = ["curl", "-q", "-sS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", *options]
+        command += ["--user", f"{credentials.access_key}:{credentials.secret_key}", f"{gateway.url}/{bucket}{target}"]
+        return subprocess.run(command, input=b"content", capture_output=True, check=True).stdout
+
+    assert curl("/k", "-T", "-", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD") == b""
+    assert curl("/k") == b"content"
+    assert b"<Key>k</Key>" in curl("?list-type=2&prefix=k")
+    assert curl("/k", "-X", "DELETE") == b""
+    assert b"NoSuchKey" in curl("/k")
+
+
+@pytest.mark.parametrize(("body", "expected"), [(b"", ""), (b"x", "InvalidRequest"), ([b"x"], "InvalidRequest")])
+def test_without_a_declared_hash_a_signature_covers_only_an_empty_body(
+    gateway, credentials, s3, bucket, body, expected
+):
+    request = AWSRequest("PUT", f"{gateway.url}/{bucket}/k")
+    SigV4Auth(credentials, "s3", REGION).add_auth(request)
+    assert gateway.send("PUT", f"/{bucket}/k", body, dict(request.headers))[1] == expected
+    assert keys_in(s3, bucket) == ([] if body else ["k"])
 
 
 def test_plaintext_off_loopback_must_be_asked_for(cluster):
