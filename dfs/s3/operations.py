@@ -1,7 +1,7 @@
 """The table of operations, and the selection of one for a request.
 
 A request that asks for a feature that dfs lacks is refused, so that an ignored option cannot be mistaken for a success.
-Other unknown parameters and headers are ignored, as in S3.
+Other unknown parameters and headers are ignored, as in S3, except for the headers in MinIO's namespace.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from dfs.s3.handlers import (
 )
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.errors import S3Error, not_implemented
+from dfs.s3.protocol.minio_extensions import HEADER_PREFIXES, PARAMETER_PREFIXES, Use, check_extension
 from dfs.s3.protocol.request import SUBRESOURCES, S3Request, check_bucket, check_key, check_version_id
 from dfs.s3.protocol.virtual_hosts import check_path
 
@@ -146,7 +147,7 @@ _MISSING_WRITE_FEATURES: Final = (  # the same for PUT and POST; S3 ignores them
     *("x-amz-acl", "x-amz-grant-", "x-amz-storage-class", "x-amz-website-redirect-location"),
     *("x-amz-server-side-encryption", "x-amz-copy-source-server-side-encryption"),
     *("x-amz-object-lock-", "x-amz-bucket-object-lock-enabled", "x-amz-bucket-namespace"),
-    *("x-amz-write-offset-bytes", "x-amz-rename-source", checksums.HEADER),
+    *("x-amz-rename-source", checksums.HEADER),
 )
 _IMPLEMENTED: Final = frozenset(  # exceptions to these prefixes
     checksums.HEADER + it for it in ("algorithm", "mode", "type", *digests.ALGORITHMS)
@@ -188,6 +189,9 @@ def _check_parameters(request: S3Request, operation: Operation) -> None:
     In a write, every parameter without a value counts as one. Otherwise a request for a subresource that S3 adds later
     would replace or delete the object itself.
     """
+    for name, value in request.query.items():
+        if name.startswith(PARAMETER_PREFIXES):
+            check_extension("parameter", name, Use(request, operation.name, value))
     is_write = request.method not in ("GET", "HEAD")
     names = {name for name, value in request.query.items() if name in SUBRESOURCES or (is_write and not value)}
     chosen = sorted(names.intersection(operation.choices))[:1]
@@ -211,6 +215,8 @@ def check_headers(request: S3Request, operation: Operation) -> None:
         elif request.method == "DELETE":
             missing += ("if-none-match",)
     for name, value in request.headers.items():
+        if name.startswith(HEADER_PREFIXES):
+            check_extension("header", name, Use(request, operation.name, value))
         is_refused = name.startswith(missing) and name not in _IMPLEMENTED
         if is_refused and value and value.lower() not in _DEFAULT_VALUES.get(name, ()):
             raise not_implemented(f"the header {name} with this value in {operation.name}")

@@ -173,6 +173,7 @@ class Generator:
     def _list(self):
         starts = [key[: self._random.randint(0, len(key))] for key in self._keys] + self._keys
         query = self._some({"prefix": starts, "encoding-type": ("url",)}, 0.4)
+        query |= self._some({"metadata": ("true",)}, 0.3)
         query |= self._some({"delimiter": ("/", "/", "/", "/", "-", "a", "/e", "")}, 0.6)
         query |= self._some({"max-keys": ("1", "1", "2", "2", "3", "0", "1000", "5000", "-1", "x")}, 0.5)
         name, selector, marker = self._random.choice(

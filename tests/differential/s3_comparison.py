@@ -109,6 +109,8 @@ def _is_intended_value(call: Call, status: int, name: str, theirs, ours) -> bool
         return ours == ("1000",) and int(theirs[0]) > 1000 and intended("s3-page-size")
     if name.startswith("x-amz-checksum-") and call.name in OBJECT_READS and "partNumber" in call.query:
         return ours is None and intended("s3-object-attributes")
+    if "/Internal/" in name:
+        return ours is None and intended("s3-listed-metadata")
     if name == "Upload/StorageClass":
         return theirs is None and intended("s3-optional-fields")
     if name == "IsPublic":

@@ -11,7 +11,7 @@ import time
 import zlib
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
-from urllib.parse import quote, unquote_plus
+from urllib.parse import parse_qsl, quote, unquote_plus
 from xml.etree.ElementTree import fromstring
 
 import anycrc
@@ -195,6 +195,8 @@ def _facts(call, status, headers, body):
         root = fromstring(body)
         for tags in root.iterfind("{*}TagSet"):  # a set has no order
             tags[:] = sorted(tags, key=lambda tag: tag.findtext("{*}Key"))
+        for tags in root.iterfind("*/{*}UserTags"):
+            tags.text = str(sorted(parse_qsl(tags.text, keep_blank_values=True)))
         _flatten(root, "", facts, unquote_plus if root.findtext("{*}EncodingType") else str)
         facts["root"] = root.tag.rpartition("}")[2]
     return facts | {"status": status}

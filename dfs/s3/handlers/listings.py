@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
-from dfs.client.object_metadata.record import metadata_of
+from dfs.client.object_metadata.record import USER_PREFIX, Metadata, metadata_of
+from dfs.client.object_metadata.stored_tags import tags_of
 from dfs.client.objects import KeyPage
 from dfs.http.messages import Response
+from dfs.net.parts import FileStatus
 from dfs.s3.context import Context
 from dfs.s3.protocol.documents import document, element, escaped, fields, timestamp
 from dfs.s3.protocol.errors import S3Error
-from dfs.s3.protocol.metadata import etag_of
+from dfs.s3.protocol.metadata import etag_of, stored_headers
 from dfs.s3.protocol.request import S3Request, check_version_id
 from dfs.upload_names import UPLOADS
 
 KEYS_MAX: Final = 1000  # per page
+_ELEMENT_NAME: Final = re.compile(r"[a-z0-9_.-]+")  # other header names would make the listing invalid XML
 
 
 def list_objects(context: Context) -> Response:
@@ -43,7 +47,8 @@ def list_objects_v2(context: Context) -> Response:
         StartAfter=listing.encode(start_after) if start_after else None,
     )
     owner = context.owner() if query.get("fetch-owner") == "true" else ""
-    return document("ListBucketResult", listing.head(context.request), page, listing.entries("Contents", owner))
+    entries = listing.entries("Contents", owner, context if query.get("metadata") == "true" else None)
+    return document("ListBucketResult", listing.head(context.request), page, entries)
 
 
 def list_object_versions(context: Context) -> Response:
@@ -56,7 +61,8 @@ def list_object_versions(context: Context) -> Response:
     if listing.last:
         page += fields(NextKeyMarker=listing.encode(listing.last), NextVersionIdMarker="null")
     version = fields(VersionId="null", IsLatest=True) + context.owner()
-    return document("ListVersionsResult", listing.head(context.request), page, listing.entries("Version", version))
+    entries = listing.entries("Version", version, context if query.get("metadata") == "true" else None)
+    return document("ListVersionsResult", listing.head(context.request), page, entries)
 
 
 def key_encoder(request: S3Request) -> Callable[[str], str]:
@@ -89,23 +95,44 @@ class _Listing:
             IsTruncated=bool(self.last),
         )
 
-    def entries(self, name: str, common: str) -> str:
-        """Return the objects as elements `name`, each with the markup `common`, followed by the common prefixes."""
+    def entries(self, name: str, common: str, reader: Context | None = None) -> str:
+        """Return the objects as elements `name`, each with the markup `common`, followed by the common prefixes.
+
+        With a `reader`, each object also has the metadata that this request may see.
+        """
         encode, parts = self.encode, []
         keys, time_s, modified = [key for key, _ in self.page.objects], 0, timestamp(0)
         if escaped(encode(joined := "".join(keys))) != joined:  # fast path: most pages need no escaping
             keys = [escaped(encode(key)) for key in keys]
-        for key, (_, status) in zip(keys, self.page.objects, strict=True):
+        for key, (raw_key, status) in zip(keys, self.page.objects, strict=True):
             metadata = metadata_of(status)
             if status.mtime_ms // 1000 != time_s:
                 time_s, modified = status.mtime_ms // 1000, timestamp(status.mtime_ms)
+            described = _described(reader, raw_key, status, metadata) if reader else ""
             parts.append(
                 f"<{name}><Key>{key}</Key><LastModified>{modified}</LastModified>"
                 f"<ETag>{etag_of(status, metadata)}</ETag><Size>{metadata.size}</Size>"
-                f"<StorageClass>STANDARD</StorageClass>{common}</{name}>"
+                f"<StorageClass>STANDARD</StorageClass>{common}{described}</{name}>"
             )
         parts += [element("CommonPrefixes", fields(Prefix=encode(prefix))) for prefix in self.page.prefixes]
         return "".join(parts)
+
+
+def _described(context: Context, key: str, status: FileStatus, metadata: Metadata) -> str:
+    """Return the elements of MinIO's `metadata=true`, with what HeadObject and GetObjectTagging show to the caller.
+
+    Those need no particular right of an access key, and the second is never anonymous.
+    """
+    if context.is_anonymous and not context.public.may_read(context.request.bucket, key):
+        return ""
+    headers = {  # clients look up user metadata by MinIO's spelling, such as X-Amz-Meta-Colour
+        "-".join(map(str.capitalize, name.split("-"))) if name.startswith(USER_PREFIX) else name: value
+        for name, value in stored_headers(key, metadata).items()
+        if name != "expires" and _ELEMENT_NAME.fullmatch(name)
+    }
+    texts = {name: value.encode("latin-1").decode(errors="replace") for name, value in headers.items()}
+    tags = () if context.is_anonymous else tags_of(status)
+    return element("UserMetadata", fields(**texts)) + fields(UserTags=urlencode(tags, quote_via=quote) or None)
 
 
 def _list(context: Context, after: str) -> _Listing:

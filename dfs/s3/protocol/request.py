@@ -16,7 +16,7 @@ from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.host_names import NO_NAMES, HostNames
 from dfs.upload_names import UPLOADS
 
-# The query parameters that select an operation or a feature, in S3 and in MinIO's extensions.
+# The query parameters that select an operation or a feature of S3.
 SUBRESOURCES: Final = frozenset(
     {
         *("abac", "accelerate", "acl", "analytics", "annotation", "attributes", "cors", "delete", "encryption"),
@@ -25,8 +25,6 @@ SUBRESOURCES: Final = frozenset(
         *("metadataTable", "notification", "object-lock", "ownershipControls", "partNumber", "policy", "policyStatus"),
         *("publicAccessBlock", "renameObject", "replication", "requestPayment", "restore", "retention", "select"),
         *("session", "tagging", "torrent", "uploadId", "uploads", "versionId", "versioning", "versions", "website"),
-        *("events", "lambdaArn", "replication-check", "replication-metrics", "replication-reset"),
-        "replication-reset-status",
     }
 )
 _NUMBER: Final = re.compile(r"[0-9]{1,18}")
@@ -77,12 +75,12 @@ def parse_request(request: Request, hosts: HostNames = NO_NAMES) -> S3Request:
 
 
 def adopt_query_headers(request: S3Request) -> None:
-    """Move the `x-amz-*` parameters of an authenticated request to its headers.
+    """Move the `x-amz-*` and `x-minio-*` parameters of an authenticated request to its headers.
 
     The checksum of an empty body is dropped. The AWS SDK for JavaScript adds it to every presigned upload URL, because
     it signs the URL without the body.
     """
-    for name in [name for name in request.query if name.lower().startswith("x-amz-")]:
+    for name in [name for name in request.query if name.lower().startswith(("x-amz-", "x-minio-"))]:
         value = request.query.pop(name)
         if (name.lower(), value) not in checksums.empty_body_headers():
             request.headers[name.lower()] = value.encode().decode("latin-1")

@@ -241,6 +241,19 @@ def test_mc_mirrors_a_tree_with_its_attributes(client, mc, tmp_path):
     assert (tmp_path / "back/a-b").stat().st_mode & 0o777 == 0o640
 
 
+def test_mc_finds_objects_by_tag_and_by_metadata(s3, mc):
+    s3.create_bucket(Bucket="mc-find")
+    s3.put_object(Bucket="mc-find", Key="marked", Tagging="keep=a%20b", Metadata={"my-colour": "red"})
+    s3.put_object(Bucket="mc-find", Key="plain")
+    for option, pattern, key in (
+        ("--tags", "keep=a b", "marked"),
+        ("--tags", "keep=", "plain"),
+        ("--metadata", "my-colour=red", "marked"),
+        ("--metadata", "X-Amz-Meta-My-Colour=", "plain"),
+    ):
+        assert mc("find", "dfs/mc-find", option, pattern).split() == [f"dfs/mc-find/{key}"]
+
+
 @pytest.mark.parametrize("prefix", ["", "public/"])
 def test_mc_grants_and_revokes_anonymous_downloads(gateway, s3, mc, prefix):
     bucket, keys = f"mc-anonymous-{len(prefix)}", ("public/a", "other")

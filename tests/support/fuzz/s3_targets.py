@@ -34,6 +34,7 @@ _REQUESTS = (
         "if-modified-since:Tue, 14 Nov 2023 22:13:20 GMT"
     ),
     "PUT /b/k?AWSAccessKeyId=AB&Expires=1700000001&Signature=AA%3D&x-amz-meta-a=b&content-type=c",
+    "PUT /b?acl&qos\nauthorization:AWS AB:AA==\ndate:Tue, 14 Nov 2023 22:13:20 GMT\nx-minio-extract:true",
 )
 _METADATA = record.Metadata(10, b"m" * 16, (("content-type", "a/b"),), "crc32", b"1234", 2, ((5, 2),), True, "id")
 
