@@ -118,11 +118,12 @@ class Admission:
         except S3Error:
             raise anonymous_denied() from None
         trace.operation = operation.name
-        account = self._public.authorize(request, operation.name)
+        public = self._public.for_connection(is_tls=trace.http.is_tls)
+        account = public.authorize(request, operation.name)
         self._virtual_hosts.check(request)
         _require_length(trace)
         trace.payload = Payload({} if is_read else request.headers, request.body, ChunkSigner(b"", "", ""))
-        return operation, Context(request, account, trace.payload, self._settings, self._buckets, self._public, True)
+        return operation, Context(request, account, trace.payload, self._settings, self._buckets, public, True)
 
 
 def _require_length(trace: Trace) -> None:
