@@ -20,9 +20,9 @@ from botocore.credentials import Credentials
 
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.frontends import minio
-from tests.support.frontends.s3 import Gateway
+from tests.support.frontends.s3 import Gateway, error_code
 
-PROGRAMS = ("minio", "mc", "rclone", "jq")
+PROGRAMS = ("minio", "mc", "rclone", "jq", "curl")
 pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {', '.join(PROGRAMS)}"),
@@ -33,6 +33,8 @@ BUCKET = "photos"
 PART = random.Random(0).randbytes(5 * 1024 * 1024)
 HEADERS = {"ContentType": "image/jpeg", "CacheControl": "max-age=60", "Metadata": {"camera": "A b"}}
 OBJECTS = {"public/cat.jpg": b"cat", "a b+%41&ü": b"escaped", "empty": b"", "folder/": b"", "old": b"x", "log": b"1"}
+OBJECTS |= {"public/private/payroll.csv": b"secret", "office/plan": b"internal"}
+ORIGIN = "https://app.example.com"
 USER = Credentials("uploader", "the-secret-in-minio")
 
 
@@ -103,13 +105,35 @@ def fill(shell, old):
     shell.run(f"""mc alias set setup "$OLD_URL" "$ACCESS_KEY" "$SECRET_KEY"
         mc anonymous set download setup/{BUCKET}/public/
         mc ilm rule add --prefix tmp/ --expire-days 7 setup/{BUCKET}
-        mc admin user add setup {USER.access_key} {USER.secret_key}""")
+        mc quota set setup/{BUCKET} --size 1GiB
+        mc admin config set setup api cors_allow_origin={ORIGIN}
+        mc admin user add setup {USER.access_key} {USER.secret_key}
+        mc admin user svcacct add setup {USER.access_key} --access-key service --secret-key {USER.secret_key}
+        mc admin group add setup staff {USER.access_key}
+        mc admin policy attach setup readwrite --group staff""")
+    add_statements(
+        old,
+        statement("Deny", "s3:*", "public/private/*"),
+        statement("Allow", "s3:PutObject", "inbox/*"),
+        statement("Deny", "s3:PutObject", "inbox/closed/*"),  # which has no objects
+    )
+
+
+def statement(effect, action, keys, **more):
+    return {"Effect": effect, "Principal": "*", "Action": action, "Resource": f"arn:aws:s3:::{BUCKET}/{keys}", **more}
+
+
+def add_statements(s3, *statements):
+    policy = json.loads(s3.get_bucket_policy(Bucket=BUCKET)["Policy"])
+    policy["Statement"] += statements
+    s3.put_bucket_policy(Bucket=BUCKET, Policy=json.dumps(policy))
 
 
 def find_obstacles(shell, old):
     output = shell.follow("Find unsupported features")
     assert f"\nlocked/ versioning object-lock\n{BUCKET}/\n" in output
-    assert USER.access_key in output
+    output = shell.follow("Choose each user's rights")
+    assert all(text in output for text in (USER.access_key, '"staff","policies":["readwrite"]', "service", "s3:*"))
 
     for key in ("report", "report/hidden", "directory/", ".snapshot/x"):
         old.put_object(Bucket=BUCKET, Key=key, Body=b"content")
@@ -142,8 +166,35 @@ def check_copies(gateway, old, new):
     assert json.loads(new.get_bucket_policy(Bucket=BUCKET)["Policy"])["Statement"]
     wait_until(lambda: gateway.send("GET", f"/{BUCKET}/public/cat.jpg") == (200, "", b"cat"), 60, "the key is public")
     assert gateway.send("GET", f"/{BUCKET}/log")[0] == 403
-    preflight = {"Origin": "https://app.example.com", "Access-Control-Request-Method": "PUT"}
-    assert gateway.send("OPTIONS", f"/{BUCKET}/new", headers=preflight)[0] < 300
+    assert gateway.send("GET", f"/{BUCKET}/public/private/payroll.csv")[0] == 403
+    for origin, status in ((ORIGIN, 200), ("https://other.example.com", 403)):
+        preflight = {"Origin": origin, "Access-Control-Request-Method": "PUT"}
+        assert gateway.send("OPTIONS", f"/{BUCKET}/new", headers=preflight)[0] == status
+
+
+def differences_in_access(shell):
+    lines = shell.follow("Compare anonymous access", 1).replace(f" /{BUCKET}/", " ").replace("%2A", "*").splitlines()
+    return {line for line in lines if line[0] in "<>"}
+
+
+def widen_and_narrow(shell, old):
+    """The comparison reports a removed Deny. A policy that is refused can be narrowed as the guide says."""
+
+    def edit_policy(change):
+        shell.run(f"jq '{change}' policy.json >edited.json; mc anonymous set-json edited.json new/{BUCKET}")
+
+    edit_policy('del(.Statement[] | select(.Effect == "Deny"))')
+    assert differences_in_access(shell) == {
+        "> 200 HEAD public/private/payroll.csv",
+        "> 404 HEAD public/private/*",
+        "> 400 PUT inbox/closed/.dfs-access-check",
+    }
+    outside = {"NotIpAddress": {"aws:SourceIp": "127.0.0.0/8"}}
+    office = {"action": "s3:GetObject", "keys": "office/p*"}
+    add_statements(old, statement("Allow", **office), statement("Deny", **office, Condition=outside))
+    assert "narrow" in shell.follow("Copy the bucket's settings", 1)
+    edit_policy('del(.Statement[] | select(.Effect == "Deny") | .Condition)')
+    assert differences_in_access(shell) == {"< 200 HEAD office/plan", "< 404 HEAD office/p*"}
 
 
 def damage_and_repair(shell, new):
@@ -164,10 +215,10 @@ def damage_and_repair(shell, new):
 def test_the_guide_moves_a_bucket_detects_damage_and_moves_it_back(tmp_path):
     for name in ("minio", "dfs", "home"):
         (tmp_path / name).mkdir()
-    settings = {"replication": "1", "fsync": "no"}
+    settings = {"replication": "2", "fsync": "no"}
     with (
         minio.running_minio(tmp_path / "minio") as (address, root),
-        ClusterUnderTest(tmp_path / "dfs", masters=1, chunk_servers=1, settings=settings) as cluster,
+        ClusterUnderTest(tmp_path / "dfs", masters=1, chunk_servers=2, settings=settings) as cluster,
         Gateway(f"http://{address}", None).boto3(root) as old,
     ):
         variables = {"OLD_URL": f"http://{address}", "ACCESS_KEY": root.access_key, "SECRET_KEY": root.secret_key}
@@ -177,19 +228,27 @@ def test_the_guide_moves_a_bucket_detects_damage_and_moves_it_back(tmp_path):
         find_obstacles(shell, old)
         with gateway_of_the_guide(shell) as gateway, gateway.boto3(root) as new, gateway.boto3(USER) as application:
             shell.follow("Copy")
-            shell.follow("Copy the bucket's settings")
-            check_copies(gateway, old, new)
-
             old.put_object(Bucket=BUCKET, Key="log", Body=b"1 2")
             old.delete_object(Bucket=BUCKET, Key="old")
             shell.follow("Run the final pass")
+            assert gateway.send("GET", f"/{BUCKET}/public/cat.jpg")[0] == 403
+            assert shell.follow("Compare the quota").split() == [str(2**30), "0"]
+            shell.follow("Copy the bucket's settings")
+            check_copies(gateway, old, new)
+            assert shell.follow("Compare anonymous access") == ""
+            assert shell.follow("Compare the quota").split() == [str(2**30)] * 2
             shell.follow("Verify")
+            widen_and_narrow(shell, old)
             damage_and_repair(shell, new)
 
-            application.put_object(Bucket=BUCKET, Key="after the switch", Body=b"new")
-            application.delete_object(Bucket=BUCKET, Key="log")
+            application.put_object(Bucket=BUCKET, Key="uploads/after the switch", Body=b"new")
+            assert error_code(application.delete_bucket_policy, Bucket=BUCKET) == "AccessDenied"
+            new.delete_object(Bucket=BUCKET, Key="log")
             for heading in ("Run the final pass", "Go back"):  # a new terminal has mc's aliases, but not the variables
                 assert "BUCKET: " in shell.run(f"! (BUCKET=; {commands(heading)})")
             shell.follow("Go back")
             shell.follow("Verify")
-            assert content_of(old, "after the switch") == b"new"
+            assert content_of(old, "uploads/after the switch") == b"new"
+            assert {line[0] for line in differences_in_access(shell)} == {">"}  # MinIO's bucket is private
+            shell.run(f"mc anonymous get-json new/{BUCKET} >back.json; mc anonymous set-json back.json old/{BUCKET}")
+            shell.follow("Compare anonymous access")
