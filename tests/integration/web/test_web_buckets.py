@@ -103,6 +103,18 @@ def test_owner_edits_cors_and_expiry_and_keeps_the_other_rules(s3, page_with_key
     page.shows("#bucket-notice", "Files here expire and are deleted 7 days after their last change")
 
 
+def test_marks_follow_a_deny_and_the_form_warns_before_it_removes_one(s3, page, bucket):
+    policy = json.loads(policy_content("read", bucket, ""))
+    policy["Statement"].append(policy["Statement"][0] | {"Effect": "Deny", "Resource": f"arn:aws:s3:::{bucket}/pub/*"})
+    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps(policy))
+    page.open(f"files?path=/{bucket}")
+    shows_marks(page, {"pub": [], "other": ["public"]})
+    page.shows("#bucket-notice", "Everyone can read some files")
+    page.press("Bucket settings")
+    page.press("Edit access")
+    page.shows("dialog .notice.bad:not([hidden])", "removes its Deny statements")
+
+
 def test_details_show_the_type_metadata_and_tags_of_an_object(s3, page, bucket):
     s3.put_object(Bucket=bucket, Key="k", ContentType="image/png", Metadata={"note": MARKUP}, Tagging="state=new")
     page.open(f"files?path=/{bucket}")
