@@ -13,8 +13,10 @@ from dfs.s3.protocol.conditions import matches, precondition_failed
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document
 from dfs.s3.protocol.errors import S3Error, from_dfs, not_implemented
 from dfs.s3.protocol.metadata import etag_of
+from dfs.s3.protocol.minio_extensions import FORCE_DELETE, is_true
 from dfs.s3.protocol.request import check_key, check_version_id, normalized_key
 from dfs.s3.public_access import anonymous_denied
+from dfs.upload_names import UPLOADS
 
 KEYS_MAX: Final = 1000  # per request
 # These fail the whole request before it deletes anything, because every further lookup would fail the same way.
@@ -22,8 +24,10 @@ _CLUSTER_ERRORS: Final = (AuthenticationFailed, ConnectionFailed, DeadlineExceed
 
 
 def delete_object(context: Context) -> Response:
-    key = context.request.key
-    version = _expected_version(context, key, context.request.headers.get("if-match"))
+    key, headers = context.request.key, context.request.headers
+    if FORCE_DELETE in headers and is_true(headers[FORCE_DELETE]):
+        _refuse_prefix(context, key.removesuffix("/") + "/")
+    version = _expected_version(context, key, headers.get("if-match"))
     if error := _delete(context, {} if version is None else {key: version}).get(key):
         raise error
     return Response(204)
@@ -57,6 +61,16 @@ def delete_objects(context: Context) -> Response:
         deleted = ((key, entry.findtext("VersionId")) for key, entry in keys.items() if key not in failures)
         results += [element("Deleted", fields(Key=key, VersionId=version_id)) for key, version_id in deleted]
     return document("DeleteResult", *results)
+
+
+def _refuse_prefix(context: Context, prefix: str) -> None:
+    """Refuse a forced delete with which MinIO would also delete the objects below the key."""
+    try:
+        context.bucket.stat(prefix)  # so that the delete of a file needs no list right
+    except NotFound:
+        return
+    if context.bucket.list_keys(prefix, after=prefix, limit=1, hidden=UPLOADS).objects:
+        raise not_implemented(f"deleting a prefix with {FORCE_DELETE}; use `mc rm --recursive --force`")
 
 
 def _check_entry(key: str, entry: Element) -> None:
