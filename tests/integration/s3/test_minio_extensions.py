@@ -192,8 +192,12 @@ def test_a_listing_has_metadata_as_utf_8(gateway, credentials, bucket):
 
 def test_an_anonymous_listing_has_only_the_metadata_of_public_objects_and_no_tags(gateway, s3, bucket):
     statements = [
-        {"Effect": "Allow", "Principal": "*", "Action": action, "Resource": f"arn:aws:s3:::{bucket}{keys}"}
-        for action, keys in (("s3:ListBucket", ""), ("s3:GetObject", "/dir/*"))
+        {"Effect": effect, "Principal": "*", "Action": f"s3:{action}", "Resource": f"arn:aws:s3:::{bucket}{keys}"}
+        for effect, action, keys in (
+            ("Allow", "ListBucket", ""),
+            ("Allow", "GetObject", "/*k"),
+            ("Deny", "GetObject", "/k"),
+        )
     ]
     s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": statements}))
     assert described(gateway.send("GET", f"/{bucket}?list-type=2&metadata=true&encoding-type=url")[2]) == {
@@ -201,3 +205,15 @@ def test_an_anonymous_listing_has_only_the_metadata_of_public_objects_and_no_tag
         "dir/k": ({"content-type": "binary/octet-stream"}, None),
         "k": (None, None),
     }
+
+
+def test_a_forced_delete_succeeds_only_if_it_leaves_nothing_below_its_key(gateway, client, credentials, s3, bucket):
+    def delete(path, signer=credentials, value="true"):
+        return gateway.send_signed(signer, "DELETE", f"/{bucket}{path}", headers={"x-minio-force-delete": value})[0]
+
+    s3.put_object(Bucket=bucket, Key="dir/")
+    assert (delete("/dir"), delete("/dir/"), delete("/dir", value="false")) == (501, 501, 204)
+    assert keys_in(s3, bucket) == ["a.zip", "dir/", "dir/k", "k"]
+    assert delete("/k", new_credentials(client, "writer", rights="write")) == 204
+    assert [delete(path) for path in ("/a.zip", "/dir/k", "/dir/", "")] == [204] * 4
+    assert bucket not in [it["Name"] for it in s3.list_buckets()["Buckets"]]
