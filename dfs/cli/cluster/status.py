@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from typing import Final
 
@@ -67,11 +68,13 @@ def _exit_code(diagnosis: Diagnosis) -> int:
 def _lines(diagnosis: Diagnosis, root: str) -> Iterator[str]:
     seen, verdict, problems = diagnosis.seen, diagnosis.verdict, "; ".join(diagnosis.problems)
     text = f": {output.escape_controls(problems)}" if problems else ""
+    text = output.coloured(verdict, _COLOUR[verdict]) + text
     if diagnosis.unchecked:
-        text += f" (not checked with an access key: {', '.join(diagnosis.unchecked)})"
-    yield output.coloured(verdict, _COLOUR[verdict]) + text
-    if diagnosis.unchecked:
+        remark = f"(not checked with an access key: {', '.join(diagnosis.unchecked)})"
+        yield from [f"{text} {remark}"] if sys.stdout.isatty() else [text, remark]  # scripts compare the first line
         yield f"`dfs fsck {shell_quote(root)}` checks the files of this key"
+    else:
+        yield text
     singles = [finding.summary for finding in diagnosis.select({Code.CHUNKS_WITHOUT_REDUNDANCY})]
     yield from singles
     if (

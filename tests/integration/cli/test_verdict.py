@@ -137,7 +137,7 @@ def test_a_key_is_told_what_was_not_checked(admin, tmp_path, rights):
         dfs = Dfs(client)
         text, status, df = dfs("status").decode(), json.loads(dfs("status", "--json")), json.loads(dfs("df", "--json"))
         assert b"garbage" not in dfs("df")
-    assert text.startswith("healthy (not checked with an access key: the protection of the data")
+    assert text.startswith("healthy\n(not checked with an access key: the protection of the data")
     assert ("missing" in text, "1 file" in text) == (False, "list" in rights)
     assert ("snapshot schedules" in status["unchecked"]) == ("list" not in rights)
     withheld = (
