@@ -69,12 +69,13 @@ def pull_command(
     Only changes are transferred, and an interrupted pull resumes. Local changes in TARGET are saved in a snapshot and
     then reverted. An entry that cannot be pulled is listed and fails the command, after the rest is finished. The
     retention and --max-age stay in effect for later pulls, and each option changes only its own value. The default
-    retention is --keep 12 --hourly 24 --daily 30 --weekly 12.
+    retention is --keep 12 --hourly 24 --daily 30 --weekly 12. If the pull that creates a mirror has --keep, the periods
+    that it does not give are 0.
     """
     if follow and force:
         raise click.UsageError("--force cannot be used with --follow, which would undo a promotion; pull once first")
     given = {name: count for name, count in counts.items() if count is not None}
-    options: dict[str, Any] = {"rate": rate, "force": force, "retention": given}
+    options: dict[str, Any] = {"rate": rate, "force": force}
     listed: set[str] = set()  # the missing entries that were reported
     options["max_age_s"] = None if max_age_s is None else int(max_age_s)
 
@@ -88,7 +89,8 @@ def pull_command(
         ):
             directory = paths.normalise(paths.from_local(without_address(source)), remote.access.root)
             sites = remote, directory, cli.client, cli.resolve(target)
-            result = mirror.pull(*sites, verify=verifies, events=events, **options)
+            retention = _retention(cli, cli.resolve(target), given)
+            result = mirror.pull(*sites, verify=verifies, retention=retention, events=events, **options)
             listed.clear()
             if result.newer:
                 cli.warn_once(
@@ -112,6 +114,24 @@ def pull_command(
         _warn_if_changed(cli, cli.resolve(target), result.snapshot)
 
 
+def _retention(cli: Cli, path: str, given: dict[str, int]) -> dict[str, int]:
+    """Return the periods to set. A new mirror with --keep has only the given ones, as release 0.4 documents."""
+    omitted = [name for name in ("hourly", "daily", "weekly") if name not in given]
+    if "last" not in given or not omitted or cli.client.access.uses_key:  # the pull refuses a key
+        return given
+    with suppress(NotFound):
+        if _is_mirror(cli.client, path):
+            return given
+    options = ", ".join(f"--{name}" for name in omitted)
+    cli.warn_once(f"the new mirror has --keep, so these periods are 0 until a pull sets them: {options}")
+    return dict.fromkeys(omitted, 0) | given
+
+
+def _is_mirror(client: DfsClient, path: str) -> bool:
+    path = client.realpath(path)
+    return any(it.directory == path for it in client.snapshots.mirrors(path))
+
+
 def _warn_if_changed(cli: Cli, path: str, snapshot: str) -> None:
     with suppress(NotFound, NotADirectory):  # an entry was removed during the comparison
         if not any(cli.client.snapshots.changed_paths(path, snapshot)):
@@ -123,8 +143,7 @@ def _warn_if_changed(cli: Cli, path: str, snapshot: str) -> None:
 def _require_mirror(client: DfsClient, path: str) -> None:
     """Keep a forgotten service from reverting a directory that was promoted, and has no pulled snapshots left."""
     with suppress(NotFound):
-        path = client.realpath(path)
-        if all(it.directory != path for it in client.snapshots.mirrors(path)) and any(client.list(path, limit=1)):
+        if not _is_mirror(client, path) and any(client.list(path, limit=1)):
             raise Fenced(
                 f"{paths.shown(path)} has files and is not a mirror; to replace them, pull once without --follow"
             )
