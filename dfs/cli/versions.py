@@ -11,8 +11,9 @@ from dfs import paths
 from dfs.cli import output
 from dfs.client.calls.undelete import entries_below
 from dfs.documents import Json, snapshot_json, trash_entry_json
-from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
+from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.formatting import shell_quote
+from dfs.net.parts import Kind
 
 if TYPE_CHECKING:
     from dfs.client import DfsClient
@@ -87,6 +88,24 @@ def deleted_below_text(client: DfsClient, path: str) -> str:
         return ""
     entries = output.count_text(len(below), "trash entry", "trash entries")
     return f"`dfs undelete --below {shell_quote(path)}` restores {entries} from below it"
+
+
+def count_newer_entries(client: DfsClient, path: str) -> int:
+    """Return the number of trash entries that were deleted below a directory after its own entry, if it has one."""
+    with suppress(AccessDenied, Unsupported):  # a key without the list right, or masters of an earlier release
+        trashed = (version.trash_entry for version in client.versions(path))
+        if any(entry and entry.path == path and entry.kind is Kind.DIRECTORY for entry in trashed):
+            return len(entries_below(path, client.list_trash()))
+    return 0
+
+
+def newer_entries_text(client: DfsClient, path: str, count: int) -> str:
+    """Return the warning for a restored directory that is older than `count` trash entries below it."""
+    if not _is_free(client, aside := f"{path}.older"):
+        aside = paths.join(paths.parent(path), f"older-{client.stat(path).inode}")
+    entries = output.count_text(count, "newer entry", "newer entries")
+    command = f"dfs mv {shell_quote(path)} {shell_quote(aside)} && dfs undelete --below {shell_quote(path)}"
+    return f"the trash has {entries} from below {output.display(path)}; `{command}` restores that version"
 
 
 def no_snapshot_text(client: DfsClient) -> str:

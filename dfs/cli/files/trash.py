@@ -13,7 +13,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import Command, SubcommandGroup, command, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count
-from dfs.cli.versions import recovery_hint
+from dfs.cli.versions import count_newer_entries, newer_entries_text, recovery_hint
 from dfs.documents import trash_entry_json
 from dfs.errors import DfsError, NotFound
 from dfs.formatting import count_text
@@ -37,6 +37,9 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
     ago, unless its path exists again. The trash has only the files then: missing directories are created as by
     `dfs mkdir`, without their former mode, owner and ACL.
 
+    If a directory is restored from its own entry although newer entries were deleted below it, a warning gives the
+    commands that restore those.
+
     If only a snapshot has a path, the error gives the command that restores it from there.
     """
     if not typed_paths:
@@ -51,6 +54,7 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
         with failures.catch():
             path = cli.resolve(typed)
             entries: list[TrashEntry] = []
+            newer_count = 0 if trash_id or below else count_newer_entries(cli.client, path)
             try:
                 status = cli.client.undelete(path, trash_id=trash_id or 0, on_entry=entries.append, below=below)
             except NotFound as error:
@@ -58,6 +62,8 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
             restored.append(output.file_json(status, status.path))
             if not as_json:
                 output.message(_restored_text(status.path, len(entries)))
+            if newer_count and not entries:
+                cli.warn_once(newer_entries_text(cli.client, path, newer_count))
     if as_json:
         output.print_json(restored)
     failures.finish()

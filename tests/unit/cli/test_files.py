@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import shlex
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -379,3 +380,21 @@ def test_alias_of_seal_is_not_listed(run: Run) -> None:
     assert "  tail " not in listing
     assert "--give-up" not in run("admin", "seal", "--help").output
     assert run("admin", "seal", "/log", "--force").exit_code == 2
+
+
+@pytest.mark.parametrize("is_name_taken", [False, True])
+def test_undelete_of_an_older_directory_says_how_to_get_the_newer_entries(client, run, is_name_taken):
+    client.put(io.BytesIO(b"old"), "/my site/index", parents=True)
+    client.delete("/my site", recursive=True)
+    client.put(io.BytesIO(b"current"), "/my site/index", parents=True)
+    client.delete("/my site/index")
+    client.delete("/my site", recursive=True, skip_trash=True)
+    if is_name_taken:
+        client.make_directory("/my site.older")
+    warning = run("undelete", "/my site").stderr
+    assert (content(client, "/my site/index"), "1 newer entry" in warning) == (b"old", True)
+    move, restore = map(shlex.split, warning.split("`")[1].split("&&"))
+    assert [run(*command[1:]).stderr for command in (move, restore)] == ["", ""]
+    assert [content(client, f"{path}/index") for path in ("/my site", move[-1])] == [b"current", b"old"]
+    client.delete("/my site", recursive=True)
+    assert run("undelete", "/my site").stderr == ""
