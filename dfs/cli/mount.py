@@ -23,9 +23,10 @@ if TYPE_CHECKING:
 
 OPTIONS: Final = (
     "Comma-separated mount options: ro, rw, exec, noexec, symfollow, nosymfollow, allow_other, no_allow_other,"
-    " close=sync|async, cto, nocto, locks=global|local, hard, soft, wait, timeout=30s, memory=256MiB,"
-    " cached_inodes=200000, config=FILE, key_file=FILE, log=FILE, remount, and for SELinux context=, fscontext=,"
-    " defcontext=, rootcontext=. Deprecated names: private (no_allow_other), async (close=async), sync (close=sync)."
+    " close=sync|async, cto, nocto, locks=global|local, s3_metadata, no_s3_metadata, hard, soft, wait, timeout=30s,"
+    " memory=256MiB, cached_inodes=200000, config=FILE, key_file=FILE, log=FILE, remount, and for SELinux context=,"
+    " fscontext=, defcontext=, rootcontext=."
+    " Deprecated names: private (no_allow_other), async (close=async), sync (close=sync)."
     " Other generic options of mount(8) are accepted and have no effect."
 )
 PATH: Final = "The cluster directory to mount (default: /, or the directory of your access key)."

@@ -224,6 +224,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
                 is_async=options.is_async,
                 is_hard=options.is_hard,
                 has_close_to_open=options.has_close_to_open,
+                shows_s3_metadata=options.shows_s3_metadata,
                 cached_inodes=options.cached_inodes,
                 handover=handover,
                 features=features,

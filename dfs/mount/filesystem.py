@@ -18,6 +18,7 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.cache.stale_retries import StaleRetries
 from dfs.mount.data.content import Content
 from dfs.mount.data.memory import Memory
+from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes
@@ -84,6 +85,7 @@ class Filesystem:
         is_async: bool = False,
         is_hard: bool | None = False,
         has_close_to_open: bool = True,
+        shows_s3_metadata: bool = True,
         cached_inodes: int = CACHED_INODES,
         handover: HandoverState | None = None,
         features: k.Feature = k.WANTED,
@@ -114,7 +116,8 @@ class Filesystem:
         self._write_back = client.write_back
         if is_async and not info.is_append_only:
             self._enable_write_back(client, handover, info, memory_size)
-        names = Names(client, self._nodes, self._contents, self._feed.expire, StaleRetries(handover), info.owners)
+        metadata, retries = ObjectMetadata(client, self._nodes, handover.calls), StaleRetries(handover)
+        names = Names(client, self._nodes, self._contents, self._feed.expire, retries, info.owners, metadata)
         self._directories = OpenDirectories(client, self._nodes, names, handover, notify)
         self._files = OpenFiles(
             client,
@@ -140,7 +143,9 @@ class Filesystem:
             self._feed.start()
         self._evictor = Evictor(self._nodes, notify, cached_inodes)
         io = FileIo(client, self._nodes, names, self._files, handover, is_append_only=info.is_append_only)
-        attributes = AttributeRequests(self._nodes, names, self._files, io, self._contents)
+        attributes = AttributeRequests(
+            self._nodes, names, self._files, io, self._contents, shows_s3_metadata=shows_s3_metadata
+        )
         self.handlers = self._wrapped(
             names.handlers | self._directories.handlers | self._files.handlers | io.handlers | attributes.handlers
         )

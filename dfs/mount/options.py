@@ -48,6 +48,7 @@ class MountOptions:
     has_close_to_open: bool = True  # cto: every `open` asks the masters for the current version
     cached_inodes: int = CACHED_INODES
     is_hard: bool | None = None  # calls wait through an outage; None: the cluster's `hard_mounts` decides
+    shows_s3_metadata: bool = True  # as the extended attribute user.dfs.s3
 
 
 def _parse_locks(text: str) -> bool:
@@ -89,6 +90,8 @@ _FLAGS: Final[dict[str, tuple[str, bool]]] = {
     "no_allow_other": ("is_shared", False),
     "cto": ("has_close_to_open", True),
     "nocto": ("has_close_to_open", False),
+    "s3_metadata": ("shows_s3_metadata", True),
+    "no_s3_metadata": ("shows_s3_metadata", False),
     "hard": ("is_hard", True),
     "soft": ("is_hard", False),
     "wait": ("is_patient", True),

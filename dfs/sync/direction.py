@@ -413,9 +413,9 @@ class Direction(abc.ABC):
         has_nanoseconds = preserve.times and self.feature_level >= LEVEL_INODES and not self.names.local.is_foreign("")
         preserve = preserve._replace(nanoseconds=has_nanoseconds, time_ms_min=self.time_ms_min)
         for planned in plan_attributes(*sides, preserve, self.plan_options.rules):
-            update = (
-                planned._replace(xattrs=without_restored(planned.xattrs, planned.old_xattrs)) if is_upload else planned
-            )
+            update = planned
+            if is_upload or planned.link_count > 1:  # the S3 metadata of each hard link has another name
+                update = planned._replace(xattrs=without_restored(planned.xattrs, planned.old_xattrs))
             changes, names = update.changes, self._hard_links.names(update.path)
             if not update.xattrs and changes == NO_CHANGES:
                 continue

@@ -21,7 +21,7 @@ from dfs.errors import Conflict, InvalidArgument, LocalError, Unsupported
 from dfs.feature_level import LEVEL_OBJECTS
 from dfs.net.attributes import removal
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
-from dfs.paths import from_local, to_local
+from dfs.paths import basename, from_local, to_local
 from dfs.sync.attributes import Preserve, XattrChanges, Xattrs
 from dfs.system.extended_attributes import get_xattr, list_xattrs, set_xattr
 from dfs.system.users import effective_user_id
@@ -105,15 +105,16 @@ def set_remote_xattrs(client: DfsClient, path: str, changes: XattrChanges, *, fo
     from dfs.client.object_metadata import portable  # noqa: PLC0415
 
     status = client.stat(path, with_xattrs=True) if follow_symlinks else core_of(client).entry(path, with_xattrs=True)
+    name = basename(status.path)
     if not portable.is_converted(status, encoded := changes[PORTABLE_XATTR]):
         new = NewAttributes(xattrs=removal([PORTABLE_XATTR]) if encoded is None else ((PORTABLE_XATTR, encoded),))
     elif encoded is None:
         new = portable.REMOVAL
     elif stat.S_ISREG(status.mode):
         with client.open(path) as file:
-            status, new = file.status, _converted(client, encoded, file.size, file.read)
+            status, new = file.status, _converted(client, encoded, file.size, file.read, name, file.status.mtime_us)
     else:
-        new = _converted(client, encoded, 0, bytes)
+        new = _converted(client, encoded, 0, bytes, name, status.mtime_us)
     client.set_attributes(path, new, follow_symlinks=follow_symlinks, inode=status.inode, version=status.version)
 
 
@@ -127,18 +128,23 @@ def initial_xattrs(client: DfsClient, path: Path, preserve: Preserve) -> tuple[t
     encoded = xattrs.pop(PORTABLE_XATTR)
     with contextlib.suppress(InvalidArgument), io.BytesIO() if path.is_dir() else path.open("rb") as file:
         size = 0 if path.is_dir() else os.fstat(file.fileno()).st_size
-        converted = dict(_converted(client, encoded, size, file.read).xattrs)
+        mtime_us = path.stat().st_mtime_ns // 1000
+        converted = dict(_converted(client, encoded, size, file.read, from_local(path.name), mtime_us).xattrs)
         xattrs |= {name: value for name, value in converted.items() if value is not None}
     return tuple(xattrs.items())  # the attribute pass reports invalid metadata
 
 
-def _converted(client: DfsClient, encoded: bytes, size: int, read: Callable[[int], bytes]) -> NewAttributes:
+def _converted(
+    client: DfsClient, encoded: bytes, size: int, read: Callable[[int], bytes], name: str, mtime_us: int
+) -> NewAttributes:
     from dfs.client.object_metadata import portable  # noqa: PLC0415
 
     if not core_of(client).has_feature_level(LEVEL_OBJECTS):  # the metadata would outlive the content
         raise Unsupported(f"S3 metadata requires feature level {LEVEL_OBJECTS}")
     value = portable.decode(encoded)
-    return portable.replacement(value, portable.verify(value, size, read))
+    verified = portable.verify(value, size, read)
+    applies = portable.applies_to(value, verified, name, mtime_us)
+    return portable.replacement(value, verified) if applies else portable.inactive(value)
 
 
 class UnchangedFile(io.RawIOBase):

@@ -2,6 +2,8 @@
 
 Mounts and `dfs sync` compute the attribute from the stored ones, and convert it back when it is set. Outside the
 cluster it outlives changes of the content, so its ETag and checksum are stored only if the content yields them.
+Programs also copy it to other files, so `applies_to` decides whether it takes effect. Otherwise it is stored as
+*inactive*: the attribute shows it, but the gateway does not.
 
 A stored attribute of the same name, from a client that does not convert it, is an ordinary attribute.
 """
@@ -17,19 +19,22 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from dfs import paths
 from dfs.client.object_metadata import digests, record, stored_tags
 from dfs.client.object_metadata.record import PARTS_MAX, Count, Metadata
 from dfs.errors import InvalidArgument
 from dfs.net.attributes import removal
-from dfs.net.parts import CONTENT_XATTRS, PORTABLE_XATTR, FileStatus, NewAttributes
+from dfs.net.parts import CONTENT_XATTRS, PORTABLE_XATTR, FileStatus, Kind, NewAttributes
 
 PENDING: Final = CONTENT_XATTRS + "s3-pending"  # the size and digests that an empty file expects of its next content
+INACTIVE: Final = CONTENT_XATTRS + "s3-inactive"  # a value that does not apply to its file
+SHOWN_MTIME: Final = CONTENT_XATTRS + "s3-mtime"  # `mtime_us` of the value before a rewrite with the same bytes
 PLAIN_SIZE_MAX: Final = 2048  # a longer value is compressed, because ext4 has 4 KiB for all attributes of a file
 TEXT_SIZE_MAX: Final = 128 * 1024  # of a decompressed value
 PIECE_SIZE: Final = 1024 * 1024
 _STORED: Final = (record.XATTR, stored_tags.XATTR, PENDING)
 _ZLIB_START: Final = b"\x78"
-REMOVAL: Final = NewAttributes(xattrs=removal((*_STORED, PORTABLE_XATTR)))
+REMOVAL: Final = NewAttributes(xattrs=removal((*_STORED, INACTIVE, SHOWN_MTIME, PORTABLE_XATTR)))
 
 
 class Portable(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -42,6 +47,8 @@ class Portable(msgspec.Struct, frozen=True, omit_defaults=True):
     checksum: str = ""
     headers: dict[str, str] = {}
     tags: dict[str, str] = {}
+    name: str = ""  # of the file that the value was read from, or "." for a directory; release 0.5 wrote none
+    mtime_us: int | None = None  # of that file, unless it was empty
 
 
 def encode(value: Portable) -> bytes:
@@ -104,9 +111,17 @@ def of_status(status: FileStatus) -> Portable:
     )
 
 
+def inactive_value(status: FileStatus) -> Portable | None:
+    """Return the inactive value of an entry, unless the entry has metadata of its own."""
+    if (encoded := dict(status.xattrs).get(INACTIVE)) and not has_metadata(status):
+        with suppress(InvalidArgument):
+            return decode(encoded)
+    return None
+
+
 def is_computed(status: FileStatus) -> bool:
     """Whether the attribute shows the S3 metadata of an entry, whose status has all extended attributes."""
-    if not has_metadata(status):
+    if not (has_metadata(status) or inactive_value(status)):
         return False
     stored = dict(status.xattrs).get(PORTABLE_XATTR)
     return stored is None or is_metadata(stored)
@@ -121,8 +136,49 @@ def exported(status: FileStatus) -> dict[str, bytes]:
     """Return the extended attributes of an entry, with its S3 metadata and tags in the portable one."""
     xattrs = dict(status.xattrs)
     if is_computed(status):
-        xattrs[PORTABLE_XATTR] = encode(of_status(status))
+        xattrs[PORTABLE_XATTR] = encode(inactive_value(status) or _with_origin(of_status(status), status))
     return xattrs
+
+
+def _with_origin(value: Portable, status: FileStatus) -> Portable:
+    if status.kind is Kind.DIRECTORY:  # its name and time are not needed, because its content is always empty
+        return replace(value, name=".")
+    mtime_us = _shown_mtime_us(status) if status.size else None  # a rewrite of an empty file must not change the value
+    return replace(value, name=_json_name(paths.basename(status.path)) or ".", mtime_us=mtime_us)
+
+
+def _shown_mtime_us(status: FileStatus) -> int:
+    stored = dict(status.xattrs).get(SHOWN_MTIME, b"")
+    return int.from_bytes(stored, signed=True) if len(stored) == 8 else status.mtime_us
+
+
+def _json_name(name: str) -> str:
+    return paths.encode_name(name).decode(errors="backslashreplace")
+
+
+def applies_to(value: Portable, verified: Metadata, name: str, mtime_us: int) -> bool:
+    """Whether a file is the one that a value was read from: a copy of its content, or a version with the same name.
+
+    `verified` is the result of `verify` for the file. An edit changes the mtime, so other content with the same mtime
+    is that of another file, which has got its times and attributes from a call such as `shutil.copystat`.
+    """
+    has_size = verified.size == value.size
+    if not value.name or (has_size and (verified.md5 or verified.checksum)):
+        return True
+    has_name = value.name in (_json_name(name), _json_name(name) + "~")  # Vim first renames the file that it saves
+    may_be_unchanged = has_size and (not value.etag or "-" in value.etag)  # not every multipart ETag can be verified
+    return has_name and (may_be_unchanged or mtime_us != value.mtime_us)
+
+
+def is_replacement(value: Portable, replaced: FileStatus) -> bool:
+    """Whether a file with an inactive value takes the place of the object that the value was read from."""
+    own = of_status(replaced)
+    return has_metadata(replaced) and (own.headers, own.tags) == (value.headers, value.tags)
+
+
+def inactive(value: Portable) -> NewAttributes:
+    """Return the change that stores a value that does not apply. The entry keeps any metadata of its own."""
+    return NewAttributes(xattrs=(*removal([PORTABLE_XATTR]), (INACTIVE, encode(value))))
 
 
 def pending(value: Portable) -> NewAttributes:
@@ -139,6 +195,12 @@ def replacement(value: Portable, verified: Metadata) -> NewAttributes:
 def addition(value: Portable, verified: Metadata) -> NewAttributes:
     """Like `replacement`, for an entry that has no metadata."""
     return verified.attributes(tuple(sorted(value.tags.items())))
+
+
+def renewal(before: FileStatus, verified: Metadata) -> NewAttributes:
+    """Return the change that gives a file that was rewritten with the same bytes exactly its earlier value."""
+    mtime = SHOWN_MTIME, _shown_mtime_us(before).to_bytes(8, signed=True)
+    return NewAttributes(xattrs=(*addition(of_status(before), verified).xattrs, mtime))
 
 
 def verify(value: Portable, size: int, read: Callable[[int], bytes]) -> Metadata:

@@ -6,6 +6,7 @@ The masters remove S3 metadata at each change of the content, but programs need 
   records of the file's handles, and it is stored again when the written file is closed.
 - `rsync --inplace` rewrites a file and expects an attribute that was already right to remain. A file that is
   completely rewritten with the same bytes therefore gets its metadata back when it is closed.
+- rsync and editors set it on a temporary file. A value that is inactive there is judged again when the file is renamed.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ import os
 import stat
 from contextlib import suppress
 
+from dfs import paths
 from dfs.client.object_metadata import portable
 from dfs.client.object_metadata.record import Metadata
-from dfs.errors import AlreadyExists, Conflict, DfsError, NoAttribute, Unsupported
+from dfs.errors import AlreadyExists, Conflict, DfsError, NoAttribute, NotFound, Unsupported
 from dfs.feature_level import LEVEL_OBJECTS
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
@@ -63,11 +65,14 @@ class ObjectMetadata:
             if flags & XATTR_REPLACE and not (exists or is_described):
                 raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
         status = self._sealed(node, content)
-        if stat.S_ISREG(status.mode) and not status.size:
-            status = self._send(node, content, portable.pending(value), status.version)
+        verified = self._verified(node, status, value)
+        if not portable.applies_to(value, verified, node.name, status.mtime_us):
+            new = portable.inactive(value)
+        elif stat.S_ISREG(status.mode) and not status.size:
+            new = portable.pending(value)
         else:
-            new = portable.replacement(value, self._verified(node, status, value))
-            status = self._send(node, content, new, status.version)
+            new = portable.replacement(value, verified)
+        status = self._send(node, content, new, status.version)
         if content is not None:
             content.described = None
             self.opened(content, status)
@@ -75,7 +80,7 @@ class ObjectMetadata:
 
     def opened(self, content: Content, status: FileStatus) -> None:
         """Remember the metadata of a file that is opened for writing, unless an earlier writer has done so."""
-        if status.xattrs and content.described is None and portable.has_metadata(status):
+        if status.xattrs and content.described is None and (portable.has_metadata(status) or _awaited(status)):
             content.described, content.written_size = status, 0
 
     def closed(self, content: Content) -> None:
@@ -83,21 +88,38 @@ class ObjectMetadata:
         before, node, status = content.described, content.node, content.status
         if before is None or not content.size:
             return
-        value = portable.of_status(before)
-        is_pending = portable.PENDING in dict(before.xattrs)
+        awaited = _awaited(before)
+        value, is_pending = awaited or portable.of_status(before), awaited is not None
         # Only a pending value was asked for, so only its failure is reported, unless another client has caused it.
         with suppress(*GONE if is_pending else (DfsError,)):
             if is_pending and content.is_appended:
                 status = self._sealed(node, content)
-            if portable.has_metadata(status):
+            if portable.has_metadata(status) or portable.inactive_value(status):
                 return
             if is_pending or before.size == status.size <= content.written_size:
                 verified = self._verified(node, status, value)
-                if is_pending or verified.md5:
+                if not portable.applies_to(value, verified, node.name, status.mtime_us):
+                    self._send(node, content, portable.inactive(value), status.version)
+                elif is_pending:
                     self._send(node, content, portable.addition(value, verified), status.version)
+                elif verified.md5:
+                    self._send(node, content, portable.renewal(before, verified), status.version)
             if is_pending and status.size < value.size:  # this may be the close of a duplicate descriptor
                 return
         content.described = None
+
+    def before_rename(self, node: Node, content: Content | None, target: str) -> None:
+        """Activate the inactive value of a file if it applies at the path `target`."""
+        status = self._client.lookup(node.path)
+        if (value := portable.inactive_value(status)) is None:
+            return
+        verified = self._verified(node, status, value)
+        applies = portable.applies_to(value, verified, paths.basename(target), status.mtime_us)
+        with suppress(NotFound):
+            applies = applies or portable.is_replacement(value, self._client.lookup(target))
+        if applies:
+            with self._calls.unrecorded():
+                self._send(node, content, portable.replacement(value, verified), status.version)
 
     def _sealed(self, node: Node, content: Content | None) -> FileStatus:
         """Return the current status, after sealing an open tail. A later seal would remove the metadata."""
@@ -123,3 +145,10 @@ class ObjectMetadata:
         if content is not None:
             content.update(status, is_own=True)
         return status
+
+
+def _awaited(status: FileStatus) -> portable.Portable | None:
+    """Return the value that was set on an empty file, and that is judged again when the file has been written."""
+    if portable.PENDING in dict(status.xattrs):
+        return portable.of_status(status)
+    return None if status.size else portable.inactive_value(status)

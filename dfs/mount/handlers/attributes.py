@@ -36,14 +36,21 @@ class AttributeRequests:
     """Thread-safe. Each handler returns the body of its reply, or raises."""
 
     def __init__(
-        self, nodes: Nodes, names: Names, files: OpenFiles, io: FileIo, contents: Mapping[Node, Content]
+        self,
+        nodes: Nodes,
+        names: Names,
+        files: OpenFiles,
+        io: FileIo,
+        contents: Mapping[Node, Content],
+        *,
+        shows_s3_metadata: bool,
     ) -> None:
         self._contents = contents
         self._nodes = nodes
         self._names = names
         self._files = files
         self._io = io
-        self._cleared = ClearedMetadata()
+        self._shows_s3_metadata, self._cleared = shows_s3_metadata, ClearedMetadata()
         self.handlers: dict[type[k.Body], Handler] = {
             k.SetAttributes: self._set,
             k.GetXattr: self._get_xattr,
@@ -133,7 +140,7 @@ class AttributeRequests:
             raise os_error(errno.EOPNOTSUPP)
         node = self._names.with_attributes(header) if name in _ACLS else self._nodes[header.node]
         value = (node.acls if name in _ACLS else self._names.xattrs(node)).get(name)
-        if value is None or (name == PORTABLE_XATTR and self._cleared.is_hidden(header)):
+        if value is None or (name == PORTABLE_XATTR and self._hides_metadata(header)):
             raise os_error(errno.ENODATA)
         if name == acl.ACCESS:  # a chmod that an earlier release has queued changes the mask
             value = acl.with_mode(value, self._names.current(node).mode)
@@ -146,7 +153,7 @@ class AttributeRequests:
             names = public
         if PORTABLE_XATTR in names:
             self._cleared.record_listing(header)
-            if self._cleared.is_hidden(header):
+            if self._hides_metadata(header):
                 names.remove(PORTABLE_XATTR)
         return _sized(b"".join(paths.encode_name(name) + b"\0" for name in names), body[0])
 
@@ -164,7 +171,7 @@ class AttributeRequests:
         )
         try:
             if name == PORTABLE_XATTR:
-                ignored = os.XATTR_CREATE if self._cleared.is_hidden(header) else 0
+                ignored = os.XATTR_CREATE if self._hides_metadata(header) else 0
                 self._files.set_object_metadata(node, value, flags & ~ignored)
                 self._cleared.show(header)
             else:
@@ -195,7 +202,12 @@ class AttributeRequests:
                 raise os_error(errno.ENODATA) from None
         return ()
 
+    def _hides_metadata(self, caller: k.Header) -> bool:
+        return not self._shows_s3_metadata or self._cleared.is_hidden(caller)
+
     def _remove_object_metadata(self, caller: k.Header, node: Node) -> None:
+        if not self._shows_s3_metadata:
+            raise os_error(errno.ENODATA)
         try:
             self._files.set_object_metadata(node, None)
         except PermissionError as error:

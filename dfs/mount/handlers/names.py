@@ -16,12 +16,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs import acl, errors, paths
+from dfs.client.object_metadata.portable import INACTIVE
 from dfs.inheritance import Inheritance
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.cache.freshness import NEVER, is_superseded
 from dfs.mount.cache.nodes import NO_ACLS, Listing, Node, Nodes
 from dfs.mount.cache.stale_retries import StaleRetries
 from dfs.mount.data.content import Content
+from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers import file_handles
 from dfs.mount.remote.client import MountClient
@@ -60,11 +62,12 @@ class Names:
         expire: Callable[[Node, str], None],
         retries: StaleRetries,
         owners: OwnerMap | None,
+        metadata: ObjectMetadata,
     ) -> None:
         """`contents` holds the open files. `expire` invalidates a dentry after the current request."""
         self._client, self._nodes, self._contents, self._expire = client, nodes, contents, expire
         self._freshness, self._barriers = nodes.freshness, nodes.barriers
-        self.retries = retries
+        self.retries, self.metadata = retries, metadata
         self._has_owner_map, self.owners = owners is not None, owners or OwnerMap()
         self.handlers: dict[type[k.Body], Handler] = {
             k.Lookup: self._lookup,
@@ -453,8 +456,10 @@ class Names:
         if flags == RENAME_EXCHANGE:
             self._exchange((parent, name), (new_parent, new_name))
             return ()
-        self._commit(parent.children.get(name))  # the new name publishes the content
+        self._commit(node := parent.children.get(name))  # the new name publishes the content
         source, target = parent.entry_path(name), new_parent.entry_path(new_name)
+        if node is not None and INACTIVE in node.acls:
+            self.metadata.before_rename(node, self._contents.get(node), target)
         overwrite, asked_s = not flags & RENAME_NOREPLACE, time.monotonic()
         try:
             if flags & RENAME_WHITEOUT:

@@ -28,7 +28,6 @@ from dfs.mount.data.commit import send_attributes
 from dfs.mount.data.content import Content
 from dfs.mount.data.copies import Copies
 from dfs.mount.data.memory import Memory
-from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.data.page_cache import PageFollower
 from dfs.mount.data.prefetch import Prefetcher
 from dfs.mount.data.services import Services
@@ -155,7 +154,7 @@ class OpenFiles:
             on_new_attributes=lambda node: notify(k.invalidate_inode(node.id, with_pages=False)),
             has_writers=lambda node: (content := contents.get(node)) is not None and bool(self._writers(content)),
         )
-        self._metadata = ObjectMetadata(client, nodes, handover.calls)
+        self._metadata = names.metadata
         self._pages = PageFollower(nodes.freshness, notify)
         self._lock = threading.Lock()  # guards `_contents` and the user counts
         self._files: dict[int, OpenFile] = {}

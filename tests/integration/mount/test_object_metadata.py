@@ -7,6 +7,7 @@ import itertools
 import os
 
 import pytest
+from msgspec.structs import replace
 
 from dfs import errors
 from dfs.client.object_metadata import portable
@@ -23,6 +24,11 @@ STORED = Metadata(len(DATA), hashlib.md5(DATA, usedforsecurity=False).digest(), 
 VALUE = portable.encode(portable.Portable(len(DATA), STORED.etag_text(), headers=dict(HEADERS)))
 SET = k.SetXattr(PORTABLE_XATTR, VALUE, 0)
 GET = k.GetXattr(PORTABLE_XATTR, 4096)
+
+
+def shown(machine, node):
+    """The value of the attribute without the name and the time of its file."""
+    return portable.encode(replace(portable.decode(machine.ask(GET, node)), name="", mtime_us=None))
 
 
 def write(machine, handle, data):
@@ -49,7 +55,7 @@ def test_the_attribute_can_be_set_at_any_time(here, other, when, is_edited):
     here.close(handle)
     reach("after the close")
     assert metadata_of(other.stat(f"/{name}")) == (Metadata(len(DATA), b"", HEADERS) if is_edited else STORED)
-    assert (here.ask(GET, node) == VALUE) is not is_edited
+    assert (shown(here, node) == VALUE) is not is_edited
 
 
 def test_a_pending_value_survives_the_daemon_and_the_close_of_a_duplicate(cluster, other):
@@ -76,11 +82,10 @@ def test_a_pending_value_survives_the_daemon_and_the_close_of_a_duplicate(cluste
 )
 def test_the_metadata_ends_with_the_content(here, other, name, data, is_kept):
     other.put(DATA, f"/{name}", attributes=STORED.attributes((("k", "v"),)))
-    before, node = other.stat(f"/{name}").xattrs, here.look(name)
-    handle = here.open(node)
+    before, handle = here.ask(GET, node := here.look(name)), here.open(node)
     write(here, handle, data)
     here.close(handle)
-    assert other.stat(f"/{name}").xattrs == (before if is_kept else ())
+    assert here.ask(GET, node) == before if is_kept else not other.stat(f"/{name}").xattrs
     assert bool(here.ask(k.ListXattr(4096), node)) is is_kept
 
 
@@ -103,10 +108,10 @@ def test_flags_and_bad_values_are_as_for_other_attributes_but_a_removal_loses_no
     with pytest.raises(errors.InvalidArgument):
         here.ask(SET._replace(value=b"{"), node)
     assert other.listxattr("/flags") == ["system.dfs.content.s3"]
-    assert here.ask(GET, node) == VALUE
+    assert shown(here, node) == VALUE
     with pytest.raises(PermissionError):
         here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
-    assert here.ask(GET, node) == VALUE
+    assert shown(here, node) == VALUE
     here.ask(k.RemoveXattr("system.dfs.content.s3"), node)
     with pytest.raises(OSError, match="No data"):
         here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
@@ -121,10 +126,10 @@ def test_clearing_the_listed_attributes_hides_the_metadata_for_a_while(here, oth
     with pytest.raises(OSError, match="No data"):
         here.ask(GET, node)
     here.ask(SET._replace(flags=os.XATTR_CREATE), node)
-    assert here.ask(GET, node) == VALUE
+    assert shown(here, node) == VALUE
     monkeypatch.setattr("dfs.mount.handlers.cleared.HIDDEN_S", 0.0)
     here.ask(k.RemoveXattr(PORTABLE_XATTR), node)
-    assert here.ask(GET, node) == VALUE
+    assert shown(here, node) == VALUE
 
 
 def test_a_change_during_the_verification_gets_no_etag(here, other, monkeypatch):
@@ -146,7 +151,7 @@ def test_reading_the_attribute_and_a_small_write_cost_no_additional_request(coun
     node = counted.look("counted")
     counted.calls.clear()
     counted.ask(k.ListXattr(4096), node)
-    assert counted.ask(GET, node) == VALUE
+    assert shown(counted, node) == VALUE
     assert counted.calls == {"Stat": 2}
     handle = counted.open(node)
     counted.calls.clear()
@@ -280,13 +285,13 @@ def test_an_ordinary_attribute_of_the_same_name_stays_usable(here, other):
         assert here.ask(k.ListXattr(4096), one) == PORTABLE_XATTR.encode() + b"\0"
         assert here.ask(GET, one) == b"mine"
         here.ask(k.RemoveXattr(PORTABLE_XATTR), one)
-    assert (here.ask(GET, node), other.listxattr("/ordinary-copy")) == (VALUE, [])
+    assert (shown(here, node), other.listxattr("/ordinary-copy")) == (VALUE, [])
 
 
 def test_a_value_that_was_stored_unconverted_is_shown_until_it_is_replaced(here, other):
     other.put(DATA, "/unconverted", attributes=NewAttributes(xattrs=((PORTABLE_XATTR, VALUE),)))
     node = here.look("unconverted")
-    assert here.ask(GET, node) == VALUE
+    assert shown(here, node) == VALUE
     here.ask(SET._replace(flags=os.XATTR_REPLACE), node)
     assert other.stat("/unconverted", with_xattrs=True).xattrs == STORED.attributes().xattrs
 

@@ -17,7 +17,8 @@ from dfs.testing.cluster import ClusterUnderTest
 from tests.support.frontends.s3 import new_credentials, running_gateway
 from tests.support.mount.fuse_mounts import MountPair, cut, require_permission, why_not_mountable
 
-KEYS = ("cv.html", "empty", "folder/", "folder/parts", "long", "edited", "grown")
+NOT_ASCII = "städte"
+KEYS = ("cv.html", "empty", "folder/", "folder/parts", "long", "edited", "grown", "tagged", NOT_ASCII)
 EDITED = ("edited", "grown")
 EDIT = "printf X | dd of=copy/edited conv=notrunc status=none; echo more >>copy/grown"
 # $1 is a snapshot of the bucket, $2 is the new bucket, and the working directory is local.
@@ -25,7 +26,7 @@ METHODS = {
     "rsync": 'rsync -aAX "$1/" copy; edit; rsync -aAX copy/ "$2"',
     "rsync --inplace": """
         rsync -aAX "$1/" copy; rsync -aAX --inplace copy/ "$2"
-        rsync -aAX --inplace --ignore-times copy/ "$2"
+        rsync -aAX --inplace --ignore-times --exclude tagged copy/ "$2"
         edit; rm "$2/edited" "$2/grown"; rsync -aAXc --inplace copy/ "$2"
     """,
     "cp": 'cp -a "$1" copy; edit; cp -a copy "$2"',
@@ -53,6 +54,8 @@ def site(tmp_path_factory):
             pair.dfs("--key-file", "mount.key", "mount", "-o", f"close=async,log={pair.second}.log", str(pair.second))
             with running_gateway(cluster) as gateway, gateway.boto3(new_credentials(client, "owner")) as s3:
                 fill(s3)
+                client.put(b"no ETag", "/source/tagged")
+                s3.put_object_tagging(Bucket="source", Key="tagged", Tagging={"TagSet": [{"Key": "k", "Value": "v"}]})
                 client.snapshots.create("/source", "backup")
                 yield pair, s3
         finally:
@@ -63,7 +66,7 @@ def fill(s3):
     s3.create_bucket(Bucket="source")
     headers = {"ContentType": "text/plain", "ContentDisposition": "attachment", "ContentEncoding": "gzip"}
     described = {"Bucket": "source", "Metadata": {"owner": "42"}, "Tagging": "k=v&st%C3%A4dte=", **headers}
-    for key in "cv.html", *EDITED:
+    for key in "cv.html", NOT_ASCII, *EDITED:
         s3.put_object(Key=key, Body=b"<b>x</b>", ChecksumAlgorithm="SHA1", **described)
     for key in "empty", "folder/":
         s3.put_object(Key=key, **described)
@@ -86,6 +89,8 @@ def describe(s3, bucket, key):
 def check(s3, bucket):
     for key in KEYS:
         old, new = describe(s3, "source", key), describe(s3, bucket, key)
+        if key == "tagged":  # its ETag follows from its version
+            del old["etag"], new["etag"]
         if key in EDITED:
             assert new.pop("etag").endswith('-1"')
             old = {name: value for name, value in old.items() if name != "etag" and "checksum" not in name}
@@ -138,3 +143,73 @@ def test_sync_restores_the_metadata_and_no_stale_digest(site, tmp_path):
     pair.run("bash", "-ec", EDIT, cwd=tmp_path)
     pair.dfs("sync", "-aHAX", f"{tmp_path}/copy", "dfs:/synced")
     check(s3, "synced")
+
+
+def labels(s3, bucket, key):
+    found = describe(s3, bucket, key)
+    return found.get("content-encoding"), len(found["tags"])
+
+
+@pytest.mark.parametrize("mount", ["first", "second"])
+def test_metadata_passes_to_copies_and_versions_but_not_to_other_files(site, tmp_path, mount):
+    pair, s3 = site
+    root = getattr(pair, mount) / (bucket := f"derived-{mount}")
+    (root / "out").mkdir(parents=True)
+    source = pair.first / "source/cv.html"
+
+    def derive(path, original=source):
+        path.write_bytes(b"<B>X</B>")
+        shutil.copystat(original, path)
+        return path
+
+    derive(root / "other")
+    derive(root / "out/cv.html")
+    derive(root / "temporary").replace(root / "published")
+    shutil.move(derive(tmp_path / "cv.html"), root / "cv.html")
+    derive(root / "untagged", source.with_name("tagged"))
+    derive(root / "from-directory", source.with_name("folder"))
+    for name, original in ("filled", "empty"), ("appended", "cv.html"):
+        with shutil.copy2(source.with_name(original), root / name).open("ab") as file:
+            file.write(b"more")
+    pair.run("cp", "-a", "--attributes-only", str(source), f"{root}/attributes")
+    (root / "attributes").write_bytes(b"later")
+    others = [str(path.relative_to(root)) for path in root.rglob("*") if path.is_file()]
+
+    for name in "copy", "saved", "saved-by-vim":
+        shutil.copy2(source, root / name)
+    derive(root / "temporary", root / "saved").replace(root / "saved")
+    backup = (root / "saved-by-vim").rename(root / "saved-by-vim~")
+    (root / "saved-by-vim").write_bytes(b"edited")
+    os.setxattr(root / "saved-by-vim", "user.dfs.s3", os.getxattr(backup, "user.dfs.s3"))
+    rename = f'tar -C "$1" --xattrs --transform s/cv.html/renamed/ -c cv.html | tar -C {root} --xattrs -x'
+    pair.run("sh", "-ec", rename, "-", str(source.parent))
+    expected = dict.fromkeys(others, (None, 0)) | dict.fromkeys(
+        ["copy", "saved", "saved-by-vim", "renamed"], ("gzip", 2)
+    )
+    assert len(others) == 9
+    assert {key: labels(s3, bucket, key) for key in expected} == expected
+
+
+def test_a_derived_object_keeps_its_own_metadata(site):
+    pair, s3 = site
+    s3.create_bucket(Bucket="own")
+    s3.put_object(Bucket="own", Key="object", Body=b"own", ContentEncoding="br")
+    shutil.copystat(pair.first / "source/cv.html", pair.first / "own/object")
+    assert labels(s3, "own", "object") == ("br", 0)
+    assert b'"br"' in os.getxattr(pair.first / "own/object", "user.dfs.s3")
+
+
+def test_a_mount_option_hides_the_attribute_also_after_a_handover(site):
+    pair, s3 = site
+    (point := pair.first.with_name("hidden")).mkdir()
+    pair.dfs("mount", "-o", f"no_s3_metadata,log={point}.log", str(point))
+    for is_restarted in False, True:
+        if is_restarted:
+            pair.dfs("mount", "--restart", str(point))
+        assert os.listxattr(point / "source/cv.html") == []
+        for call in os.getxattr, os.removexattr:
+            with pytest.raises(OSError, match="No data"):
+                call(point / "source/cv.html", "user.dfs.s3")
+    (point / "hidden").mkdir()
+    shutil.copy2(pair.first / "source/cv.html", point / "hidden/restored")
+    assert labels(s3, "source", "cv.html") == labels(s3, "hidden", "restored") == ("gzip", 2)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
+import shutil
 import struct
 from pathlib import Path
 
@@ -107,6 +108,22 @@ def test_s3_metadata_is_verified_changed_and_removed(client):
     assert metadata_of(client.stat("/b/edited")).headers == (("content-type", "text/xml"),)
 
 
+def test_a_derived_file_does_not_get_the_metadata_and_a_second_sync_changes_nothing(client):
+    for name in "object", "linked":
+        client.put(b"data", f"/b/{name}", parents=True, attributes=STORED.attributes())
+    client.link("/b/linked", "/b/link")
+    sync(client, "-aHX dfs:/b local")
+    assert sync(client, "-aHXnq dfs:/b local").stdout == ""
+    for name in "local/derived", "local/out/object":
+        write(name, {}, b"DATA")
+        shutil.copystat("local/object", name)
+    Path("local/object").rename("local/renamed")
+    sync(client, "-aHX local dfs:/new")
+    found = [metadata_of(client.stat(f"/new/{name}")).headers for name in ("renamed", "link", "derived", "out/object")]
+    assert found == [HEADERS, HEADERS, (), ()]
+    assert sync(client, "-aHXnq local dfs:/new").stdout == ""
+
+
 def test_invalid_metadata_fails_only_itself(client):
     write("local/bad", {PORTABLE_XATTR: VALUE.replace(b"content-type", b"set-cookie"), "user.a": b"1"})
     write("local/good", {PORTABLE_XATTR: VALUE})
@@ -127,7 +144,7 @@ def test_an_attribute_that_the_disk_refuses_is_a_failure(client, monkeypatch):
 
     monkeypatch.setattr(os, "setxattr", set_if_small)
     assert "'user.big' of 'local/file'" in sync(client, "-aX dfs:/b local", code=1).stderr
-    assert os.getxattr("local/file", PORTABLE_XATTR) == VALUE
+    assert portable.decode(os.getxattr("local/file", PORTABLE_XATTR)).headers == dict(HEADERS)
 
 
 def test_bucket_settings_are_neither_copied_nor_removed(client):

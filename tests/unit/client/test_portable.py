@@ -75,7 +75,7 @@ def test_the_format_of_existing_backups_is_read():
     md5 = hashlib.md5(CONTENT, usedforsecurity=False)
     encoded = b'{"size":13,"etag":"%s","headers":{"content-type":"a/b"},"tags":{"k":"v"}}' % md5.hexdigest().encode()
     stored = Metadata(13, md5.digest(), (("content-type", "a/b"),)).attributes((("k", "v"),)).xattrs
-    assert export(stored) == encoded
+    assert export(stored) == encoded[:-1] + b',"name":"k","mtime_us":0}'
     assert restore(encoded) == restore(zlib.compress(encoded)) == restore(b'{"later":1,' + encoded[1:]) == stored
 
 
@@ -122,6 +122,30 @@ def test_a_malformed_value_is_refused(encoded):
 
 def test_only_what_the_gateway_serves_is_exported():
     forged = Metadata(13, b"", (("set-cookie", "a"), ("expires", "0")), "rot13").attributes((("<k>", ""),)).xattrs
-    assert export(forged) == b'{"size":13,"headers":{"expires":"0"}}'
-    assert export(((XATTR, b"\xff"),)) == b'{"size":13}'
+    assert export(forged) == b'{"size":13,"headers":{"expires":"0"},"name":"k","mtime_us":0}'
+    assert export(((XATTR, b"\xff"),)) == b'{"size":13,"name":"k","mtime_us":0}'
     assert export(((XATTR, b"\xff"), (PORTABLE_XATTR, b'{"size":1}'))) == b'{"size":13}', "an outdated copy"
+
+
+@pytest.mark.parametrize(
+    ("changes", "content", "name", "mtime_us", "applies"),
+    [
+        ({}, CONTENT, "renamed", 2, True),
+        ({}, b"edited", "f", 2, True),
+        ({"name": "f~"}, b"edited", "f", 2, True),
+        ({"name": ""}, b"any content, for a value of release 0.5", "other", 1, True),
+        ({}, b"derived", "other", 2, False),
+        ({}, b"derived", "f", 1, False),
+        ({}, CONTENT.upper(), "f", 1, False),
+        ({}, b"", "other", 2, False),
+        ({"etag": ""}, CONTENT, "f", 1, True),
+        ({"etag": "0" * 32 + "-2"}, CONTENT, "f", 1, True),
+        ({"etag": ""}, CONTENT.upper(), "other", 1, False),
+        ({"etag": ""}, b"derived", "f", 1, False),
+        ({"size": 0, "etag": ""}, b"", "renamed", 2, True),
+    ],
+)
+def test_a_value_applies_to_a_copy_or_a_version_of_its_file(changes, content, name, mtime_us, applies):
+    value = replace(portable.Portable(len(CONTENT), digest("md5", CONTENT).hex(), name="f", mtime_us=1), **changes)
+    verified = portable.verify(value, len(content), io.BytesIO(content).read)
+    assert portable.applies_to(value, verified, name, mtime_us) is applies

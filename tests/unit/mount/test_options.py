@@ -13,6 +13,11 @@ from dfs.mount.fuse.error_numbers import error_number
 from dfs.mount.options import NAMES, MountOptions, parse_options
 
 
+def test_the_last_option_decides_whether_s3_metadata_is_shown() -> None:
+    assert not parse_options("defaults,no_s3_metadata,_netdev", MountOptions()).shows_s3_metadata
+    assert parse_options("no_s3_metadata,s3_metadata", MountOptions()) == MountOptions()
+
+
 def test_options_are_parsed() -> None:
     found = parse_options("ro,timeout=5s,memory=64MiB,config=/etc/dfs/cluster.ini", MountOptions())
     assert found == MountOptions(
