@@ -16,6 +16,7 @@ from botocore.exceptions import ClientError
 
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.web.bucket_presets import policy_content
+from tests.support.frontends.certificate import write_certificate
 from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 
 pytestmark = [pytest.mark.long, pytest.mark.guarantee("Anonymous requests reach only what a policy allows")]
@@ -262,6 +263,22 @@ def test_no_other_spelling_of_a_key_or_prefix_avoids_a_deny(gateway, s3, client,
     condition = {"StringEquals": {"s3:prefix": "private/"}}
     s3.put_bucket_policy(Bucket=bucket, Policy=all_except(bucket, "s3:ListBucket", "", Condition=condition))
     assert [it for it in spellings if b"b</Key>" in gateway.send("GET", f"/{bucket}?prefix={it}")[2]] == []
+
+
+@pytest.mark.full
+def test_a_deny_for_connections_without_tls_spares_the_others(cluster, gateway, s3, bucket, tmp_path):
+    condition = {"Bool": {"aws:SecureTransport": "false"}}
+    s3.put_bucket_policy(Bucket=bucket, Policy=all_except(bucket, resource="/*", Condition=condition))
+    assert gateway.send("GET", f"/{bucket}/pub/a")[0] == 403
+    assert len(s3.get_object_acl(Bucket=bucket, Key="pub/a")["Grants"]) == 2
+    certificate, private_key = map(str, write_certificate(tmp_path))
+    with (
+        running_gateway(cluster, "--certificate", certificate, "--private-key", private_key) as secure,
+        secure.boto3(Credentials("unused", "unused"), signature_version=UNSIGNED, verify=certificate) as anonymous,
+    ):
+        anonymous.copy_object(Bucket=bucket, Key="copy", CopySource=f"{bucket}/pub/a")
+        assert anonymous.get_object(Bucket=bucket, Key="copy")["Body"].read() == b"pub/a"
+        assert "Errors" not in anonymous.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "copy"}]})
 
 
 def test_a_policy_without_an_allow_can_only_end_public_access(gateway, s3, bucket):
