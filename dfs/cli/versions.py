@@ -146,8 +146,9 @@ def restore_text(client: DfsClient, version: Version) -> str:
         return f"`dfs snapshot restore -- {operands}` restores it{_once_free(client, path)}"
     names = () if path == directory else (path, f"{path}.{version.snapshot.name}")
     target = next((it for it in names if _is_free(client, it)), paths.join(directory, f"restored-{version.time_ms}"))
-    flag = "" if output.type_name(version.status) == "file" else "-r "
-    command = f"dfs cp {flag}{shell_quote(version.status.path)} {shell_quote(target)}"
+    operands = f"{shell_quote(version.status.path)} {shell_quote(target)}"
+    is_file = output.type_name(version.status) == "file"
+    command = f"dfs cp {operands} -p" if is_file else f"dfs cp -a {operands}"  # -a needs the right `list`
     if not client.exists(parent := paths.parent(target)):
         command = f"dfs mkdir -p {shell_quote(parent)} && {command}"
     return f"`{command}` restores it{'' if target == path else ' as a copy'}"

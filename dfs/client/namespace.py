@@ -219,13 +219,26 @@ class NamespaceCalls(LockCalls, TreeCalls):
                 "`dfs admin finish-upgrade`"
             )
 
-    def copy(self, source: AnyPath, target: AnyPath, *, recursive: bool = False, overwrite: bool = False) -> FileStatus:
+    def copy(
+        self,
+        source: AnyPath,
+        target: AnyPath,
+        *,
+        recursive: bool = False,
+        overwrite: bool = False,
+        preserve: bool = False,
+    ) -> FileStatus:
         """Copy a file, or with `recursive` a directory tree. No data is transferred: the copy shares the chunks.
 
         The copy appears atomically. A tree of more than 25,000 entries is read in steps, so its copy can include
         changes that are made meanwhile; copy from a snapshot to avoid that.
+
+        With `preserve`, as with `cp -a`, the copy keeps the modification times and the hard links within `source`, and
+        inherits no group or ACL. The restrictions of an access key still apply. This raises `Unsupported` below feature
+        level 6.
         """
-        return self._copy(paths.normalise(source), paths.normalise(target), recursive=recursive, overwrite=overwrite)
+        source, target = paths.normalise(source), paths.normalise(target)
+        return self._copy(source, target, recursive=recursive, overwrite=overwrite, preserve=preserve)
 
     def touch(self, path: AnyPath, *, mtime_ms: int = 0, no_create: bool = False) -> FileStatus:
         """Set the modification time (0: the current time). Create a missing file unless `no_create` is set."""

@@ -234,7 +234,15 @@ class MemoryClient(MemoryPacking):
             self._transplant("rename", source, target, overwrite=overwrite, keeps_source=False)
             return self._status(target, self.nodes[target])
 
-    def copy(self, source: str, target: str, *, recursive: bool = False, overwrite: bool = False) -> FileStatus:
+    def copy(
+        self,
+        source: str,
+        target: str,
+        *,
+        recursive: bool = False,
+        overwrite: bool = False,
+        preserve: bool = False,  # noqa: ARG002 - times are always kept, and hard links never
+    ) -> FileStatus:
         source, target = paths.normalise(source), paths.normalise(target)
         with self._lock:
             if self._node("copy", source).content is None and not recursive:

@@ -18,7 +18,7 @@ from dfs.cli.files.trash import grace_text
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, NewNames, Operand, expand, has_magic, operands
 from dfs.client.links import are_hard_links, is_link_to
-from dfs.errors import AlreadyExists, InvalidName, IsADirectory, LocalError, NotADirectory, NotFound
+from dfs.errors import AlreadyExists, InvalidName, IsADirectory, LocalError, NotADirectory, NotFound, Unsupported
 from dfs.formatting import shell_quote
 from dfs.net.messages import DeleteReply
 from dfs.net.parts import FileStatus, Kind
@@ -120,7 +120,9 @@ def _removal_text(operand: Operand, reply: DeleteReply, grace: str) -> str:
 
 @command("cp")
 @click.argument("paths", nargs=-1, required=True, type=REMOTE, metavar="SOURCE... TARGET")
-@click.option("-r", "-R", "-a", "--recursive", is_flag=True, help="Copy directories recursively.")
+@click.option("-r", "-R", "--recursive", is_flag=True, help="Copy directories recursively.")
+@click.option("-p", "--preserve", is_flag=True, help="Keep modification times, groups, ACLs and hard links.")
+@click.option("-a", "--archive", is_flag=True, help="Make an exact copy; the same as -r -p.")
 @click.option("-f", "--force", is_flag=True, help="Replace existing files.")
 @click.option(
     "-T",
@@ -131,22 +133,43 @@ def _removal_text(operand: Operand, reply: DeleteReply, grace: str) -> str:
 )
 @click.option("-i", "--interactive", "asks", is_flag=True, help="Prompt before replacing a file.")
 @click.option("-v", "--verbose", is_flag=True, help="Print each path copied.")
-@click.option(
-    "-p", "--preserve", is_flag=True, expose_value=False, hidden=True, help="Ignored; timestamps are always preserved."
-)
 @pass_cli
 def cp_command(
-    cli: Cli, paths: tuple[str, ...], recursive: bool, force: bool, exact: bool, asks: bool, verbose: bool
+    cli: Cli,
+    paths: tuple[str, ...],
+    recursive: bool,
+    preserve: bool,
+    archive: bool,
+    force: bool,
+    exact: bool,
+    asks: bool,
+    verbose: bool,
 ) -> None:
     """Copy SOURCE... to TARGET within the cluster.
 
     No data is transferred: a copy shares the chunks of its source. If TARGET is an existing directory, the sources are
-    copied into it.
+    copied into it. With -a or -p, hard links are kept within each source, but not between sources.
     """
+    recursive, preserve = recursive or archive, preserve or archive
+
+    def copy_as_supported(source: str, target: str) -> None:
+        nonlocal preserve
+        try:
+            cli.client.copy(source, target, recursive=recursive, overwrite=force or asks, preserve=preserve)
+        except Unsupported as error:
+            if not preserve:
+                raise
+            report(
+                cli.command, f"warning: the copy gets the current time, and hard links become separate files: {error}"
+            )
+            preserve = False
+            copy_as_supported(source, target)
 
     def copy(source: Operand, target: str) -> bool:
+        if recursive and (force or asks) and is_link_to(cli.client, source.path, target):
+            raise LocalError(f"{source.typed!r} and {target!r} are the same file; nothing was copied")
         try:
-            cli.client.copy(source.path, target, recursive=recursive, overwrite=force or asks)
+            copy_as_supported(source.path, target)
         except AlreadyExists as error:
             if force or asks:
                 raise

@@ -257,7 +257,7 @@ def snapshot_restore(cli: Cli, directory: str, name: str, inner: str | None, no_
     """Restore DIRECTORY, or only PATH in it, from snapshot NAME, atomically.
 
     PATH is relative to DIRECTORY, or an absolute path below it. The current state of DIRECTORY is first saved in a new
-    snapshot, so the restore can be undone. This needs the cluster secret; with an access key, use `dfs cp`.
+    snapshot, so the restore can be undone. This needs the cluster secret; with an access key, use `dfs cp -a`.
     """
     path = cli.resolve(directory)
     safety_name = "" if no_safety else name_for_now("before-restore-")
@@ -268,7 +268,7 @@ def snapshot_restore(cli: Cli, directory: str, name: str, inner: str | None, no_
         if not cli.client.access.uses_key:
             raise
         source = shell_quote(f"{cli.client.snapshots.path(path, name)}/{inner.lstrip('/')}".rstrip("/"))
-        raise AccessDenied(f"{error.message}; restore a copy with `dfs cp -r {source} TARGET`") from error
+        raise AccessDenied(f"{error.message}; restore a copy with `dfs cp -a {source} TARGET`") from error
     kept = f"; the previous state is in snapshot {output.display(safety_name)}" if safety_name else ""
     output.message(f"restored {output.display(status.path)} from snapshot {output.display(name)}{kept}")
 

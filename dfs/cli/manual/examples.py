@@ -55,7 +55,10 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
         "Move a directory to the trash": "dfs rm -r /photos/2024",
         "Move matching files to the trash": "dfs rm '/projects/*.tmp'",
     },
-    "cp": {"Copy a directory without using more space": "dfs cp -r /photos /photos-copy"},
+    "cp": {
+        "Copy a directory without using more space": "dfs cp -r /photos /photos-copy",
+        "Copy it with its times and hard links": "dfs cp -a /photos /photos-exact",
+    },
     "mv": {"Rename a file, unless the new name exists": "dfs mv -n /draft.txt /final.txt"},
     "touch": {
         "Create an empty file": "dfs touch /ready",

@@ -7,39 +7,88 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-from collections.abc import Callable
+import stat
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller
 from dfs.errors import AccessDenied, DfsError, IsADirectory, LimitExceeded, NotFound, Unsupported
-from dfs.feature_level import LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
+from dfs.feature_level import LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind
 
 DRAFT_PREFIX: Final = ".dfs-cp-"
+_LINKS_SIZE_MAX: Final = 256 * 1024  # characters of hard links per step; the last group may exceed it
+_LINK_SIZE: Final = 128  # added for each name, so that a step stays below `COPIED_LINKS_MAX`
 
 
 class TreeCalls(Caller):
     """The recursive operations behind `DfsClient.copy` and `DfsClient.set_replication`. Paths are normalized."""
 
-    def _copy(self, source: str, target: str, *, recursive: bool, overwrite: bool) -> FileStatus:
+    def _copy(self, source: str, target: str, *, recursive: bool, overwrite: bool, preserve: bool) -> FileStatus:
+        if preserve and not self._has_feature_level(LEVEL_PRESERVING_COPIES):  # an older leader would ignore the field
+            raise Unsupported(
+                f"preserving times and hard links in a copy needs feature level {LEVEL_PRESERVING_COPIES}; upgrade all "
+                "nodes, then run `dfs admin finish-upgrade`"
+            )
+
+        def copy_at_once(path: str) -> FileStatus:
+            return self._change(
+                lambda call: m.Copy(call, source, path, recursive, overwrite, preserve), m.StatReply
+            ).status
+
+        if recursive and overwrite and self._replaces_with_special_file(source, target):
+            return self._through_draft(target, copy_at_once, overwrite=True)
         try:
-            return self._change(lambda call: m.Copy(call, source, target, recursive, overwrite), m.StatReply).status
+            return copy_at_once(target)
         except LimitExceeded:
             if not recursive or (root := self._large_tree(source)) is None:
                 raise
+        copy_in_steps = partial(self._copy_in_steps, source, inode=root.inode, preserve=preserve)
         if self._is_append_only():  # the key could neither rename nor remove a draft
-            self._in_steps(lambda call, after: m.CopyStep(call, source, target, root.inode, after))
+            copy_in_steps(target)
             return self._ask(m.Stat(target), m.StatReply).status
+        return self._through_draft(target, copy_in_steps, overwrite=False)
+
+    def _replaces_with_special_file(self, source: str, target: str) -> bool:
+        """Whether a symbolic link or special file is to replace the name `target`.
+
+        `Copy` would follow a symbolic link there, and destroy the file that it points to.
+        """
+        try:
+            one = self._ask(m.Stat(source, is_itself=True), m.StatReply).status
+            if one.kind is Kind.DIRECTORY or not one.mode or stat.S_ISREG(one.mode) or source == target:
+                return False
+            other = self._ask(m.Stat(target, is_itself=True), m.StatReply).status
+        except NotFound:
+            return False
+        return other.kind is Kind.FILE and not self._is_append_only()
+
+    def _through_draft(self, target: str, build: Callable[[str], object], *, overwrite: bool) -> FileStatus:
+        """Build a copy under a temporary name beside `target`, and rename it."""
         draft = paths.join(paths.parent(target), DRAFT_PREFIX + secrets.token_hex(4))
         try:
-            self._in_steps(lambda call, after: m.CopyStep(call, source, draft, root.inode, after))
-            return self._change(lambda call: m.Rename(call, draft, target), m.StatReply).status
+            build(draft)
+            return self._change(lambda call: m.Rename(call, draft, target, overwrite), m.StatReply).status
         except BaseException:
             with contextlib.suppress(DfsError):
                 self._change(lambda call: m.Delete(call, draft, recursive=True, skip_trash=True), m.DeleteReply)
             raise
+
+    def _copy_in_steps(self, source: str, target: str, *, inode: int, preserve: bool) -> None:
+        def step(call: CallId, after: str = "", links: tuple[tuple[str, ...], ...] = ()) -> m.CopyStep:
+            return m.CopyStep(call, source, target, inode, after, preserve, links)
+
+        names: dict[str, list[str]] = {}  # of each file with hard links
+        for reply in self._steps(step):
+            for identity, path in reply.linked if isinstance(reply, m.CopyStepReply) else ():
+                names.setdefault(identity, []).append(path)
+        groups = [tuple(group) for group in reversed(names.values())]
+        while groups:
+            reply = self._change(partial(step, links=tuple(_next_groups(groups))), m.TreeStepReply)
+            del groups[-reply.file_count :]
 
     def _is_append_only(self) -> bool:
         try:
@@ -95,8 +144,20 @@ class TreeCalls(Caller):
 
     def _in_steps(self, build: Callable[[CallId, str], m.Mutation]) -> int:
         """Send steps until the tree is done; return its number of files."""
-        file_count, reply = 0, m.TreeStepReply(0, "", True)
+        return sum(reply.file_count for reply in self._steps(build))
+
+    def _steps(self, build: Callable[[CallId, str], m.Mutation]) -> Iterator[m.TreeStepReply]:
+        reply = m.TreeStepReply(0, "", True)
         while reply.has_more:
             reply = self._change(lambda call: build(call, reply.after), m.TreeStepReply)  # noqa: B023 - called at once
-            file_count += reply.file_count
-        return file_count
+            yield reply
+
+
+def _next_groups(groups: Sequence[tuple[str, ...]]) -> Iterator[tuple[str, ...]]:
+    """Yield the groups of hard links for one step, from the end of `groups`."""
+    room = _LINKS_SIZE_MAX
+    for group in reversed(groups):
+        yield group
+        room -= sum(_LINK_SIZE + len(path) for path in group)
+        if room <= 0:
+            return

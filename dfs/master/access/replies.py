@@ -182,6 +182,7 @@ REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Messag
     m.KeyReply: _unchanged,
     m.ListTrashReply: _unchanged,
     # These describe only the paths, chunks, versions or delegations that the request names.
+    m.CopyStepReply: _unchanged,
     m.DiffFileReply: _unchanged,
     m.DirectoryGrant: _unchanged,
     m.FollowRecallsReply: _unchanged,

@@ -366,12 +366,16 @@ class Rename(Mutation, frozen=True, array_like=True):
 
 @message(0x0205)
 class Copy(Mutation, frozen=True, array_like=True):
-    """Copy a file, or with `recursive` a directory, by sharing its chunks. Reply: StatReply of the copy."""
+    """Copy a file, or with `recursive` a directory, by sharing its chunks. Reply: StatReply of the copy.
+
+    With `preserve`, the copy keeps the modification times and the hard links within `source`, and inherits nothing.
+    """
 
     source: str
     target: str
     recursive: bool = False
     overwrite: bool = False
+    preserve: bool = False  # requires feature level 6
 
 
 @message(0x0206)

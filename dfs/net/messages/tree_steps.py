@@ -6,7 +6,11 @@ starts with an empty `after`, and repeats the request with the `after` of each r
 
 from __future__ import annotations
 
+from typing import Final
+
 from dfs.net.messages.base import Message, Mutation, message
+
+COPIED_LINKS_MAX: Final = 4_000  # names of files with hard links per `Copy` or `CopyStep` with `preserve`
 
 
 @message(0x0758)
@@ -14,12 +18,18 @@ class CopyStep(Mutation, frozen=True, array_like=True):
     """Copy the next entries of the directory `source` into `target`, sharing their chunks. Reply: TreeStepReply.
 
     The first step checks that the whole tree fits, and creates `target`. `inode` is the inode that `source` must have.
+
+    With `preserve`, as in `Copy`, the steps leave out the files that have hard links, and list them in a CopyStepReply.
+    After the last one, the client sends their relative paths in `links`, one group for each file. Such a step copies
+    the first groups, and its `file_count` is their number. Names that are no longer files are skipped.
     """
 
     source: str
     target: str
     inode: int
     after: str = ""
+    preserve: bool = False  # requires feature level 6
+    links: tuple[tuple[str, ...], ...] = ()  # requires feature level 6
 
 
 @message(0x0759)
@@ -38,6 +48,11 @@ class TreeStepReply(Message, frozen=True, array_like=True):
     file_count: int  # of this step
     after: str
     has_more: bool
+
+
+@message(0x075C)
+class CopyStepReply(TreeStepReply, frozen=True, array_like=True):
+    linked: tuple[tuple[str, str], ...]  # (opaque identity of the file, relative path) of each name that was left out
 
 
 @message(0x075B)

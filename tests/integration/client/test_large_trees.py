@@ -1,12 +1,17 @@
-"""`cp -r` and `setrep -R` of trees that exceed the limits of one command, with those limits lowered."""
+"""`cp -r`, `cp -a` and `setrep -R` of trees that exceed the limits of one command, with those limits lowered."""
 
 from __future__ import annotations
 
 import io
+import itertools
 
 import pytest
+from click.testing import CliRunner
 
-from dfs.errors import AlreadyExists, Conflict, InvalidArgument, QuotaExceeded, ReadOnly
+from dfs.cli.context import Cli
+from dfs.cli.group import cli
+from dfs.client.calls import trees
+from dfs.errors import AlreadyExists, Conflict, InvalidArgument, QuotaExceeded, ReadOnly, Unsupported
 from dfs.master.state.handlers import content_commands, tree_commands, tree_steps
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
@@ -85,6 +90,69 @@ def test_failed_copy_of_a_large_tree_leaves_nothing(client, monkeypatch):
     with pytest.raises(Conflict):
         client.copy("/tree", "/out/copy", recursive=True)
     assert names(client, "/out") == []
+
+
+def run(client, *arguments):
+    return CliRunner().invoke(cli, arguments, obj=Cli(client=client), catch_exceptions=False)
+
+
+@pytest.mark.parametrize("rights", ["read,list,write", "read,list,append"])
+def test_hard_links_survive_resent_steps_and_changes_of_leader(tmp_path, monkeypatch, rights):
+    monkeypatch.setattr(m, "COPIED_LINKS_MAX", 8)
+    monkeypatch.setattr(trees, "_LINKS_SIZE_MAX", 600)
+    monkeypatch.setattr(tree_steps, "STEP_MAX", 4)
+    with MemoryCluster(tmp_path, masters=3) as cluster, cluster.client() as admin:
+        admin.put_many({f"/k/tree/a/{number}": b"x" * number for number in range(7)}, parents=True)
+        for number in range(7):
+            admin.link(f"/k/tree/a/{number}", f"/k/tree/z{number}")
+        with admin.as_key(admin.keys.create("key", "/k", rights)) as client:
+            change, leaders = client._change, itertools.cycle(["m2", "m3", "m1"])
+
+            def change_twice(build, kind):
+                sent = []
+                reply = change(lambda call: sent.append(build(call)) or sent[-1], kind)
+                cluster.lead(next(leaders))
+                assert client._ask(sent[-1], kind) == reply
+                return reply
+
+            monkeypatch.setattr(client, "_change", change_twice)
+            copy = client.copy("/k/tree", "/k/copy", recursive=True, preserve=True)
+        assert (copy.mtime_ns, copy.stored_size) == (admin.stat("/k/tree").mtime_ns, admin.stat("/k/tree").stored_size)
+        for number in range(7):
+            one, other = admin.stat(f"/k/copy/a/{number}"), admin.stat(f"/k/copy/z{number}")
+            assert (one.inode, one.link_count, one.size) == (other.inode, 2, number)
+        for master in cluster.masters:
+            master.state.check_invariants()
+
+
+@pytest.mark.parametrize(("flag", "is_kept"), [("-a", True), ("-p", True), ("-r", False)])
+def test_only_a_preserving_copy_keeps_the_time(client, flag, is_kept):
+    old = client.touch("/tree/z", mtime_ms=5).mtime_ns
+    client.put(b"", "/z")
+    assert run(client, "cp", flag, "-f", "/tree/z", "/z").output == ""
+    assert (client.stat("/z").mtime_ns == old) is is_kept
+
+
+def test_below_feature_level_6_the_command_warns_and_the_library_refuses(tmp_path, monkeypatch):
+    monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", 5)
+    with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
+        client.put_many({"/a/f": b"x", "/b/f": b"y", "/out/f": b""}, parents=True)
+        with pytest.raises(Unsupported, match="feature level 6"):
+            client.copy("/a", "/out/a", recursive=True, preserve=True)
+        result = run(client, "cp", "-a", "/a", "/b", "/out")
+        assert (result.exit_code, result.stdout, names(client, "/out")) == (0, "", ["a", "b", "f"])
+        assert result.stderr.count("warning: the copy gets the current time") == 1
+
+
+@pytest.mark.parametrize("flag", ["-a", "-r"])
+def test_a_copied_symbolic_link_never_replaces_the_file_that_it_points_to(client, flag):
+    client.symlink("z", "/tree/current")
+    client.snapshots.create("/tree", "s")
+    before = names(client, "/tree")
+    assert run(client, "cp", flag, "-f", "/tree/.snapshot/s/current", "/tree/current").exit_code == 0
+    assert "are the same file" in run(client, "cp", flag, "-f", "/tree/current", "/tree/z").stderr
+    assert (client.readlink("/tree/current"), client.read_file("/tree/z")[1]) == ("z", b"z")
+    assert names(client, "/tree") == before
 
 
 def test_replication_of_a_large_tree_is_set_in_steps(client):

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dfs.feature_level import LEVEL_ENABLED_KEYS, LEVEL_RETAINED_REPLICAS
+from dfs.feature_level import LEVEL_ENABLED_KEYS, LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS
 from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content.extents import HOLE
@@ -41,6 +41,8 @@ class FeatureChooser:
         if isinstance(reply, m.TreeStepReply):
             assert isinstance(command, m.CopyStep | m.SetReplicationStep | m.RaiseRetainedStep)
             self._next_step = replace(command, after=reply.after) if reply.has_more else None
+            if isinstance(reply, m.CopyStepReply) and reply.linked:  # earlier than a client would, and as one group
+                self._next_step = replace(command, links=(tuple(path for _, path in reply.linked),))
         elif isinstance(reply, RelocatedExtents) and len(command.holders) > 1 and self.rng.random() < 0.5:
             self._planned = replace(command, is_new=command.is_new and not reply.changed, holders=self._holders())
 
@@ -141,7 +143,8 @@ class FeatureChooser:
             path = rng.choice(["/", "/", source, rng.choice(list(self._files()) or ["/"])])
             return lambda call: m.RaiseRetainedStep(call, path, rng.choice([goal, 3]))
         if self.base.flag():
-            return lambda call: m.CopyStep(call, source, target, inode, after)
+            preserve = self.state.level >= LEVEL_PRESERVING_COPIES and self.base.flag()
+            return lambda call: m.CopyStep(call, source, target, inode, after, preserve)
         return lambda call: m.SetReplicationStep(call, source, goal, inode, after)
 
     def relocation(self) -> Make:

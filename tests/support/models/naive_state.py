@@ -250,6 +250,8 @@ class NaiveState(AttributeModel):
                 self._inherited(command.target, getattr(node, "attrs", DIRECTORY)),
             )
             copied = replace(node, mtime_ms=self.now_ms, attrs=attrs) if is_file else NaiveDirectory(self.now_ms, attrs)
+            if command.preserve:
+                copied = replace(node) if is_file else node
             self.tree[command.target + path] = copied
         if is_new:
             self._stamp(parent(command.target))

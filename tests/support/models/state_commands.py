@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from dfs.errors import DfsError
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_HOLES
+from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_HOLES, LEVEL_PRESERVING_COPIES
 from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import (
@@ -108,7 +108,7 @@ class Chooser:
             lambda call: m.Rename(call, path, target, y),
             lambda call: m.Rename(call, path, target, y),
             lambda call: m.Copy(call, path, target, x, y),
-            lambda call: m.Copy(call, path, target, x, y),
+            lambda call: m.Copy(call, path, target, x, y, self.model.level >= LEVEL_PRESERVING_COPIES),
             lambda call: m.Touch(call, fresh, self.rng.choice([0, 5, 5, -7]), x),
         ]
         return self.rng.choice(makers)

@@ -104,7 +104,8 @@ class Library(Interface):
         "append": ("",),
         "append record": ("append", "record"),
         "delete": ("trash", "permanent"),
-        **dict.fromkeys(("write", "truncate", "rename", "link", "copy", "undelete", "set acl"), ("",)),
+        **dict.fromkeys(("write", "truncate", "rename", "link", "undelete", "set acl"), ("",)),
+        "copy": ("", "preserve"),
         "lock": ("flock",),
     }
 
@@ -167,7 +168,7 @@ class Library(Interface):
         self.client.link(f"{ROOT}/{source}", f"{ROOT}/{target}")
 
     def copy(self, style: str, source: str, target: str) -> None:
-        self.client.copy(f"{ROOT}/{source}", f"{ROOT}/{target}")
+        self.client.copy(f"{ROOT}/{source}", f"{ROOT}/{target}", preserve=style == "preserve")
 
     def set_acl(self, style: str, path: str, value: bytes) -> None:
         self.client.setxattr(f"{ROOT}/{path}", acl.ACCESS, value)
@@ -189,7 +190,8 @@ class CommandLine(Interface):
         "append": ("",),
         "append record": ("append", "lines"),
         "delete": ("trash", "permanent"),
-        **dict.fromkeys(("truncate", "rename", "link", "copy", "undelete"), ("",)),
+        **dict.fromkeys(("truncate", "rename", "link", "undelete"), ("",)),
+        "copy": ("", "preserve"),
     }
     _MESSAGES: ClassVar = {  # exit code 1 has many causes
         Error.DENIED: r"lacks the \w+ right",
@@ -256,7 +258,7 @@ class CommandLine(Interface):
         self._run("ln", f"{ROOT}/{source}", f"{ROOT}/{target}")
 
     def copy(self, style: str, source: str, target: str) -> None:
-        self._run("cp", f"{ROOT}/{source}", f"{ROOT}/{target}")
+        self._run("cp", *(["-p"] if style == "preserve" else []), f"{ROOT}/{source}", f"{ROOT}/{target}")
 
 
 def _target(path: str, query: str) -> str:

@@ -50,6 +50,8 @@ def misuses_upload(parts: StateParts, key: m.KeyRecord, request: Any, path: str)
     """
     if isinstance(request, m.CreateFile) and UPLOADS.encode() in request.link.split(b"/"):
         return True
+    if isinstance(request, m.CopyStep) and any(is_in_upload(join(path, it)) for one in request.links for it in one):
+        return True
     if isinstance(request, m.CopyStep) and request.after:  # the step adds entries to the directories above `after`
         path = join(path, request.after)
     if not is_in_upload(path):

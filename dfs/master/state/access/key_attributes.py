@@ -8,8 +8,8 @@ It may create whiteouts, as any Linux user may: their device number is 0:0, and 
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterable
-from itertools import islice
+from collections.abc import Callable, Iterable
+from itertools import chain, islice
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from dfs.errors import AccessDenied
 from dfs.feature_level import LEVEL_WHITEOUTS
 from dfs.master.state.handlers import tree_steps
 from dfs.master.state.handlers.batch_commands import files_reply
-from dfs.master.state.handlers.tree_commands import check_subtree
+from dfs.master.state.handlers.tree_commands import check_copied_links, check_subtree
 from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.master.state.operations.effects import find
 from dfs.master.state.parts import StateParts
@@ -100,7 +100,10 @@ def _check_copy(parts: StateParts, key: m.KeyRecord, request: Any, *, is_step: b
     copied: Iterable[Node] = ()
     if is_step:
         parts.require_index()  # for `drop_privileges`
-        if isinstance(source, Directory):
+        check_copied_links(request.source, sum(map(len, request.links)))
+        if isinstance(source, Directory) and request.links:
+            copied = tree_steps.files_named(source, chain.from_iterable(request.links)).values()
+        elif isinstance(source, Directory):
             copied = (node for _, node in islice(entries_after(source, request.after), tree_steps.STEP_MAX))
     elif source is not None and (request.recursive or isinstance(source, File)):
         check_subtree(source, request.source)
@@ -129,18 +132,17 @@ def drop_privileges(parts: StateParts, key: m.KeyRecord, command: m.Message, rep
     for target in declared.changed(command, Change.COPY):
         resolved = namespace.force(target)
         assert resolved.node is not None, "the copy does not exist"
-        owner = _owner_of_copy(parts, key, target)
+        restrict = _restriction(parts, key, command, target)
         for node in walk(resolved.node):  # all of them are new, so no snapshot shares them
-            node.attributes = _copied(node, owner)
+            node.attributes = restrict(node)
         if isinstance(reply, m.StatReply):
             reply = m.StatReply(status_of(resolved.path, resolved.node))
     for target in declared.changed(command, Change.COPY_STEP):
-        owner = _owner_of_copy(parts, key, target)
-        for path in [namespace.path_of(inode) for directory, _, inode in namespace.changes if directory]:
-            assert path is not None, "a new entry is not indexed"
-            copy = namespace.force(path).node
-            assert copy is not None, "the copy does not exist"
-            copy.attributes = _copied(copy, owner)
+        restrict = _restriction(parts, key, command, target)
+        for copy in map(namespace.force, tree_steps.copied_paths(parts)):
+            for name in (copy, *copy.aliases):
+                assert name.node is not None, "the copy does not exist"
+                name.node.attributes = restrict(name.node)
     failed = {failure.index for failure in reply.failures} if isinstance(reply, m.CommitManyReply) else ()
     for index, path in enumerate(declared.changed(command, Change.CONTENT)):
         found = None if index in failed else namespace.node_at(path)
@@ -160,16 +162,21 @@ def drop_privileges(parts: StateParts, key: m.KeyRecord, command: m.Message, rep
     return reply
 
 
-def _owner_of_copy(parts: StateParts, key: m.KeyRecord, target: str) -> tuple[int, int] | None:
-    """Return the key's owner, with the group of the target's directory if that has the setgid bit."""
-    if key.owner is None:
-        return None
-    gid = parts.namespace.inheritance_at(parts.namespace.force(target)).gid
-    return key.owner if gid is None else (key.owner[0], gid)
+def _restriction(parts: StateParts, key: m.KeyRecord, command: Any, target: str) -> Callable[[Node], Attributes]:
+    """Return a function that gives the attributes that a node of a key's copy may have.
 
+    A key with an owner gives it that owner, and the group of the target's directory if that has the setgid bit. A
+    preserving copy keeps the key's own group even there.
+    """
+    inherited_gid = parts.namespace.inheritance_at(parts.namespace.force(target)).gid
 
-def _copied(node: Node, owner: tuple[int, int] | None) -> Attributes:
-    old = node.attributes
-    mode = old.mode & ~SET_IDS if isinstance(node, File) else old.mode
-    xattrs = tuple(xattr for xattr in old.xattrs if is_settable(xattr[0]))
-    return make_attributes(mode, *(owner or (old.uid, old.gid)), old.replication, old.link, xattrs)
+    def restrict(node: Node) -> Attributes:
+        old = node.attributes
+        uid, gid = key.owner or (old.uid, old.gid)
+        if key.owner is not None and inherited_gid is not None and not (command.preserve and old.gid == gid):
+            gid = inherited_gid
+        mode = old.mode & ~SET_IDS if isinstance(node, File) else old.mode
+        xattrs = tuple(xattr for xattr in old.xattrs if is_settable(xattr[0]))
+        return make_attributes(mode, uid, gid, old.replication, old.link, xattrs)
+
+    return restrict

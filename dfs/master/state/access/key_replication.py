@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from dfs.errors import DfsError, InvalidArgument
 from dfs.formatting import count_text
+from dfs.master.state.handlers.tree_steps import copied_paths
 from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.namespace import ResolvedPath, files_below, walk
@@ -50,14 +51,15 @@ def limit_copies(parts: StateParts, command: m.Message) -> None:
         _lower(parts, namespace.force(target), parts.replication_max)
     if declared.makes(Change.COPY_STEP):
         limit = parts.replication_max
-        for path in [namespace.path_of(inode) for directory, _, inode in namespace.changes if directory]:
-            assert path is not None, "a new entry is not indexed"
+        for path in copied_paths(parts):
             if isinstance(node := namespace.node_at(path), File) and node.replication > limit:
-                _lower(parts, namespace.force(path), limit)
+                copy = namespace.force(path)
+                for name in (copy, *copy.aliases):
+                    _lower(parts, name, limit)
 
 
 def _lower(parts: StateParts, copy: ResolvedPath, limit: int) -> None:
-    """Lower the factors in a new file or tree, which has no hard links and is in no snapshot."""
+    """Lower the factors of the names in a new file or tree, which is in no snapshot."""
     assert copy.node is not None, "the copy does not exist"
     if all(file.replication <= limit for file in files_below(copy.node)):
         return

@@ -18,6 +18,7 @@ from dfs.feature_level import (
     LEVEL_FIRST,
     LEVEL_INODES,
     LEVEL_NAMES,
+    LEVEL_PRESERVING_COPIES,
     LEVEL_WHITEOUTS,
 )
 from dfs.master.state import error_texts
@@ -44,13 +45,14 @@ from dfs.master.state.operations.rights import (
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS, StateParts
 from dfs.master.state.queries import symlinks
 from dfs.master.state.queries.statuses import status_of
+from dfs.master.state.tree.copies import Copier, is_linked
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath, files_below
 from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.tree.path_bounds import check_names
 from dfs.master.state.tree.quotas import Growth
 from dfs.net import messages as m
-from dfs.net.attributes import DIRECTORY_MODE, WHITEOUT_MODE, copied, new_entry, new_file
+from dfs.net.attributes import DIRECTORY_MODE, WHITEOUT_MODE, new_entry, new_file
 from dfs.net.parts import TIME_MS_MIN, TIME_NOW, Kind, NewAttributes, split_time
 from dfs.paths import ROOT, SNAPSHOTS, join, shown, split
 
@@ -253,7 +255,7 @@ def _needs_to_copy(request: m.Copy) -> Sequence[Need]:
 
 @mutation(
     m.Copy,
-    since=LEVEL_FIRST,
+    since=Since(LEVEL_FIRST, refuses={"preserve": LEVEL_PRESERVING_COPIES}),
     paths={"source": follow(unless="recursive", on_deleted=True), "target": follow()},
     rights=Rights(_needs_to_copy),
     seals=True,
@@ -276,21 +278,33 @@ def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
     check_replaceable(target, node, command.overwrite)
     target.breaks_link = bool(target.aliases)
     check_subtree(node, command.source)
+    if command.preserve:
+        check_copied_links(command.source, sum(map(is_linked, files_below(node))))
     if parts.level >= LEVEL_NAMES:
         check_names(command.target, node)
     replaced_size = stored_size_of(target.node) if target.node else 0
     parts.require_room(count_nodes(node) - bool(target.node), stored_size_of(node) - replaced_size, target)
     parts.quotas.check_arrival(command.target, node)
-    parent = parts.namespace.inheritance_at(target)
+    copier = copier_for(parts, command, target)
     for file in files_below(node):
         parts.chunks.reference_file(file.extents, file.replication)
     if isinstance(node, File) and target.node is not None:
-        attributes = copied(parent, node.attributes)
-        content = File(0, 0, parts.now_us, parts.now_us, attributes, node.size, node.extents, hole_size=node.hole_size)
-        parts.namespace.put(target, content, parts.now_us)
+        parts.namespace.put(target, copier.content(node), parts.now_us)
     else:
-        parts.namespace.link(target, parts.namespace.copy(node, parent, parts.now_us), parts.now_us)
+        parts.namespace.link(target, copier.tree(node), parts.now_us)
     return stat_reply(target)
+
+
+def copier_for(parts: StateParts, command: m.Copy | m.CopyStep, target: ResolvedPath) -> Copier:
+    parent = parts.namespace.inheritance_at(target)
+    return Copier(parts.namespace, command.source, parent, parts.now_us, preserve=command.preserve)
+
+
+def check_copied_links(path: str, count: int) -> None:
+    if count > m.COPIED_LINKS_MAX:
+        raise errors.LimitExceeded(
+            f"{shown(path)}: one command cannot copy {count} hard links, the limit is {m.COPIED_LINKS_MAX}"
+        )
 
 
 @mutation(

@@ -7,35 +7,35 @@ first one fails, the step ends before that entry, and the next step reports the 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
-from dfs.errors import AlreadyExists, DfsError, InvalidArgument, NotADirectory
-from dfs.feature_level import LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
-from dfs.inheritance import Inheritance
+from dfs.errors import AlreadyExists, DfsError, InvalidArgument, LimitExceeded, NotADirectory
+from dfs.feature_level import LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands
-from dfs.master.state.handlers.tree_commands import require_expected
+from dfs.master.state.handlers.tree_commands import check_copied_links, copier_for, require_expected
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow, no_follow
 from dfs.master.state.operations.rights import APPEND, LIST, READ, WRITE, Need, Rights, on_path
-from dfs.master.state.parts import StateParts
+from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, StateParts
+from dfs.master.state.tree.copies import Copier, is_linked
 from dfs.master.state.tree.file_walk import entries_after
-from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, stored_size_of
+from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, node_below, stored_size_of
 from dfs.master.state.tree.path_bounds import check_names
 from dfs.master.state.tree.quotas import Growth
 from dfs.net import messages as m
-from dfs.net.attributes import copied
 from dfs.paths import is_below, join, shown
 
 STEP_MAX = 2_000  # entries per command, which then takes about 0.1 s
 _EXTENTS_PER_ENTRY: Final = 16  # this many extents take as long as one entry
+_CHARACTERS_PER_ENTRY: Final = 64  # of a path in a reply, which the session table stores
 
 
 @mutation(
     m.CopyStep,
-    since=LEVEL_TREE_STEPS,
+    since=Since(LEVEL_TREE_STEPS, refuses={"preserve": LEVEL_PRESERVING_COPIES, "links": LEVEL_PRESERVING_COPIES}),
     paths={"source": follow(), "target": no_follow()},
     rights=Rights(lambda it: [Need(READ | LIST, it.source), Need(APPEND, it.target)]),
     seals=True,
@@ -50,30 +50,83 @@ def copy_step(parts: StateParts, command: m.CopyStep) -> m.TreeStepReply:
         raise InvalidArgument(f"{shown(command.source)} cannot be copied into itself ({shown(command.target)})")
     target = parts.namespace.locate(command.target)
     check_names(command.target, source)
-    parent = parts.namespace.inheritance_at(target)
+    copier = copier_for(parts, command, target)
+    if command.links:
+        return _copy_links(parts, command, source, copier)
     if not command.after:
         parts.require_room(count_nodes(source), source.stored_size, target)
         parts.quotas.check_arrival(command.target, source)
-        _copy_entry(parts, command.target, source, parent)  # after these checks, no entry of this step can fail
+        _copy_entries(parts, command.target, {"": source}, copier)  # after these checks, no entry of this step can fail
+    linked: list[tuple[str, str]] = []
 
     def copy(path: str, node: Node) -> None:
-        _copy_entry(parts, join(command.target, path), node, parent)
+        if command.preserve and is_linked(node):
+            linked.append((copier.identity(path, node), path))
+        else:
+            _copy_entries(parts, command.target, {path: node}, copier)
 
-    return _step(source, command.after, copy, lambda _: 1)
+    def cost(path: str, file: File) -> int:
+        return 1 + len(path) // _CHARACTERS_PER_ENTRY if command.preserve and is_linked(file) else _cost(file)
+
+    reply = _step(source, command.after, copy, cost)
+    return m.CopyStepReply(reply.file_count, reply.after, reply.has_more, tuple(linked)) if command.preserve else reply
 
 
-def _copy_entry(parts: StateParts, path: str, node: Node, parent: Inheritance) -> None:
-    """Copy a file, or a directory without its entries."""
-    target = parts.namespace.locate_known(path)
-    if target.node is not None:
-        raise AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(path)))
-    parts.require_room(1, stored_size_of(node) if isinstance(node, File) else 0, target)
-    if isinstance(node, File):
-        parts.chunks.reference_file(node.extents, node.replication)
-        made = parts.namespace.copy(node, parent, parts.now_us)
-    else:
-        made = Directory(0, parts.now_us, parts.now_us, copied(parent, node.attributes))
-    parts.namespace.link(target, made, parts.now_us)
+def _copy_links(parts: StateParts, command: m.CopyStep, source: Directory, copier: Copier) -> m.TreeStepReply:
+    """Copy the first groups of hard links.
+
+    All names of a file are created together, so a step never links to an existing file, and need not trust the groups.
+    """
+    check_copied_links(command.source, sum(len(group) or 1 for group in command.links))
+    budget, done = STEP_MAX, 0
+    for group in command.links:
+        files = files_named(source, group)
+        try:
+            if sum(extents.weight(file.extents) for file in files.values()) > SUBTREE_EXTENTS_MAX:
+                raise LimitExceeded(f"{shown(command.source)}: a group of hard links has too many extents to copy")
+            _copy_entries(parts, command.target, files, copier)
+        except DfsError:
+            if not done:
+                raise
+            break
+        budget, done = budget - sum(map(_cost, files.values())), done + 1
+        if budget <= 0:
+            break
+    return m.TreeStepReply(done, "", done < len(command.links))
+
+
+def files_named(source: Directory, paths: Iterable[str]) -> dict[str, File]:
+    """Return the files that exist at these relative paths."""
+    return {path: node for path in paths if isinstance(node := node_below(source, path.split("/")), File)}
+
+
+def _copy_entries(parts: StateParts, root: str, nodes: Mapping[str, Node], copier: Copier) -> None:
+    """Copy files, or directories without their entries, to their relative paths below `root`: all or none."""
+    growths = []
+    for path, node in nodes.items():
+        target = parts.namespace.locate_known(join(root, path) if path else root)
+        if target.node is not None:
+            raise AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(target.path)))
+        growths.append(Growth(target, 1, stored_size_of(node) if isinstance(node, File) else 0))
+    parts.quotas.check(growths)
+    parts.require_total(len(growths), sum([growth.stored_size for growth in growths]))
+    for (path, node), growth in zip(nodes.items(), growths, strict=True):
+        if isinstance(node, File):
+            parts.chunks.reference_file(node.extents, node.replication)
+        directory = growth.resolved.chain[-1]
+        mtime = directory.mtime_us, directory.mtime_rest_ns
+        parts.namespace.link(growth.resolved, copier.entry(path, node), parts.now_us)
+        if copier.preserve and path:
+            directory.mtime_us, directory.mtime_rest_ns = mtime
+    copier.count_links()
+
+
+def copied_paths(parts: StateParts) -> Iterator[str]:
+    """Yield one path of each file and directory that the current `CopyStep` has created."""
+    for inode in dict.fromkeys(inode for directory, _, inode in parts.namespace.changes if directory):
+        path = parts.namespace.path_of(inode)
+        assert path is not None, "a new entry is not indexed"
+        yield path
 
 
 @mutation(
@@ -102,7 +155,7 @@ def set_replication_step(parts: StateParts, command: m.SetReplicationStep) -> m.
             one = m.SetReplication(command.call, join(command.path, relative), command.replication)
             content_commands.set_replication(parts, one)
 
-    return _step(root, command.after, change, lambda file: file.link_count)
+    return _step(root, command.after, change, lambda _, file: file.link_count * _cost(file))
 
 
 def _directory(parts: StateParts, path: str, inode: int) -> Directory:
@@ -113,10 +166,14 @@ def _directory(parts: StateParts, path: str, inode: int) -> Directory:
     return node
 
 
+def _cost(file: File) -> int:
+    return 1 + extents.weight(file.extents) // _EXTENTS_PER_ENTRY
+
+
 def _step(
-    root: Directory, after: str, act: Callable[[str, Node], None], count_names: Callable[[File], int]
+    root: Directory, after: str, act: Callable[[str, Node], None], cost: Callable[[str, File], int]
 ) -> m.TreeStepReply:
-    """Call `act` for the next entries of a tree. `count_names` tells how many names of a file it changes."""
+    """Call `act` for the next entries of a tree. `cost` tells how many entries a file counts as."""
     batch: list[tuple[str, Node]] = []
     budget, has_more = STEP_MAX, False
     for path, node in entries_after(root, after):
@@ -124,10 +181,7 @@ def _step(
             has_more = True
             break
         batch.append((path, node))
-        if isinstance(node, File):
-            budget -= count_names(node) * (1 + extents.weight(node.extents) // _EXTENTS_PER_ENTRY)
-        else:
-            budget -= 1
+        budget -= cost(path, node) if isinstance(node, File) else 1
     file_count = 0
     for number, (path, node) in enumerate(batch):
         try:

@@ -30,13 +30,12 @@ from dfs.master.state.tree.detached import (
 )
 from dfs.master.state.tree.inodes import DETACHED, ROOT_INODE, InodeIndex
 from dfs.master.state.tree.nodes import Directory, File, Node, account, node_below
-from dfs.master.state.tree.sharing import Sharing, take_totals
+from dfs.master.state.tree.sharing import Sharing
 from dfs.master.state.tree.tails import TailTable
 from dfs.master.state.tree.trash import Trash, Trashed
 from dfs.master.state.tree.unlinked import Unlinked, UnlinkedList
 from dfs.net.attributes import (
     NO_INHERITANCE,
-    copied,
     inheritance_of,
     new_directory,
     with_replication,
@@ -538,27 +537,3 @@ class Namespace:
                 found.stored_size = found.size * replication
         for directory in resolved.chain:
             directory.stored_size += node.size * replication - before
-
-    def copy(self, source: Node, parent: Inheritance, now_us: int) -> Node:
-        """Return a detached copy of a subtree, with the same extents but new inodes. The caller must `link` it."""
-        made = self._clone(source, parent, now_us)
-        todo = [(source, made)]
-        while todo:
-            node, clone = todo.pop()
-            if isinstance(node, Directory) and isinstance(clone, Directory):
-                for name, child in node.entries.items():
-                    cloned_child = self._clone(child, parent, now_us)
-                    clone.entries.add(name, cloned_child)
-                    if self.index is not None:
-                        self.index.add(cloned_child.inode, clone.inode, name)
-                    if isinstance(child, Directory):
-                        todo.append((child, cloned_child))
-        return made
-
-    def _clone(self, node: Node, parent: Inheritance, now_us: int) -> Node:
-        inode, attributes = self.allocate_id(), copied(parent, node.attributes)
-        if isinstance(node, File):
-            return File(inode, inode, now_us, now_us, attributes, node.size, node.extents, hole_size=node.hole_size)
-        clone = Directory(inode, now_us, now_us, attributes)
-        take_totals(clone, node)
-        return clone

@@ -115,6 +115,7 @@ class Requests:
             "mtime_ms": lambda: 1000,
             "link": lambda: rng.choice([b"", rng.choice(self._paths).encode()]),
             "after": lambda: rng.choice(["", "a"]),
+            "links": lambda: rng.choice([(), (), (("f", "linked"), ("d/f",))]),
             "hidden": lambda: "d",
             "inode": lambda: 0,
             "accepts_later": lambda: rng.choice([False, False, False, True]),

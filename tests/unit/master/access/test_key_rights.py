@@ -180,7 +180,7 @@ def reply_type(kind: type[m.Message]) -> type[m.Message]:
 
 
 def test_exactly_the_replies_that_a_key_can_get_have_a_redaction() -> None:
-    assert REDACTIONS.keys() == {m.ErrorReply, *map(reply_type, RULES)}
+    assert REDACTIONS.keys() == {m.ErrorReply, m.CopyStepReply, *map(reply_type, RULES)}
 
 
 def test_reply_without_a_redaction_is_refused(world: World) -> None:
