@@ -124,7 +124,9 @@ def test_only_what_the_gateway_serves_is_exported():
     forged = Metadata(13, b"", (("set-cookie", "a"), ("expires", "0")), "rot13").attributes((("<k>", ""),)).xattrs
     assert export(forged) == b'{"size":13,"headers":{"expires":"0"},"name":"k","mtime_us":0}'
     assert export(((XATTR, b"\xff"),)) == b'{"size":13,"name":"k","mtime_us":0}'
-    assert export(((XATTR, b"\xff"), (PORTABLE_XATTR, b'{"size":1}'))) == b'{"size":13}', "an outdated copy"
+    assert export(((XATTR, b"\xff"), (PORTABLE_XATTR, b'{"size":1}'))) == b'{"size":13,"name":"k","mtime_us":0}', (
+        "an outdated copy"
+    )
 
 
 @pytest.mark.parametrize(
