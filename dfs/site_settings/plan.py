@@ -211,8 +211,8 @@ def _bucket_step(step: Step, old: Any, consent: Consent) -> Step:
         return step.to(Action.UNCHANGED)
     if kind == "lifecycle":
         return step.to(step.action, *step.notes, *_deletions(lifecycle.enabled_rules(content)))
-    if kind == "policy":
-        public = f"PUBLISHES the bucket: anonymous {', '.join(sorted(parse_policy(content, bucket).grants))}"
+    if kind == "policy" and (grants := parse_policy(content, bucket).grants):
+        public = f"PUBLISHES the bucket: anonymous {', '.join(sorted(grants))}"
         if not consent.public:
             return step.to(Action.BLOCKED, public, "to apply it, add --allow-public")
         return step.to(step.action, *step.notes, public)

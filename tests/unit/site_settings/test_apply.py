@@ -110,6 +110,14 @@ def test_a_bucket_is_published_only_on_request(b):
 
 
 @pytest.mark.usefixtures("filled")
+def test_a_policy_that_only_denies_needs_no_consent(a, b):
+    file = a.folder / "../../site.json"
+    file.write_text(file.read_text("utf-8").replace('"Allow"', '"Deny"'), "utf-8")
+    assert b"PUBLISHES" not in b.run(f"{APPLY} --yes").stdout_bytes
+    assert b"Deny" in b.s3("keys/app.key", "GET", "/web?policy", root="/s3")[1]
+
+
+@pytest.mark.usefixtures("filled")
 def test_the_settings_of_a_revoked_key_do_not_pass_to_a_new_key_of_that_name(a, b):
     a.run("dfs key revoke app", "dfs key create app --path /s3 --rights read,list,write", "dfs key revoke bob")
     save(a)
