@@ -44,14 +44,17 @@ def download(url: str, count: int, rate: int, pipe: Connection) -> None:
             if (status := connection.recv(12, socket.MSG_WAITALL)) != b"HTTP/1.1 200":
                 raise SystemExit(f"a download got {status!r}")
         pipe.send(None)
-        began_s, turn = time.monotonic(), 0
+        began_s, second = time.monotonic(), 0
         while not pipe.poll():
-            for connection in sizes:
-                turn += 1
-                time.sleep(max(0.0, began_s + turn / count - time.monotonic()))
+            for number, connection in enumerate(list(sizes)):
+                time.sleep(max(0.0, began_s + second + number / count - time.monotonic()))
                 with suppress(BlockingIOError):
-                    sizes[connection] += connection.recv_into(buffer, 0, socket.MSG_DONTWAIT)
-        pipe.send(min(sizes.values()) / (time.monotonic() - began_s))
+                    while (due := min(rate, rate * (second + 1) - sizes[connection])) > 0:
+                        if not (size := connection.recv_into(buffer, due, socket.MSG_DONTWAIT)):
+                            raise SystemExit("a download has ended")
+                        sizes[connection] += size
+            second += 1
+        pipe.send(min(sizes.values()) / max(1, time.monotonic() - began_s))
 
 
 def latencies_ms(client: BucketClient, seconds: float) -> list[float]:

@@ -74,7 +74,6 @@ class LimitedProtocol(StrictProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._socket = transport.get_extra_info("socket")
         # Between requests, the last response may still be leaving the buffers, or an unread body may be arriving.
         self.idle = Watchdog(self._limits.head_s, lambda: self._delivery()[0] + self._unread_size, transport.abort)
         self.stalled = Watchdog(self._limits.stall_s, lambda: self._delivery()[0], transport.abort)

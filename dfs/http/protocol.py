@@ -8,6 +8,7 @@ pipelined requests, and closes a socket that has unread input, which resets the 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -44,6 +45,7 @@ class Reception:
     flow: FlowControl  # its `drain` waits until the connection's write buffer has room, or the peer is lost
     queue: SendQueue
     lend_socket: Callable[[], DirectSender | None]
+    send_now: Callable[[memoryview], int]
     has_ended: bool = False
     prefetching_since_s: float | None = None  # the event loop's time, while the body is awaited before any handler
     failure: str = DISCONNECTED  # the reason if it never ends
@@ -93,7 +95,8 @@ class StrictProtocol(HttpToolsProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._queue = SendQueue(transport.get_extra_info("socket"))
+        self._socket = transport.get_extra_info("socket")
+        self._queue = SendQueue(self._socket)
 
     @property
     def _owes_response(self) -> bool:
@@ -142,7 +145,9 @@ class StrictProtocol(HttpToolsProtocol):
         if not self.url.startswith(b"/") and (authority := urlsplit(self.url).netloc):  # RFC 9112, section 3.2.2
             self.headers[:] = [(b"host", authority), *(header for header in self.headers if header[0] != b"host")]
         self.expect_100_continue &= self.parser.get_http_version() == "1.1"
-        reception = Reception(self._peer, self.expect_100_continue, self.flow, self._queue, self.lend_socket)
+        reception = Reception(
+            self._peer, self.expect_100_continue, self.flow, self._queue, self.lend_socket, self.send_now
+        )
         self.scope["state"][RECEPTION] = reception
         super().on_headers_complete()
         self._receiving = reception
@@ -167,20 +172,35 @@ class StrictProtocol(HttpToolsProtocol):
 
     # --- sending ----------------------------------------------------------------------------------------
 
-    def lend_socket(self) -> DirectSender | None:
-        """Return a sender for the body of the response that has just started, or None if the transport must send it."""
+    def _direct_cycle(self) -> RequestResponseCycle | None:
+        """Return the response in progress if its next bytes may bypass the transport."""
         cycle, transport = self._running, self.transport
         if cycle is None or not cycle.expected_content_length or self.scheme != "http" or transport.is_closing():
             return None
         if cycle.scope["method"] == "HEAD":
             return None
         cycle.transport.write(b"")  # the head
-        if transport.is_closing() or transport.get_write_buffer_size():
+        return None if transport.is_closing() or transport.get_write_buffer_size() else cycle
+
+    def lend_socket(self) -> DirectSender | None:
+        """Return a sender for the body of the response that has just started, or None if the transport must send it."""
+        if (cycle := self._direct_cycle()) is None:
             return None
         try:
-            return DirectSender(transport.get_extra_info("socket").dup(), cycle, self._queue)
+            return DirectSender(self._socket.dup(), cycle, self._queue)
         except OSError:  # no descriptor is free
             return None
+
+    def send_now(self, data: memoryview) -> int:
+        """Send as much of the body as the kernel accepts at once, and return that size. The rest is not referenced."""
+        if (cycle := self._direct_cycle()) is None or len(data) > cycle.expected_content_length:
+            return 0
+        try:
+            size = os.write(self._socket.fileno(), data)
+        except OSError:  # the queue is full, or a failure that the transport will see too
+            return 0
+        cycle.expected_content_length -= size
+        return size
 
     # --- closing ----------------------------------------------------------------------------------------
 

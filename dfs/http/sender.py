@@ -128,11 +128,15 @@ class Sender:
 
     async def _offer(self, piece: Piece, deadline: Deadline, *, may_stop: bool) -> int | None:
         """Write a piece. If the client is late and `may_stop`, return the number of bytes that are left."""
-        for start in range(0, len(piece), SEND_SIZE):
-            await self._write(bytes(piece[start : start + SEND_SIZE]), is_last=False)  # a view would keep all of it
+        rest = memoryview(piece)
+        size = self._reception.send_now(rest)
+        self._sent_size, rest = self._sent_size + size, rest[size:]
+        while rest:
+            await self._write(bytes(rest[:SEND_SIZE]), is_last=False)  # a view would keep the whole piece
+            rest = rest[SEND_SIZE:]
             if self._flow.write_paused and not await self._has_room(deadline):
                 if may_stop:
-                    return max(0, len(piece) - start - SEND_SIZE)
+                    return len(rest)
                 await self._flow.drain()
         return None
 
