@@ -142,21 +142,9 @@ def _from_header(request: S3Request, now_s: float) -> Signature:
     time = request.headers.get("x-amz-date") or _basic_time(request.headers.get("date", ""))
     if abs(skew_s := _seconds(time) - now_s) > SKEW_MAX_S:
         raise _skewed(skew_s)
-    payload = request.headers.get("x-amz-content-sha256") or _undeclared_payload(request.headers)
+    # curl 7.88 omits the header, and signs the hash of an empty body even for a file. As in MinIO, that is unsigned.
+    payload = request.headers.get("x-amz-content-sha256", _EMPTY_SHA256)
     return _version_4(request, fields, time, payload, "AuthorizationHeaderMalformed")
-
-
-def _undeclared_payload(headers: Mapping[str, str]) -> str:
-    """Return the payload hash of a request without x-amz-content-sha256, as curl 7.88 sends it.
-
-    With `--upload-file`, curl signs the hash of an empty body too. That signature does not authorize any content.
-    """
-    if "transfer-encoding" in headers or headers.get("content-length", "0") != "0":
-        raise S3Error(
-            "InvalidRequest",
-            f"A request with a body needs the header x-amz-content-sha256, with its SHA-256 or {UNSIGNED_PAYLOAD}.",
-        )
-    return _EMPTY_SHA256
 
 
 def _skewed(skew_s: float) -> S3Error:

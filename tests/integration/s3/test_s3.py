@@ -17,8 +17,6 @@ from urllib.parse import urlsplit
 
 import pytest
 from boto3.s3.transfer import TransferConfig
-from botocore.auth import SigV4Auth
-from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError, IncompleteReadError
 
@@ -26,7 +24,7 @@ from dfs.local.ports import free_ports
 from dfs.s3.uploads import expire_uploads
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.upload_names import upload_name
-from tests.support.frontends.s3 import REGION, error_code, new_credentials, running_gateway
+from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 
 MIB = 1024 * 1024
 DATA = random.Random(0).randbytes(12 * MIB)
@@ -617,27 +615,21 @@ def test_signature_version_2_works_in_a_header(gateway, credentials, bucket):
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
-def test_curl_signs_requests(gateway, credentials, bucket):
+def test_curl_signs_requests(gateway, credentials, bucket, tmp_path):
     def curl(target, *options):
         command = ["curl", "-q", "-sS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", *options]
         command += ["--user", f"{credentials.access_key}:{credentials.secret_key}", f"{gateway.url}/{bucket}{target}"]
         return subprocess.run(command, input=b"content", capture_output=True, check=True).stdout
 
-    assert curl("/k", "-T", "-", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD") == b""
-    assert curl("/k") == b"content"
+    (tmp_path / "file").write_bytes(b"content")
+    declared = "--data-binary", "@-", "-X", "PUT", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"
+    for options in (("-T", tmp_path / "file"), ("-T", "-"), declared):
+        assert curl("/k", "-X", "DELETE") == b""
+        assert curl("/k", *options) == b""
+        assert curl("/k") == b"content"
     assert b"<Key>k</Key>" in curl("?list-type=2&prefix=k")
     assert curl("/k", "-X", "DELETE") == b""
     assert b"NoSuchKey" in curl("/k")
-
-
-@pytest.mark.parametrize(("body", "expected"), [(b"", ""), (b"x", "InvalidRequest"), ([b"x"], "InvalidRequest")])
-def test_without_a_declared_hash_a_signature_covers_only_an_empty_body(
-    gateway, credentials, s3, bucket, body, expected
-):
-    request = AWSRequest("PUT", f"{gateway.url}/{bucket}/k")
-    SigV4Auth(credentials, "s3", REGION).add_auth(request)
-    assert gateway.send("PUT", f"/{bucket}/k", body, dict(request.headers))[1] == expected
-    assert keys_in(s3, bucket) == ([] if body else ["k"])
 
 
 def test_plaintext_off_loopback_must_be_asked_for(cluster):
