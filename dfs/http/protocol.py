@@ -23,6 +23,7 @@ from dfs.http.direct import DirectSender
 from dfs.http.send_queue import SendQueue
 
 PIPELINE_MAX: Final = 64  # requests that wait behind the running one; the connection is closed after the last
+WRITE_BUFFER_SIZE: Final = 32 * 1024  # bytes above which a response waits; the default for TLS is 512 KiB
 RECEPTION: Final = "dfs.reception"  # the key of a request's `Reception` in the `state` of its ASGI scope
 DISCONNECTED: Final = "the client disconnected before the end of the request body"
 _FRAMING: Final = (b"content-length", b"transfer-encoding")
@@ -97,6 +98,7 @@ class StrictProtocol(HttpToolsProtocol):
         super().connection_made(transport)
         self._socket = transport.get_extra_info("socket")
         self._queue = SendQueue(self._socket)
+        transport.set_write_buffer_limits(WRITE_BUFFER_SIZE)
 
     @property
     def _owes_response(self) -> bool:

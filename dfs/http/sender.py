@@ -21,6 +21,7 @@ Stream: TypeAlias = Pieces | Generator[bytes, None, None]
 Piece: TypeAlias = bytes | memoryview
 
 SEND_SIZE: Final = 256 * 1024  # bytes per write
+SLOW_SEND_SIZE: Final = 64 * 1024  # the same until the client keeps up; each buffer of TLS grows to a multiple of it
 SLOW_PATIENCE_S: Final = 2 * PIECE_S  # for a slow client to accept a piece, before the rest of it is freed
 
 log = get_logger(__name__)
@@ -104,7 +105,8 @@ class Sender:
         queue, began_s, sent_before = self._reception.queue, time.monotonic(), self._sent_size
         if self._pace is None and queue.is_long and _blocks(pieces):
             self._ahead = self._holding.start(partial(next, pieces, None))
-        unsent_size = await self._offer(piece, deadline or self._patience(), may_stop=isinstance(pieces, Pieces))
+        may_stop = isinstance(pieces, Pieces) and pieces.piece_size > PIECE_SIZE_MIN
+        unsent_size = await self._offer(piece, deadline or self._patience(), may_stop=may_stop)
         del piece
         if unsent_size is not None and isinstance(pieces, Pieces):
             pieces.go_back(unsent_size + (0 if self._ahead is None else len(await self._next(pieces) or b"")))
@@ -132,8 +134,9 @@ class Sender:
         size = self._reception.send_now(rest)
         self._sent_size, rest = self._sent_size + size, rest[size:]
         while rest:
-            await self._write(bytes(rest[:SEND_SIZE]), is_last=False)  # a view would keep the whole piece
-            rest = rest[SEND_SIZE:]
+            size = SEND_SIZE if self._reception.queue.is_long else SLOW_SEND_SIZE
+            await self._write(bytes(rest[:size]), is_last=False)  # a view would keep the whole piece
+            rest = rest[size:]
             if self._flow.write_paused and not await self._has_room(deadline):
                 if may_stop:
                     return len(rest)
