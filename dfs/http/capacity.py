@@ -29,7 +29,7 @@ class Capacity:
         self.slow_downloads = Slots(limits.share_slow_downloads, 0)
         self.slow_buffers = Slots(limits.slow_buffers, 0)
         self.slow_reads = Slots(limits.share_slow_reads, limits.connections)
-        self.slow_threads = ThreadPoolExecutor(2 * limits.share_slow_reads, "dfs-http-slow")
+        self.slow_threads = ThreadPoolExecutor(limits.slow_reads, "dfs-http-slow")
 
     def close(self) -> None:
         self.threads.shutdown(wait=False)

@@ -30,7 +30,8 @@ class Limits:
     share_requests: int = 128
     share_queued: int = 1024
     share_slow_downloads: int = 1536  # that wait for their clients without a slot; further ones keep theirs
-    share_slow_reads: int = 64  # of pieces for those downloads at a time; a worker has threads for twice as many
+    slow_reads: int = 128  # of pieces for those downloads at a time; each needs a thread
+    share_slow_reads: int = 16  # more would compete with requests for the GIL
     slow_buffers: int = 128  # responses that wait without a slot, although they cannot free their large buffer
     queue_s: float = 50.0  # that a request may wait; below the response timeout of common clients and proxies
     head_size: int = 16 * 1024  # bytes of the request line and the headers
