@@ -83,7 +83,8 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.mirror", "EXTENTS_PER_CHANGE"): (2, 4),
     ("dfs.s3", "SMALL_SIZE"): (1000,),
     ("dfs.s3", "REOPEN_SIZE"): (1000,),
-    ("dfs.s3", "PIECE_SIZE"): (64 * 1024,),
+    ("dfs.http", "PIECE_SIZE"): (64 * 1024,),
+    ("dfs.http", "PIECE_SIZE_MIN"): (1000,),
 }
 # Only with all of these does a mount defer many changes in a directory that other clients keep entering.
 EAGER_WRITE_BACK = (
