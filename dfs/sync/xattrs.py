@@ -144,7 +144,7 @@ def _converted(
     value = portable.decode(encoded)
     verified = portable.verify(value, size, read)
     applies = portable.applies_to(value, verified, name, mtime_us)
-    return portable.replacement(value, verified) if applies else portable.inactive(value)
+    return portable.replacement(value, verified) if applies else portable.inactive(value, verified, mtime_us)
 
 
 class UnchangedFile(io.RawIOBase):

@@ -33,6 +33,7 @@ PLAIN_SIZE_MAX: Final = 2048  # a longer value is compressed, because ext4 has 4
 TEXT_SIZE_MAX: Final = 128 * 1024  # of a decompressed value
 PIECE_SIZE: Final = 1024 * 1024
 _STORED: Final = (record.XATTR, stored_tags.XATTR, PENDING)
+_NO_NAME: Final = "/"  # replaces `name` once a file is known not to be a version of the original
 _ZLIB_START: Final = b"\x78"
 REMOVAL: Final = NewAttributes(xattrs=removal((*_STORED, INACTIVE, SHOWN_MTIME, PORTABLE_XATTR)))
 
@@ -49,6 +50,7 @@ class Portable(msgspec.Struct, frozen=True, omit_defaults=True):
     tags: dict[str, str] = {}
     name: str = ""  # of the file that the value was read from, or "." for a directory; release 0.5 wrote none
     mtime_us: int | None = None  # of that file, unless it was empty
+    is_linked: bool = False  # that file has hard links, so `name` is only one of its names
 
 
 def encode(value: Portable) -> bytes:
@@ -144,7 +146,8 @@ def _with_origin(value: Portable, status: FileStatus) -> Portable:
     if status.kind is Kind.DIRECTORY:  # its name and time are not needed, because its content is always empty
         return replace(value, name=".")
     mtime_us = _shown_mtime_us(status) if status.size else None  # a rewrite of an empty file must not change the value
-    return replace(value, name=_json_name(paths.basename(status.path)) or ".", mtime_us=mtime_us)
+    name = _json_name(paths.basename(status.path)) or "."
+    return replace(value, name=name, mtime_us=mtime_us, is_linked=status.link_count > 1)
 
 
 def _shown_mtime_us(status: FileStatus) -> int:
@@ -162,12 +165,18 @@ def applies_to(value: Portable, verified: Metadata, name: str, mtime_us: int) ->
     `verified` is the result of `verify` for the file. An edit changes the mtime, so other content with the same mtime
     is that of another file, which has got its times and attributes from a call such as `shutil.copystat`.
     """
-    has_size = verified.size == value.size
-    if not value.name or (has_size and (verified.md5 or verified.checksum)):
+    if not value.name or (verified.size == value.size and (verified.md5 or verified.checksum)):
         return True
     has_name = value.name in (_json_name(name), _json_name(name) + "~")  # Vim first renames the file that it saves
-    may_be_unchanged = has_size and (not value.etag or "-" in value.etag)  # not every multipart ETag can be verified
-    return has_name and (may_be_unchanged or mtime_us != value.mtime_us)
+    if _may_be_unchanged(value, verified):
+        return has_name or value.is_linked
+    return has_name and mtime_us != value.mtime_us
+
+
+def _may_be_unchanged(value: Portable, verified: Metadata) -> bool:
+    """Whether content that no digest has confirmed can still be the original. Not every multipart ETag is an MD5."""
+    is_refuted = (value.etag and "-" not in value.etag) or (value.checksum and "-" not in value.checksum)
+    return verified.size == value.size and not is_refuted
 
 
 def is_replacement(value: Portable, replaced: FileStatus) -> bool:
@@ -176,8 +185,13 @@ def is_replacement(value: Portable, replaced: FileStatus) -> bool:
     return has_metadata(replaced) and (own.headers, own.tags) == (value.headers, value.tags)
 
 
-def inactive(value: Portable) -> NewAttributes:
-    """Return the change that stores a value that does not apply. The entry keeps any metadata of its own."""
+def inactive(value: Portable, verified: Metadata, mtime_us: int) -> NewAttributes:
+    """Return the change that stores a value that does not apply. The entry keeps any metadata of its own.
+
+    Only the mtime tells a derived file from an edited one. That verdict is stored, because the mtime can change.
+    """
+    if mtime_us == value.mtime_us and not _may_be_unchanged(value, verified):
+        value = replace(value, name=_NO_NAME, is_linked=False)
     return NewAttributes(xattrs=(*removal([PORTABLE_XATTR]), (INACTIVE, encode(value))))
 
 

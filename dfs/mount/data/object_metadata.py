@@ -67,7 +67,7 @@ class ObjectMetadata:
         status = self._sealed(node, content)
         verified = self._verified(node, status, value)
         if not portable.applies_to(value, verified, node.name, status.mtime_us):
-            new = portable.inactive(value)
+            new = portable.inactive(value, verified, status.mtime_us)
         elif stat.S_ISREG(status.mode) and not status.size:
             new = portable.pending(value)
         else:
@@ -99,7 +99,7 @@ class ObjectMetadata:
             if is_pending or before.size == status.size <= content.written_size:
                 verified = self._verified(node, status, value)
                 if not portable.applies_to(value, verified, node.name, status.mtime_us):
-                    self._send(node, content, portable.inactive(value), status.version)
+                    self._send(node, content, portable.inactive(value, verified, status.mtime_us), status.version)
                 elif is_pending:
                     self._send(node, content, portable.addition(value, verified), status.version)
                 elif verified.md5:
@@ -117,9 +117,10 @@ class ObjectMetadata:
         applies = portable.applies_to(value, verified, paths.basename(target), status.mtime_us)
         with suppress(NotFound):
             applies = applies or portable.is_replacement(value, self._client.lookup(target))
-        if applies:
+        new = portable.replacement(value, verified) if applies else portable.inactive(value, verified, status.mtime_us)
+        if applies or dict(new.xattrs)[portable.INACTIVE] != portable.encode(value):
             with self._calls.unrecorded():
-                self._send(node, content, portable.replacement(value, verified), status.version)
+                self._send(node, content, new, status.version)
 
     def _sealed(self, node: Node, content: Content | None) -> FileStatus:
         """Return the current status, after sealing an open tail. A later seal would remove the metadata."""

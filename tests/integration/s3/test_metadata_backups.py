@@ -190,6 +190,43 @@ def test_metadata_passes_to_copies_and_versions_but_not_to_other_files(site, tmp
     assert {key: labels(s3, bucket, key) for key in expected} == expected
 
 
+def test_a_derived_file_of_the_same_name_never_becomes_a_version(site, tmp_path):
+    pair, s3 = site
+    (root := pair.first / "later").mkdir()
+    source = pair.first / "source/cv.html"
+    for directory in root / "touched", root / "unflushed", root / "saved", tmp_path / "local":
+        directory.mkdir()
+        with (directory / source.name).open("wb") as file:
+            file.write(b"derived")
+            if directory.name != "unflushed":
+                file.flush()
+            shutil.copystat(source, file.name)
+    script = """
+        rsync -aX "$1/local" .; touch */cv.html
+        for name in touched local; do mkdir moved-$name; mv $name/cv.html moved-$name; done
+        rsync -aX saved/ "$1/backup"; rsync -aX --inplace "$1/backup/" restored
+    """
+    pair.run("sh", "-ec", script, "-", str(tmp_path), cwd=root)
+    keys = [f"{name}/cv.html" for name in ("moved-touched", "moved-local", "unflushed", "saved", "restored")]
+    assert {key: labels(s3, "later", key) for key in keys} == dict.fromkeys(keys, (None, 0))
+
+
+@pytest.mark.parametrize(
+    "restore", ['rsync -aHX "$1/" "$2"', 'rsync -aX "$1/" "$2"', 'tar -C "$1" --xattrs -c . | tar -C "$2" --xattrs -x']
+)
+def test_all_hard_links_of_a_file_without_an_etag_get_its_tags_back(site, tmp_path, restore):
+    pair, s3 = site
+    source, target = (pair.first / f"{name}-{tmp_path.name[-1]}" for name in ("linked", "relinked"))
+    source.mkdir()
+    target.mkdir()
+    (source / "m").write_bytes(b"no ETag")
+    s3.put_object_tagging(Bucket=source.name, Key="m", Tagging={"TagSet": [{"Key": "k", "Value": "v"}]})
+    for name in "az":
+        os.link(source / "m", source / name)
+    pair.run("sh", "-ec", restore, "-", str(source), str(target))
+    assert [labels(s3, target.name, key) for key in "amz"] == [(None, 1)] * 3
+
+
 def test_a_derived_object_keeps_its_own_metadata(site):
     pair, s3 = site
     s3.create_bucket(Bucket="own")

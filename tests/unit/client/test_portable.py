@@ -145,6 +145,10 @@ def test_only_what_the_gateway_serves_is_exported():
         ({"etag": ""}, CONTENT.upper(), "other", 1, False),
         ({"etag": ""}, b"derived", "f", 1, False),
         ({"size": 0, "etag": ""}, b"", "renamed", 2, True),
+        ({"etag": "", "is_linked": True}, CONTENT, "other", 1, True),
+        ({"etag": "", "is_linked": True}, b"derived", "other", 2, False),
+        ({"is_linked": True}, CONTENT.upper(), "other", 1, False),
+        ({"etag": "0" * 32 + "-2", "algorithm": "crc32", "checksum": "AAAAAA=="}, CONTENT, "f", 1, False),
     ],
 )
 def test_a_value_applies_to_a_copy_or_a_version_of_its_file(changes, content, name, mtime_us, applies):
