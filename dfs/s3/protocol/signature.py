@@ -211,6 +211,8 @@ def _from_v2_header(request: S3Request, credential: str, now_s: float) -> Signat
     key_id, _, value = credential.strip().rpartition(":")
     if not key_id or not value:
         raise S3Error("InvalidArgument", "Authorization of version 2 must have the form AWS KEY:SIGNATURE.")
+    if any(name.lower() == "x-amz-date" for name in request.query):  # it would be signed in place of the header
+        raise S3Error("InvalidArgument", "With Authorization of version 2, x-amz-date must not be in the query.")
     date, amazon_date = request.headers.get("date", ""), request.headers.get("x-amz-date")
     if abs(skew_s := _seconds(_basic_time(date if amazon_date is None else amazon_date)) - now_s) > SKEW_MAX_S:
         raise _skewed(skew_s)

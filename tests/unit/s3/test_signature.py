@@ -92,3 +92,10 @@ def test_version_2_in_a_header_covers_what_selects_the_effect(signed, target, he
 def test_version_2_in_a_header_needs_a_current_time_and_a_signature(headers, code):
     with pytest.raises(S3Error, match=code):
         accepts_version_2("", "/b/k", **headers)
+
+
+@pytest.mark.parametrize("name", ["x-amz-date", "X-Amz-Date"])
+def test_an_old_signature_of_version_2_cannot_be_renewed_through_the_query(name):
+    old = "20230101T000000Z"
+    with pytest.raises(S3Error, match="InvalidArgument"):
+        accepts_version_2(f"\n\n\nx-amz-date:{old}\n/b/k", f"/b/k?{name}={old}", x_amz_date=DATE)
