@@ -108,6 +108,14 @@ def test_cp_replaces_only_with_force(client: MemoryClient, run: Run) -> None:
     assert content(client, "/b") == content(client, "/a") == b"new"
 
 
+def test_cp_refuses_to_merge_the_contents_of_a_directory(client: MemoryClient, run: Run) -> None:
+    client.put(io.BytesIO(b"1"), "/d/f", parents=True)
+    assert run("cp", "-a", "/d/.", "/new").exit_code == 0
+    refused = run("cp", "-af", "/d/.", "/new")
+    assert (refused.exit_code, "cannot merge '/d/.'" in refused.stderr) == (1, True)
+    assert sorted(client.nodes) == ["/", "/d", "/d/f", "/new", "/new/f"]
+
+
 def test_cp_and_mv_go_into_an_existing_directory(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"1"), "/a")
     client.put(io.BytesIO(b"2"), "/b")
