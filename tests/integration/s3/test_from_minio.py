@@ -80,7 +80,7 @@ def gateway_of_the_guide(shell):
         try:
             url = re.search(r"http://\S+", process.stdout.readline())
             assert url, "the gateway did not start"
-            shell.variables["NEW_URL"] = url[0]
+            shell.variables["NEW_URL"] = url[0] + "/"  # as copied from a browser
             yield Gateway(url[0], process)
         finally:
             if process.poll() is None:

@@ -137,7 +137,8 @@ def type_text(kind: Any) -> str:
     if get_origin(kind) is tuple and get_args(kind)[-1] is not ...:
         return f"({', '.join(map(type_text, get_args(kind)))})"
     if get_origin(kind) is tuple:
-        return f"{type_text(get_args(kind)[0])}..."
+        item = type_text(get_args(kind)[0])
+        return f"({item})..." if item.endswith("...") else f"{item}..."
     if isinstance(kind, GenericAlias):
         return str(kind)
     return str(kind.__name__)
