@@ -168,8 +168,7 @@ def cp_command(
     def copy(source: Operand, target: str) -> bool:
         if source.typed.rstrip("/").endswith("/.") and target != cli.resolve(paths[-1]):
             raise LocalError(
-                f"cannot merge {source.typed!r} into the existing directory {paths[-1]!r}; copy it to a new name, or "
-                "copy its entries with /*"
+                f"cannot merge {source.typed!r} into the existing directory {paths[-1]!r}; copy it to a new name"
             )
         if recursive and (force or asks) and is_link_to(cli.client, source.path, target):
             raise LocalError(f"{source.typed!r} and {target!r} are the same file; nothing was copied")
