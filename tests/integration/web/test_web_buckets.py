@@ -50,7 +50,7 @@ def test_operator_publishes_a_prefix_and_revoking_its_key_says_what_stops(gatewa
     page.choose("Access", "Everyone can read, list")
     page.shows("dialog .notice.bad:not([hidden])", "replace and delete")
     page.choose("Acts as the access key", bucket)
-    page.submit("Save", Only_for_keys_that_begin_with="pub/")
+    page.submit("Save", Only_for_names_that_begin_with="pub/")
     page.shows("dialog .setting", "upload and delete files whose name begins with pub/")
     page.press("Close")
     assert [gateway.send("PUT", f"/{bucket}/{key}", b"new")[0] for key in ("pub/a", "other")] == [200, 403]
@@ -89,7 +89,7 @@ def test_owner_edits_cors_and_expiry_and_keeps_the_other_rules(s3, page_with_key
     page.press("Add an expiry rule")
     page.submit("Add rule", Days_after_the_last_change="0")
     page.shows("dialog .notice", "at least 1")
-    page.submit("Add rule", Days_after_the_last_change="7", Only_for_keys_that_begin_with="pub/")
+    page.submit("Add rule", Days_after_the_last_change="7", Only_for_names_that_begin_with="pub/")
     page.shows("dialog .setting li", "Files whose name begins with pub/ expire after 7 days")
     assert s3.get_bucket_cors(Bucket=bucket)["CORSRules"][0]["AllowedOrigins"] == ["https://app.example.com"]
     assert s3.get_bucket_lifecycle_configuration(Bucket=bucket)["Rules"][0] == tagged
