@@ -31,12 +31,12 @@ class Sender:
     def __init__(self, send: Send, reception: Reception, holding: Holding) -> None:
         self._send, self._reception, self._flow, self._holding = send, reception, reception.flow, holding
         self._sent_size, self._is_sent = 0, False
-        self._is_buffer_small = True
+        self._is_buffer_small, self._is_tls = True, False
         self._pace: Pace | None = None  # once the client has been late
         self._ahead: asyncio.Future[Piece | None] | None = None
 
     async def respond(self, request: Request, response: Response) -> None:
-        body, headers = response.body, response.headers
+        body, headers, self._is_tls = response.body, response.headers, request.is_tls
         if not isinstance(body, bytes):
             self._is_buffer_small = isinstance(body, Pieces)
         elif response.status not in (204, 304):
@@ -57,7 +57,7 @@ class Sender:
             if response.on_sent is not None:  # after this iteration, in which the transport may still have to send
                 asyncio.get_running_loop().call_soon(response.on_sent, self._sent_size, self._is_sent)
 
-    async def _write(self, data: bytes, *, is_last: bool) -> None:
+    async def _write(self, data: Piece, *, is_last: bool) -> None:
         await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
         if not self._reception.peer.is_lost:
             self._sent_size, self._is_sent = self._sent_size + len(data), is_last
@@ -135,7 +135,8 @@ class Sender:
         self._sent_size, rest = self._sent_size + size, rest[size:]
         while rest:
             size = SEND_SIZE if self._reception.queue.is_long else SLOW_SEND_SIZE
-            await self._write(bytes(rest[:size]), is_last=False)  # a view would keep the whole piece
+            # A view in the transport's buffer would keep the whole piece. TLS encrypts it at once.
+            await self._write(rest[:size] if self._is_tls else bytes(rest[:size]), is_last=False)
             rest = rest[size:]
             if self._flow.write_paused and not await self._has_room(deadline):
                 if may_stop:
