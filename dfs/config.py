@@ -174,6 +174,7 @@ class ClusterConfig:
     compaction_min_gain: int = 256 * 1024  # bytes that a background pass must be worth
     erasure_rate: int = 50 * MIB  # bytes of data per second that are converted to erasure groups; 0 = no limit
     trash_keep_s: float = 3 * 86400.0
+    compliance_max_s: float = 3653 * 86400.0  # ten years
     garbage_grace_s: float = 600.0
     orphan_grace_s: float = 86400.0
     backup_interval_s: float = 3600.0  # between metadata backups; 0 = never
@@ -416,6 +417,7 @@ _CLUSTER_VALUES: dict[str, tuple[str, Callable[[str], object]]] = {  # key in th
     "compaction_min_gain": ("compaction_min_gain", parse_size),
     "erasure_rate": ("erasure_rate", parse_rate),
     "trash_keep": ("trash_keep_s", parse_duration),
+    "compliance_max": ("compliance_max_s", parse_duration),
     "garbage_grace": ("garbage_grace_s", parse_duration),
     "orphan_grace": ("orphan_grace_s", _positive_duration),
     "backup_interval": ("backup_interval_s", parse_duration),

@@ -29,7 +29,7 @@ SPACE_FREEING = "freeing"  # deleted data is about to free enough space, within 
 SPACE_EXHAUSTED = "exhausted"  # nothing will free space by itself
 SPACE_WAIT_S = 90.0  # longer than the lease for which mounts keep deleted files
 IDLE_CLOSED = "idle_closed"  # a key of `details`; the server evicted the connection without executing the request
-RESTORING = "restoring"  # a key of the `details` of `Overloaded`; "yes" if a snapshot restore is in the way
+RESTORING = "restoring"  # a key of the `details` of `Overloaded`; "yes" if a restore or a sweep is in the way
 IN_PROGRESS = "in_progress"  # a key of the `details` of `Overloaded`; "started" or "joined" a task of the leader
 UNSEALED_FILE = "unsealed_file"  # a key of the `details` of `NotEnoughServers`: the file whose tail cannot be sealed
 MAY_HAVE_HAPPENED = "may_have_happened"  # a key of `details`; "yes" if the change may have been applied
@@ -172,6 +172,13 @@ class AccessDenied(DfsError, PermissionError):
 
     code = "access_denied"
     number = errno.EACCES
+
+
+class NotPermitted(DfsError, PermissionError):
+    """A version is locked, or a versioned directory does not allow the change, such as a new hard link."""
+
+    code = "not_permitted"
+    number = errno.EPERM
 
 
 class LinkLoop(DfsError, OSError):

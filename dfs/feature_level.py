@@ -74,3 +74,4 @@ LEVEL_LATER_VERSIONS: Final = 5  # a change of a file can accept any later versi
 LEVEL_MACHINES: Final = 6  # the state records the machine and disks of each chunk server, and derives failure domains
 LEVEL_RETAINED_REPLICAS: Final = 6  # `setrep` raises the factor of files in snapshots, the trash and the unlinked list
 LEVEL_PRESERVING_COPIES: Final = 6  # `cp -a` keeps times, attributes and hard links (dfs.master.state.tree.copies)
+LEVEL_VERSIONS: Final = 6  # file versions, their locks and the govern right (docs/internals/versions.md)

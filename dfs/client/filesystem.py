@@ -21,6 +21,7 @@ from dfs.client.appender import Appender
 from dfs.client.batch_reads import ManyFetcher, ManyReader
 from dfs.client.calls.attributes import attributes_of, creator
 from dfs.client.calls.erasure import Erasure
+from dfs.client.calls.versioning import Versioning
 from dfs.client.core import PARALLEL, PARALLEL_MAX, STALE_MAX_S, Core, check_replication  # noqa: F401 - released names
 from dfs.client.core import transfers as _transfers  # noqa: F401 - now, since an upgrade may replace the files later
 from dfs.client.inspection import Inspection
@@ -447,6 +448,11 @@ class DfsClient(NamespaceCalls):
     def snapshots(self) -> Snapshots:
         """The snapshot operations. A snapshot's content is readable under `DIRECTORY/.snapshot/NAME`."""
         return Snapshots(self._masters, self._calls, self._timeout_s, self.list, self.stat)
+
+    @property
+    def versioning(self) -> Versioning:
+        """The operations on versioned directories."""
+        return Versioning(self._masters, self._calls, self._timeout_s)
 
     @property
     def quotas(self) -> Quotas:

@@ -7,12 +7,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from stat import S_ISDIR, S_ISREG
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
 from dfs import paths
 from dfs.checksum import Buffer
+from dfs.client.calls.versioning import versions_unsupported
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import located_in
@@ -32,17 +33,19 @@ from dfs.errors import (
     NotFound,
     Unsupported,
 )
-from dfs.feature_level import LEVEL_OBJECTS
+from dfs.feature_level import LEVEL_OBJECTS, LEVEL_VERSIONS
 from dfs.ids import ChunkHandle
-from dfs.key_order import start_after
+from dfs.key_order import common_prefix, start_after
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_directory_key
 from dfs.net.messages import ABSENT, FileRange
 from dfs.net.parts import FileFailure, FileStatus, NewAttributes
+from dfs.net.stamps import LockMode, Stamp, VersionLock, stamp_of
 
-__all__ = ["ABSENT", "FileRange", "KeyPage", "ObjectTree"]
+__all__ = ["ABSENT", "FileRange", "KeyPage", "KeyVersion", "ObjectTree", "VersionPage"]
 
 T = TypeVar("T", bound=m.Message)
+PageT = TypeVar("PageT", bound=m.ListObjectsReply)
 _Test: TypeAlias = Callable[[str, str, FileStatus], bool]
 SEALS_MAX: Final = 8  # concurrent requests to seal the files of a listing
 SEAL_WAIT_S: Final = 10.0  # per page of a listing; well below the read timeout of S3 clients
@@ -62,6 +65,30 @@ class KeyPage:
         return max([self.objects[-1][0] if self.objects else "", *self.prefixes[-1:]])
 
 
+class KeyVersion(NamedTuple):
+    """A version or a delete marker of a key. `is_latest` marks the newest of the key."""
+
+    key: str
+    status: FileStatus
+    stamp: Stamp
+    is_latest: bool
+
+
+@dataclass(frozen=True, slots=True)
+class VersionPage:
+    """A page of versions, sorted by key and then newest first, and of common prefixes."""
+
+    versions: list[KeyVersion]
+    prefixes: list[str]
+    has_more: bool
+
+    @property
+    def last(self) -> tuple[str, str]:
+        """The last key and its version ID, or the last prefix and "". The next page starts after it."""
+        version = (self.versions[-1].key, self.versions[-1].stamp.version_id) if self.versions else ("", "")
+        return max([version, *((prefix, "") for prefix in self.prefixes[-1:])])
+
+
 class ObjectTree:
     """The files below the directory `root`, addressed by key; see `DfsClient.objects`. It needs feature level 3.
 
@@ -69,7 +96,8 @@ class ObjectTree:
     creates `root`. Other missing directories are created as needed, and are removed with their last entry.
 
     `version` is the precondition of a write: 0 for none, `ABSENT` if the key must not exist (else `AlreadyExists`), or
-    the version of the file to replace (else `Conflict`).
+    the version of the file to replace (else `Conflict`). `lock` locks the new version of a file, and raises
+    `InvalidArgument` unless its directory has object lock.
 
     A lookup first seals the records that were appended to a file. They get their version and modification time only
     then, so every status describes one content, and one content has one status.
@@ -158,18 +186,14 @@ class ObjectTree:
         """
         above = prefix[: prefix.rfind("/") + 1]  # the masters list the deepest directory that the prefix names
         start = _relative(start_after(after, prefix, delimiter), above)
-        try:
-            path = self.path_of(above) if above else self.root
-        except InvalidName:
-            return KeyPage([], [], False)
-        if "\0" in prefix or (hidden and hidden in above.split("/")):
+        if (path := self._listed_directory(above, prefix, hidden)) is None:
             return KeyPage([], [], False)
         objects: list[tuple[str, FileStatus]] = []
         prefixes: list[str] = []
         while start is not None and (room := limit + 1 - len(objects) - len(prefixes)) > 0:
             count, stale_ms = min(room, m.OBJECTS_PAGE_MAX), self._core.stale_ms
             fields = prefix[len(above) :], start, delimiter, count, hidden, stale_ms
-            reply = self._sealed_page(m.ListObjects(path, self._depth, *fields, with_tails=True))
+            reply = self._sealed_page(m.ListObjects(path, self._depth, *fields, with_tails=True), m.ListObjectsReply)
             objects += [(above + entry.path, entry) for entry in reply.entries]
             prefixes += [above + common for common in reply.prefixes]
             start = reply.next
@@ -178,12 +202,60 @@ class ObjectTree:
             (prefixes if prefixes and prefixes[-1] == page.last else objects).pop()
         return page
 
-    def _sealed_page(self, request: m.ListObjects) -> m.ListObjectsReply:
+    def list_versions(
+        self,
+        prefix: str = "",
+        *,
+        after: tuple[str, str] = ("", ""),
+        delimiter: str = "",
+        limit: int = 1000,
+        hidden: str = "",
+        is_exact: bool = False,
+    ) -> VersionPage:
+        """Like `list_keys`, with all versions and delete markers. With `is_exact`, list only the key `prefix`.
+
+        `after` is a key and a version ID, or a key and "" to skip all of its versions. This needs feature level 6.
+        """
+        self._require_versions()
+        above, (key, after_id) = prefix[: prefix.rfind("/") + 1], after
+        if "\0" in key or not key.startswith(prefix) or common_prefix(key, prefix, delimiter):
+            after_id = ""
+        start = _relative(key if after_id else start_after(key, prefix, delimiter), above)
+        path = self._listed_directory(above, prefix, hidden)
+        versions: list[KeyVersion] = []
+        prefixes: list[str] = []
+        while path and start is not None and (room := limit + 1 - len(versions) - len(prefixes)) > 0:
+            fields = prefix[len(above) :], start, delimiter, min(room, m.OBJECTS_PAGE_MAX), hidden, self._core.stale_ms
+            request = m.ListVersions(path, self._depth, *fields, True, after_id, is_exact)
+            reply = self._sealed_page(request, m.ListVersionsReply)
+            for entry, is_latest in zip(reply.entries, reply.latest, strict=True):
+                versions.append(KeyVersion(above + entry.path, entry, stamp_of(entry), is_latest))
+            prefixes += [above + common for common in reply.prefixes]
+            start, after_id = reply.next, reply.after_id
+        page = VersionPage(versions, prefixes, len(versions) + len(prefixes) > limit)
+        if page.has_more:  # drop the entry that was fetched to find this out
+            (versions if page.last[1] else prefixes).pop()
+        return page
+
+    def _listed_directory(self, above: str, prefix: str, hidden: str) -> str | None:
+        """Return the path of the directory key `above`, or None if no key can begin with `prefix`."""
+        if "\0" in prefix or (hidden and hidden in above.split("/")):
+            return None
+        try:
+            return self.path_of(above) if above else self.root
+        except InvalidName:
+            return None
+
+    def _require_versions(self) -> None:
+        if not self._core.has_feature_level(LEVEL_VERSIONS):
+            raise versions_unsupported()
+
+    def _sealed_page(self, request: m.ListObjects, kind: type[PageT]) -> PageT:
         """Return a page of a listing, after sealing the open tails of its files.
 
         A file whose tail cannot be sealed in time is listed without it, so that it does not hide the other keys.
         """
-        reply = self._look(request, m.ListObjectsReply)
+        reply = self._look(request, kind)
         if not reply.tails:
             return reply
         deadline = Deadline.after(min(SEAL_WAIT_S, self._core.timeout_s))
@@ -194,26 +266,34 @@ class ObjectTree:
                     self._core.masters.call(m.CloseTail(paths.join(request.path, tail[0]), tail[1]), m.Done, deadline)
 
         list(in_order(seal, reply.tails, Cancellation(), workers=SEALS_MAX, window=len(reply.tails)))
-        return self._look(replace(request, stale_ms=0), m.ListObjectsReply)
+        return self._look(replace(request, stale_ms=0), kind)
 
     def put(
-        self, key: str, content: Buffer, *, attributes: NewAttributes | None = None, version: int = 0
+        self,
+        key: str,
+        content: Buffer,
+        *,
+        attributes: NewAttributes | None = None,
+        version: int = 0,
+        lock: VersionLock | None = None,
     ) -> FileStatus:
         """Store bytes atomically. A key that ends with a slash creates a directory, and takes no content."""
         core = self._core
         if not key.endswith("/"):
-            return core.upload.store(io.BytesIO(content), self._commit(key, attributes, version), core.replication)
+            return core.upload.store(
+                io.BytesIO(content), self._commit(key, attributes, version, lock), core.replication
+            )
         if len(content):
             raise InvalidArgument(f"{key!r} ends with a slash, so it is a directory and cannot have content")
         fields = self.path_of(key), self._depth, version != ABSENT, core.new_attributes(attributes)
         return core.change(lambda call: m.PutDirectory(call, *fields), m.StatReply).status
 
-    def create(self, key: str, *, version: int = 0, buffer_size: int = 0) -> DfsWriter:
+    def create(self, key: str, *, version: int = 0, buffer_size: int = 0, lock: VersionLock | None = None) -> DfsWriter:
         """Return a writer for a file. Closing it stores nothing; call its `commit` afterwards.
 
         A nonzero `buffer_size` bounds the writer's memory in bytes, by making its chunks smaller.
         """
-        upload, commit = self._core.upload, self._commit(key, None, version)
+        upload, commit = self._core.upload, self._commit(key, None, version, lock)
         return DfsWriter(upload, commit, commit.replication, mode="wb", waits=True, buffer_size=buffer_size)
 
     def compose(
@@ -224,15 +304,18 @@ class ObjectTree:
         attributes: NewAttributes | None = None,
         version: int = 0,
         removed: str = "",
+        lock: VersionLock | None = None,
     ) -> FileStatus:
         """Make a file of up to 10,000 ranges of other files, atomically and without transferring data.
 
         The ranges have full paths and may lie outside the tree. Raise `Conflict` if a source has another version than
         its range names. The directory with the full path `removed`, if given, is deleted permanently in the same step.
         """
-        commit = self._commit(key, attributes, version)
+        commit = self._commit(key, attributes, version, lock)
         fields = commit.path, self._depth, tuple(ranges), commit.replication, commit.overwrite, commit.attributes
-        return self._core.change(lambda call: m.ComposeFile(call, *fields, commit.version, removed), m.StatReply).status
+        return self._core.change(
+            lambda call: m.ComposeFile(call, *fields, commit.version, removed, lock), m.StatReply
+        ).status
 
     def delete_many(self, keys: Iterable[str] | Mapping[str, int], *, skip_trash: bool = False) -> dict[str, DfsError]:
         """Delete keys in batches, and return the error of each that failed. A mapping gives the expected versions.
@@ -244,6 +327,47 @@ class ObjectTree:
         for first in range(0, len(versions), m.DELETE_ENTRIES_MAX):
             failures |= self._delete_batch(versions[first : first + m.DELETE_ENTRIES_MAX], skip_trash=skip_trash)
         return failures
+
+    def delete_versions(
+        self,
+        entries: Sequence[m.DeletedVersion],
+        *,
+        skip_trash: bool = False,
+        bypass: bool = False,
+    ) -> list[DfsError | str]:
+        """Delete up to 1,000 versions and keys by their full paths, in order. This needs feature level 6.
+
+        Return for each its error, or else the ID of the delete marker that it added or deleted, or "". A locked version
+        gives `NotPermitted`. `bypass` overrides the governance mode, for which an access key needs the govern right.
+        """
+        self._require_versions()
+        fields = tuple(entries), self._depth, skip_trash, bypass
+        try:
+            reply = self._core.change(lambda call: m.DeleteVersions(call, *fields), m.DeleteVersionsReply)
+        except (AccessDenied, InvalidName) as error:  # one entry has caused the refusal of the whole request
+            if len(entries) <= 1:
+                return [error] * len(entries)
+            return [self.delete_versions([it], skip_trash=skip_trash, bypass=bypass)[0] for it in entries]
+        results = dict[int, DfsError | str](reply.markers) | {it.index: _error_of(it) for it in reply.failures}
+        return [results.get(index, "") for index in range(len(entries))]
+
+    def change_version(
+        self,
+        key: str,
+        version_id: str = "",
+        *,
+        retention: tuple[LockMode, int] | None = None,
+        is_held: bool | None = None,
+        xattrs: Iterable[tuple[str, bytes | None]] = (),
+        bypass: bool = False,
+    ) -> FileStatus:
+        """Change the retention (mode and end in ms), legal hold or S3 attributes of a version, by default the current.
+
+        Raise `NotPermitted` if that weakens its lock. `bypass` permits it for a legal hold and the governance mode.
+        """
+        self._require_versions()
+        fields = self.path_of(key), self._depth, version_id, retention, is_held, tuple(xattrs), bypass
+        return self._core.change(lambda call: m.ChangeVersion(call, *fields), m.StatReply).status
 
     def remove(self, *, hidden: str = "") -> None:
         """Permanently delete the root, atomically, if it has no files and no directories that were stored with `put`.
@@ -272,7 +396,11 @@ class ObjectTree:
             lambda call: m.DeleteMany(call, entries, self._depth, skip_trash, hidden), m.CommitManyReply
         ).failures
 
-    def _commit(self, key: str, attributes: NewAttributes | None, version: int) -> m.CommitFile:
+    def _commit(
+        self, key: str, attributes: NewAttributes | None, version: int, lock: VersionLock | None
+    ) -> m.CommitFile:
+        if lock is not None:
+            self._require_versions()
         if key.endswith("/"):
             raise InvalidArgument(f"{key!r} ends with a slash, so it is a directory and cannot have content")
         new, replication = self._core.new_attributes(attributes), self._core.replication
@@ -288,6 +416,7 @@ class ObjectTree:
             new,
             max(0, version),
             self._depth,
+            lock=lock,
         )
 
 

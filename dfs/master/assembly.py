@@ -63,6 +63,7 @@ from dfs.master.files.reclamation import SpaceReclaimer
 from dfs.master.files.schedules import ScheduleTask
 from dfs.master.files.sealing.lost_tails import LostTails
 from dfs.master.files.tails import TailCoordinator
+from dfs.master.files.version_expiry import VersionExpiryTask
 from dfs.master.files.writers import OpenWrites
 from dfs.master.first_proposals import FirstProposals
 from dfs.master.healing.component import healing_component
@@ -294,6 +295,7 @@ class Master:
             OpenInodes(state, leadership).component(),
             self.tails.component(),
             self.schedules.component(),
+            VersionExpiryTask(state, leadership).component(),
             KeyRequests(state, self.access_control, self.changes, self.clock).component(),
             self.master_status.component(),
             self.cluster_status.component(),

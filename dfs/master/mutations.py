@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 
+from dfs.errors import InvalidArgument
 from dfs.feature_level import LEVEL
+from dfs.formatting import rough_duration
 from dfs.master.component import Component
 from dfs.master.files.inline import InlineChunks
 from dfs.master.files.lock_queues import LockQueues
@@ -14,6 +16,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.operations.levels import in_logged_form
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.net.stamps import LockMode
 
 
 class Mutations:
@@ -50,7 +53,24 @@ class Mutations:
 
     def _propose(self, message: m.Mutation, context: RequestContext) -> Awaitable[m.Message]:
         message = in_logged_form(message, self._state.level, self._config.replication)
+        self._check_compliance(message)
         if isinstance(message, m.LockFile):
             message = self._lock_queues.with_turn(message, context.caller)
         message = self._inline.with_handles(message)
         return self._proposals.wait(message, context.deadline, context.caller)
+
+    def _check_compliance(self, message: m.Mutation) -> None:
+        """Refuse a retention that nobody could shorten, if it is longer than the configuration allows."""
+        if isinstance(message, m.SetVersioning) and message.retention is not None:
+            mode, duration_ms = message.retention.mode, message.retention.duration_ms
+        elif isinstance(message, m.ChangeVersion) and message.retention is not None:
+            mode, duration_ms = message.retention[0], message.retention[1] - self._leadership.clock.wall_ms()
+        elif isinstance(message, (m.CommitFile, m.ComposeFile)) and message.lock is not None:
+            mode, duration_ms = message.lock.mode, message.lock.until_ms - self._leadership.clock.wall_ms()
+        else:
+            return
+        if mode is LockMode.COMPLIANCE and duration_ms > (limit_ms := round(self._config.compliance_max_s * 1000)):
+            raise InvalidArgument(
+                f"a retention in compliance mode can last at most {rough_duration(limit_ms)}; choose a shorter one, "
+                "or have an administrator raise compliance_max in cluster.ini"
+            )

@@ -42,12 +42,14 @@ from dfs.master.state.checkpoint.checkpoint import Loader
 from dfs.master.state.cluster import history
 from dfs.master.state.cluster.backups import Backups
 from dfs.master.state.handlers import delegations, history_commands, late_changes
+from dfs.master.state.handlers.batch_commands import refreshed
 from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.handlers.write_back import write_back
 from dfs.master.state.invariants import check_invariants
 from dfs.master.state.legacy.level1_errors import stored_text
 from dfs.master.state.operations.declarations import Command, Handler
 from dfs.master.state.operations.request_paths import followed
+from dfs.master.state.operations.version_effects import keeping_versions
 from dfs.master.state.operations.versions import start_directories
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries.confinement import Subtree
@@ -200,7 +202,7 @@ class MasterState:
             parts.tails.check_sealed(found)
         if self.on_share is not None and declared.shares:
             self.on_share(declared.shared(found))
-        reply = handler(parts, found)
+        reply = self._handle(declared, handler, command, found)
         self._record_success(found, declared)
         return reply
 
@@ -213,11 +215,20 @@ class MasterState:
         if self.on_share is not None and declared.shares:
             self.on_share(declared.shared(command))
         try:
-            reply = handler(self._parts, command)
+            reply = self._handle(declared, handler, command, command)
         except errors.DfsError as error:
             return m.ErrorReply.of(error)
         self._record_success(command, declared)
         return reply
+
+    def _handle(self, declared: Command, handler: Handler, sent: m.Message, found: m.Message) -> m.Message:
+        """Run the handler of a resolved command, and keep the file versions that it replaces."""
+        parts, lock = self._parts, found.lock if isinstance(found, (m.CommitFile, m.ComposeFile)) else None
+        if not (parts.versioned or lock) or not (effects := declared.effects(parts, sent, found)):
+            return handler(parts, found)
+        with keeping_versions(parts, effects, lock):
+            reply = handler(parts, found)
+        return refreshed(parts, found, reply)
 
     def _record_success(self, command: m.Message, declared: Command) -> None:
         if declared.is_user_change:

@@ -40,7 +40,15 @@ STATE_MISSING: Final = (
     f"the cluster is read-only, because the masters started empty beside existing data; mount their disks. {_DECISION}"
 )
 NO_NAMESPACE: Final = f"the masters started empty beside existing data; mount the masters' disks. {_DECISION}"
-_LISTINGS: Final = (m.ListDirectory, m.ListDirectories, m.ListObjects, m.ListTree, m.ListSnapshots, m.ListTrash)
+_LISTINGS: Final = (
+    m.ListDirectory,
+    m.ListDirectories,
+    m.ListObjects,
+    m.ListVersions,
+    m.ListTree,
+    m.ListSnapshots,
+    m.ListTrash,
+)
 _LOOKUPS: Final = (m.Stat, m.Locate, m.LocateMany, m.SurveyFiles, m.DiffDirectories, m.DiffFile, *_LISTINGS)
 _STATUS_QUERIES: Final = (m.Ping, m.GetMasterStatus, m.GetClusterStatus, m.ListSchedules, m.GetKey)
 _LEASE_REQUESTS: Final = (m.KeepOpen, m.KeepWrites, m.AbandonWrites, m.FollowRecalls, m.FollowTurns)

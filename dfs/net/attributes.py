@@ -20,6 +20,7 @@ from dfs import acl
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NoAttribute
 from dfs.inheritance import Inheritance
 from dfs.net.parts import BUCKET_XATTRS, CONTENT_XATTRS, NewAttributes
+from dfs.net.stamps import STAMP_XATTR, Stamp
 
 PLAIN_MAX: Final = 65_536  # interned combinations; exceeding this costs only memory
 INHERITED_MAX: Final = 1_024  # shared results of inheritance, of up to 32 KiB each
@@ -171,6 +172,16 @@ def without_content_xattrs(old: Attributes) -> Attributes:
     return make_attributes(old.mode, old.uid, old.gid, old.replication, old.link, kept)
 
 
+def with_stamp(old: Attributes, stamp: Stamp | None) -> Attributes:
+    """Return `old` with another version stamp, or without one."""
+    xattrs = [xattr for xattr in old.xattrs if xattr[0] != STAMP_XATTR]
+    if stamp is not None:
+        xattrs.append((STAMP_XATTR, stamp.encode()))
+    elif len(xattrs) == len(old.xattrs):
+        return old
+    return make_attributes(old.mode, old.uid, old.gid, old.replication, old.link, tuple(sorted(xattrs)), old.origin)
+
+
 def changed(old: Attributes, new: NewAttributes | None) -> Attributes:
     """Return `old` updated with the fields that `new` sets. The file type never changes.
 
@@ -246,6 +257,18 @@ def without_nanoseconds(command: CommandT) -> CommandT:
     if files := getattr(command, "files", ()):
         changes["files"] = tuple(map(without_nanoseconds, files))
     return replace(command, **changes) if changes else command
+
+
+def without_stamps(command: CommandT) -> CommandT:
+    """Return `command` without its changes of version stamps, so that a program can copy all attributes of a file."""
+    new: NewAttributes | None = getattr(command, "attributes", None)
+    if new is not None and new.xattrs and any(name == STAMP_XATTR for name, _ in new.xattrs):
+        return replace(command, attributes=replace(new, xattrs=tuple(it for it in new.xattrs if it[0] != STAMP_XATTR)))
+    for field in "files", "changes":
+        items = getattr(command, field, ())
+        if items and any(item.attributes and item.attributes.xattrs for item in items):
+            return replace(command, **{field: tuple(map(without_stamps, items))})
+    return command
 
 
 def removal(names: Iterable[str]) -> tuple[tuple[str, bytes | None], ...]:

@@ -41,7 +41,8 @@ TEXT_MAX: Final = 4096  # characters of a path or reason
 
 DENIALS: Final = frozenset(error.code for error in (AccessDenied, AuthenticationFailed, TokenInvalid))
 _RETRIED: Final = frozenset(error.code for error in (NotLeader, NoQuorum, Overloaded, SessionExpired))  # no effect
-_REMEDIES: Final = (m.Delete, m.DeleteMany, m.EmptyTrash, m.RemoveSnapshot, m.RevokeKey)  # get twice the backlog
+# These get twice the backlog.
+_REMEDIES: Final = (m.Delete, m.DeleteMany, m.DeleteVersions, m.EmptyTrash, m.RemoveSnapshot, m.RevokeKey)
 _ENCODER: Final = msgspec.json.Encoder()
 
 log = get_logger(__name__)
@@ -165,6 +166,10 @@ class AuditLog:
             more["name"] = str(getattr(request, "name", ""))[:TEXT_MAX]
         if (skips_trash := getattr(request, "skip_trash", None)) is not None:
             more["permanent"] = skips_trash or (isinstance(reply, m.DeleteReply) and not reply.trash_id)
+        if isinstance(request, m.DeleteVersions) and any(entry.version_id for entry in request.entries):
+            more["versions"] = [entry.version_id[:TEXT_MAX] for entry in request.entries]
+        if getattr(request, "bypass", False):
+            more["bypass"] = True
         if isinstance(reply, m.ErrorReply) and code in DENIALS:
             if not self._admit_denial(caller, name):
                 return

@@ -126,6 +126,14 @@ def _quota(key: m.KeyRecord, quota: QuotaStatus) -> QuotaStatus:
     return QuotaStatus(key.root, names, size, names_used, size_used)
 
 
+def _versioning(key: m.KeyRecord, status: m.VersioningStatus) -> m.VersioningStatus:
+    """Present a versioned directory above the key's as that directory, and hide a usage that the key cannot list."""
+    is_inside = is_below(status.path, key.root)
+    if is_inside and key.rights & m.KeyRights.LIST:
+        return status
+    return m.VersioningStatus(status.path if is_inside else key.root, status.settings, status.is_mirrored)
+
+
 def _room(limit: int, used: int) -> tuple[int, int]:
     """Return a limit and a usage that differ by the same amount. A limit of 0 means unlimited."""
     if not limit:
@@ -142,7 +150,7 @@ def _error(key: m.KeyRecord, reply: m.ErrorReply) -> m.ErrorReply:
         text = "cannot seal the records recently appended to this file, because its chunk servers are unavailable"
         return m.ErrorReply(reply.code, text)
     if RESTORING in details:
-        return m.ErrorReply(reply.code, "a directory is being restored from a snapshot; try again in a moment", details)
+        return m.ErrorReply(reply.code, "a directory is being restored or versioned; try again in a moment", details)
     return reply
 
 
@@ -161,12 +169,14 @@ REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Messag
     m.CommitManyReply: _failures,
     m.CompactReply: _compaction,
     m.DeleteReply: _deletion,
+    m.DeleteVersionsReply: _failures,
     m.DiffDirectoriesReply: _differences,
     m.ErrorReply: _error,
     m.FollowTurnsReply: lambda key, reply: m.FollowTurnsReply(tuple(_lock(key, it) for it in reply.ready)),
     m.ListDirectoryReply: _listing,
     m.ListLocksReply: lambda key, reply: m.ListLocksReply(tuple(_lock(key, it) for it in reply.locks)),
     m.ListQuotasReply: lambda key, reply: replace(reply, entries=tuple(_quota(key, it) for it in reply.entries)),
+    m.ListVersioningReply: lambda key, it: replace(it, entries=tuple(_versioning(key, one) for one in it.entries)),
     m.LockReply: _blocker,
     m.StatReply: _stat,
     m.SurveyFilesReply: _survey,
@@ -192,6 +202,7 @@ REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Messag
     m.ListOriginsReply: _unchanged,
     m.ListSchedulesReply: _unchanged,
     m.ListSnapshotsReply: _unchanged,
+    m.ListVersionsReply: _unchanged,
     m.SetReplicationReply: _unchanged,
     m.TracedExtents: _unchanged,
     m.TreeStepReply: _unchanged,

@@ -43,6 +43,7 @@ from dfs.net.parts import (
     SurveyedMember,
 )
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.net.stamps import public_path
 
 
 class Diagnosis:
@@ -206,5 +207,11 @@ class _ChunkTable:
         if tail is not None:
             extents += (SurveyedExtent(self._tail_index(tail, file.replication), 0, 0),)
         return SurveyedFile(
-            found.path, file.size, file.replication, file.version, found.extent_count, found.first_extent, extents
+            public_path(found.path),
+            file.size,
+            file.replication,
+            file.version,
+            found.extent_count,
+            found.first_extent,
+            extents,
         )

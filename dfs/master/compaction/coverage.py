@@ -48,7 +48,8 @@ class Coverage:
         self.claims: dict[ChunkHandle, Claim] = {}
         ordered = sorted(parts.erasure_policies, key=lambda path: (-len(paths.split(path)), path))
         for path in ordered:
-            self._claim(path, node_below(parts.namespace.root, paths.split(path)))
+            for tree in parts.keeper.name(path):  # its files, and their old versions
+                self._claim(path, tree)
         for path in ordered:
             for directory, _, _, root in parts.snapshots.roots():
                 if paths.overlap(directory, path):

@@ -29,6 +29,7 @@ from dfs.master.state.queries.listings import (
 from dfs.master.state.queries.mirrors import list_mirrors, list_origins
 from dfs.master.state.queries.object_listing import list_objects
 from dfs.master.state.queries.open_files import check_version, find_files, summarize_edits
+from dfs.master.state.queries.version_listing import list_versioning, list_versions
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 
@@ -47,6 +48,8 @@ class NamespaceQueries:
                 m.ListTree: self._list_tree,
                 m.ListDirectories: self._list_directories,
                 m.ListObjects: self._list_objects,
+                m.ListVersions: self._list_versions,
+                m.ListVersioning: self._list_versioning,
                 m.ListTrash: self._list_trash,
                 m.ListSnapshots: self._list_snapshots,
                 m.DiffDirectories: self._diff_directories,
@@ -105,6 +108,19 @@ class NamespaceQueries:
         if query.with_tails:
             return page
         return replace(page, entries=self._tails.with_tail_sizes(query.path, page.entries))
+
+    @read(m.ListVersions, paths={"path": LITERAL}, rights=on_path(LIST), is_counted=True)
+    def _list_versions(self, query: m.ListVersions) -> m.Message:
+        return list_versions(self._state.parts, query)
+
+    @read(
+        m.ListVersioning,
+        paths={"path": follow(is_shallow=True)},
+        rights=Rights(lambda it: [Need(ANY if it.is_effective else LIST, it.path)]),
+        is_counted=False,
+    )
+    def _list_versioning(self, query: m.ListVersioning) -> m.Message:
+        return list_versioning(self._state.parts, query)
 
     @read(
         m.ListTrash,

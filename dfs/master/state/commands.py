@@ -460,6 +460,15 @@ class ExpandMembers(m.Message, frozen=True, array_like=True):
     is_expanding: bool
 
 
+@m.message(0x0E08)
+class ExpireVersions(m.Message, frozen=True, array_like=True):
+    """Delete old file versions, unless they are locked or current by now, or `root` has other settings. Reply: Done."""
+
+    root: str
+    settings: m.VersioningSettings
+    entries: tuple[m.DeletedVersion, ...]
+
+
 @m.message(0x0877)
 class AsKey(m.Message, frozen=True, array_like=True):
     """Apply the log entry `entry` on behalf of an access key, if the key is valid and authorized at that point.

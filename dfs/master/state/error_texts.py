@@ -140,11 +140,11 @@ BAD_SPACE_QUOTA: Final = Template(
 )
 TOO_MANY_QUOTAS: Final = Template("the cluster has reached its limit of {limit} quotas; clear some")
 NAME_QUOTA_EXCEEDED: Final = Template(
-    "the quota of {path} is {limit} files and directories; {used} are used, {names} more are needed. Remove some (the "
-    "trash does not count), or have an administrator raise the quota: dfs quota set --names N {argument}"
+    "the quota of {path} is {limit} files and directories; {used} are used, {names} more are needed{versions}. Remove "
+    "some (the trash does not count), or have an administrator raise the quota: dfs quota set --names N {argument}"
 )
 SPACE_QUOTA_EXCEEDED: Final = Template(
     "the quota of {path} is {limit:unit} with all replicas; {used:unit} are used{kept:unit}, {stored_size:unit} "
-    "more are needed. Remove some files (the trash does not count), or have an administrator raise the quota: "
-    "dfs quota set --bytes SIZE {argument}"
+    "more are needed{versions}. Remove some files (the trash does not count), or have an administrator raise the "
+    "quota: dfs quota set --bytes SIZE {argument}"
 )

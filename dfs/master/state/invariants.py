@@ -14,6 +14,7 @@ from dfs.master.state.tree.inodes import DETACHED, RETIRED, InodeIndex
 from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, account
 from dfs.master.state.tree.share_counts import ShareCounts
+from dfs.master.state.versions.roots import history_of
 from dfs.paths import ROOT, join
 
 Contents = dict[tuple[int, int], tuple[int, int]]  # (inode, version) -> (size, hole size)
@@ -41,6 +42,8 @@ def check_invariants(parts: StateParts) -> None:
         assert parts.restore or isinstance(parts.namespace.find(path), Directory), f"{path} has a quota but is a file"
     for path in parts.delegates.holders:
         assert isinstance(parts.namespace.find(path), Directory), f"{path} is delegated but is a file"
+    for path in parts.versioned:
+        assert history_of(parts.namespace.find(path)) is not None, f"{path} is versioned but has no history"
     _check_schedules(parts)
     for pending in parts.sharing.pending_copies.values():
         assert pending.table.sharers > 1, "an unshared entry table is being copied"

@@ -12,6 +12,7 @@ from dfs.errors import (
     HasSnapshots,
     LimitExceeded,
     NotADirectory,
+    NotFound,
     Overloaded,
     QuotaExceeded,
     Unsupported,
@@ -23,6 +24,7 @@ from dfs.feature_level import (
     LEVEL_INHERITANCE,
     LEVEL_INODES,
     LEVEL_REMOVED_QUOTAS,
+    LEVEL_VERSIONS,
     LEVEL_WRITERS,
 )
 from dfs.ids import ChunkHandle
@@ -70,8 +72,13 @@ from dfs.master.state.tree.snapshots import (
 from dfs.master.state.tree.tails import APPENDERS, TAIL_SERIALS, TAILS
 from dfs.master.state.tree.trash import TRASH, TRASH_CHARGES, TRASH_EXCESSES, ReleaseQueue, Trash
 from dfs.master.state.tree.unlinked import RETAINED_FILES, UNLINKED, UnlinkedList
+from dfs.master.state.versions.history import Name, stamp_in
+from dfs.master.state.versions.keeper import Keeper
+from dfs.master.state.versions.roots import VERSIONED_ROOTS, RootTable
+from dfs.master.state.versions.sweeps import SWEEPS, SweepQueue
 from dfs.net.parts import SIZE_TOTAL_MAX
-from dfs.paths import ROOT, SNAPSHOTS_MARK, shown, split
+from dfs.net.stamps import split_version
+from dfs.paths import ROOT, SNAPSHOTS_MARK, overlap, shown, split
 from dfs.protection import staying_servers
 
 EventTs = TypeVarTuple("EventTs")
@@ -133,6 +140,8 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("edits", EDITS),
     owned_by("edits", DROPPED_EDITS),
     owned_by("servers", SERVER_HARDWARE),
+    owned_by("versioned", VERSIONED_ROOTS),
+    owned_by("sweeps", SWEEPS),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
@@ -180,7 +189,9 @@ class StateParts:
         self.tails = self.namespace.tails
         self.delegates = DelegateTable()
         self.rejections = Rejections()
-        self.quotas = QuotaTable(self.tails.reserved, self.delegates)
+        self.versioned = RootTable()
+        self.sweeps = SweepQueue()
+        self.quotas = QuotaTable(self.tails.reserved, self.delegates, self.versioned.quota_advice)
         self.namespace.on_directories = self.quotas.reinstate
         self.trash = self.namespace.trash
         self.unlinked = self.namespace.unlinked
@@ -203,6 +214,18 @@ class StateParts:
     @restore.setter
     def restore(self, restore: Restore | None) -> None:
         self._restore, self.namespace.check_alias = restore, None if restore is None else restore.check
+
+    @property
+    def keeper(self) -> Keeper:
+        """The access to file versions for the current command."""
+        return Keeper(self.namespace, self.versioned, self.now_us, self.clock_ms if self.trash_keep_ms else 0)
+
+    def require_settled(self, path: str, *, is_shallow: bool = False) -> None:
+        """Raise `Overloaded` if a request for `path` must wait for a snapshot restore or a sweep of file versions."""
+        if self._restore is not None:
+            self._restore.check(path, is_shallow=is_shallow)
+        if self.sweeps:
+            self.sweeps.check(self.namespace, path, is_shallow=is_shallow)
 
     def tick(self, now_ms: int) -> None:
         """Advance the replicated clock to a command's timestamp, and with it the cutoff time for committing chunks.
@@ -287,6 +310,7 @@ class StateParts:
         """Enable the behaviour of a feature level. A lower level than the current one is ignored."""
         self.level = self.sessions.level = self.locks.level = max(self.level, level)
         self.namespace.has_inheritance = self.level >= LEVEL_INHERITANCE
+        self.namespace.has_versions = self.level >= LEVEL_VERSIONS
         if self.level >= LEVEL_EDITS and not self.edits.first_version:
             self.edits.first_version = self.namespace.next_id
         if self.level >= LEVEL_INODES and self.namespace.index is None:
@@ -313,14 +337,30 @@ class StateParts:
         return sum([totals.file_count + totals.directory_count for totals in areas])
 
     def find(self, path: str) -> Node:
-        """Return the node at a live or snapshot path, for reading only; raise `NotFound` or another lookup error."""
+        """Return the node at a live, snapshot or version path, for reading only; raise an error such as `NotFound`."""
         in_snapshot = self.namespace.split_snapshot(path) if SNAPSHOTS_MARK in path else None
         if in_snapshot is None:
             return self.namespace.find(path)
+        if self.namespace.has_versions and (version := split_version(path)):
+            return self._find_version(*version)
         directory, inner = in_snapshot
         if isinstance(self.namespace.find(directory), File):
             raise NotADirectory(f"{shown(path)}: {shown(directory)} is a file; only directories have snapshots")
         return self.snapshots.find(directory, inner, path)
+
+    def _find_version(self, path: str, version_id: str) -> File:
+        if (file := self.find_name(path).find(version_id)) is None:
+            raise NotFound(f"{shown(path)} has no version {version_id}")
+        if (stamp := stamp_in(file)).is_marker:
+            raise NotFound(f"version {version_id} of {shown(path)} is a delete marker", marker_us=str(stamp.time_us))
+        return file
+
+    def find_name(self, path: str) -> Name:
+        """Return the entry and the old versions at a live or snapshot path. Neither need exist."""
+        if (in_snapshot := self.namespace.split_snapshot(path)) is None:
+            return Name(self.namespace.root).below(split(path))
+        snapshots = self.snapshots.snapshot_dir(in_snapshot[0])
+        return Name(None if snapshots is None else snapshots.content).below(in_snapshot[1])
 
     def require_room(self, nodes: int, stored_size: int, resolved: ResolvedPath, *, is_inside: bool = False) -> None:
         """Raise `QuotaExceeded` or `LimitExceeded` unless the added names and bytes fit at a path.
@@ -381,7 +421,9 @@ class StateParts:
         self.update_tables(lambda table: table.on_directory_rename, source, target)
 
     def forget_directory(self, path: str, node: Node) -> None:
-        """End the quotas at and below a removed directory. If it goes to the trash, it must be there already."""
+        """End the quotas and versioning at and below a removed directory. If it goes to the trash, it must be there."""
+        if self.versioned and isinstance(node, Directory):
+            self.keeper.forget_roots(path, node)
         if not self.quotas or not isinstance(node, Directory):
             return
         if self.level >= LEVEL_REMOVED_QUOTAS:
@@ -408,8 +450,10 @@ class StateParts:
         elif not is_shallow:
             delegates.recall(delegates.subtrees_below(path), path)
 
-    def require_no_snapshots(self, path: str, verb: str) -> None:
-        """Raise `HasSnapshots` if any directory at or below `path` has snapshots."""
+    def require_removable(self, path: str, verb: str) -> None:
+        """Raise `HasSnapshots` if a directory at or below `path` has snapshots; see `Keeper.require_removable`."""
+        if self.versioned:
+            self.keeper.require_removable(path, verb)
         first = self.snapshots.first_below(path)
         if first is not None:
             raise HasSnapshots(error_texts.HAS_SNAPSHOTS(path=shown(path), verb=verb, first=shown(first)))
@@ -417,8 +461,8 @@ class StateParts:
     def step(self) -> EarlyExpiry | None:
         """Do one bounded step of each long-running job, and return the trash entries that expired early, if any.
 
-        The jobs are copy-on-write of large directories, snapshot restore, the inode index build, the expiry of an
-        access key's excess trash and freeing deleted files.
+        The jobs are copy-on-write of large directories, snapshot restore, the inode index build, the sweeps of file
+        versions, the expiry of an access key's excess trash and freeing deleted files.
         """
         if self.sharing.pending_copies:
             self.sharing.step()
@@ -426,6 +470,8 @@ class StateParts:
             self.continue_restore(self.restore)
         if self.index_build is not None and self.index_build.step():
             self.index_build = None
+        if self.sweeps:
+            self.sweeps.step(self.keeper)
         expired = expire_key_trash(self.namespace) if self.trash.of_keys.excesses else None
         if self._can_expire:
             expire_step(self.namespace, self.released, self.now_us)
@@ -439,10 +485,17 @@ class StateParts:
         """Do one step of a snapshot restore. After the last, drop the quotas of directories that no longer exist."""
         directory, _, inner = restore.source.partition(f"{SNAPSHOTS_MARK}/")  # may exceed the path limits
         source = self.snapshots.find(directory or ROOT, inner.split("/"), restore.source)
-        is_done = RestoreStep(self.namespace, restore, source, self.now_us, self.level).run()
+        is_done = RestoreStep(self.namespace, restore, source, self.now_us, self.level, self.keeper).run()
         self.restore = None if is_done else restore
         if is_done:
             self.drop_orphaned_quotas(restore.path)
+            self.activate_versioning(restore.path)
+
+    def activate_versioning(self, path: str) -> None:
+        """Apply the rule in the versioned directories at and below `path`, except those that a mirror receives."""
+        for root in self.versioned.below(path):
+            if self.versioned[root] and not any(overlap(root, mirror) for mirror in self.snapshots.mirrors()):
+                self.versioned[root] = False
 
     def drop_orphaned_quotas(self, path: str) -> None:
         for known in self.quotas.paths_below(path):
@@ -451,18 +504,20 @@ class StateParts:
 
     @property
     def _can_expire(self) -> bool:
-        return self.index_build is None and (bool(self.unlinked.expired) or self.unlinked.next_due() is not None)
+        if self.index_build is not None or self.sweeps:
+            return False
+        return bool(self.unlinked.expired) or self.unlinked.next_due() is not None
 
     @property
     def has_steps(self) -> bool:
-        is_busy = self.restore is not None or self.index_build is not None or self.chunks.pages.has_pending
+        is_busy = self.is_blocked or self.chunks.pages.has_pending
         is_freeing = self._can_expire or bool(self.released) or bool(self.trash.of_keys.excesses)
         return is_busy or is_freeing or self.sharing.is_pending
 
     @property
     def is_blocked(self) -> bool:
-        """Whether requests are waiting for the inode index to be built or for a snapshot restore to finish."""
-        return self.index_build is not None or self.restore is not None
+        """Whether requests are waiting for the inode index build, a snapshot restore or a sweep to finish."""
+        return self.index_build is not None or self.restore is not None or bool(self.sweeps)
 
     def next_trash_expiry_ms(self) -> int | None:
         """Return when the leader should next propose `ExpireTrash`, by the state clock, or None if it need not.

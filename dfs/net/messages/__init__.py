@@ -29,4 +29,5 @@ from dfs.net.messages.statistics import *
 from dfs.net.messages.tails import *
 from dfs.net.messages.transport import *
 from dfs.net.messages.tree_steps import *
+from dfs.net.messages.versions import *
 from dfs.net.messages.write_back import *

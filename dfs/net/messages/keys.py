@@ -36,6 +36,7 @@ class KeyRights(enum.IntFlag):
     LIST = 2  # list names
     APPEND = 4  # create entries and append to files, without replacing anything
     WRITE = 8  # change, replace, rename and remove
+    GOVERN = 16  # bypass a retention in governance mode, remove a legal hold, weaken a default retention (level 6)
 
     @property
     def names(self) -> list[str]:

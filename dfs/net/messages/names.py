@@ -20,6 +20,7 @@ from dfs.net.messages.erasure import ErasureStatus
 from dfs.net.messages.members import MemberList
 from dfs.net.messages.repair import RollbackStatus
 from dfs.net.messages.write_back import RejectionStatus
+from dfs.net.stamps import VersionLock
 
 # --- reads
 
@@ -402,6 +403,7 @@ class CommitFile(Mutation, frozen=True, array_like=True):
     root_depth: int | None = None  # confines the request to an object tree (dfs.net.messages.objects)
     accepts_later: bool = False  # as in `WriteRange`
     emptied_version: int = 0  # requires `version` and feature level 5
+    lock: VersionLock | None = None  # of the new version; without a mode, the default retention applies (level 6)
 
 
 @message(0x0207)

@@ -13,6 +13,7 @@ from typing import Final
 from dfs.ids import ChunkHandle
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
+from dfs.net.stamps import VersionLock
 
 RULES_XATTR: Final = p.BUCKET_XATTRS + "lifecycle"  # the lifecycle rules of a root; opaque to the masters
 COMPOSE_RANGES_MAX: Final = 10_000  # ranges in one ComposeFile
@@ -93,6 +94,7 @@ class ComposeFile(Mutation, frozen=True, array_like=True):
     attributes: p.NewAttributes | None = None
     version: int = 0
     removed: str = ""
+    lock: VersionLock | None = None  # as in CommitFile
 
 
 @message(0x07A3)

@@ -25,7 +25,8 @@ from dfs.master.state.queries.symlinks import follow
 from dfs.master.state.tree.tails import OPEN_TAILS_MAX
 from dfs.net import messages as m
 from dfs.net.security.caller import Caller
-from dfs.paths import INODE_MARK, is_below, shown, split, split_inode
+from dfs.net.stamps import HISTORY_MARK
+from dfs.paths import INODE_MARK, SNAPSHOTS_MARK, is_below, shown, split, split_inode
 
 MessageT = TypeVar("MessageT", bound=m.Message)
 KEY_TAILS_MAX: Final = OPEN_TAILS_MAX // KEY_SHARE
@@ -116,6 +117,8 @@ def authorize(parts: StateParts, key: m.KeyRecord, request: MessageT) -> Message
     for need, resolved in pairs:
         if resolved.path is not None and not subtree.contains(resolved.path):
             raise _outside(key, need)
+        if need.path is not None and HISTORY_MARK in need.path and f"{SNAPSHOTS_MARK}/" not in need.path:
+            parts.namespace.check_outside_history(need.path)  # a gateway of release 0.5 would take it for a public key
         if resolved.is_entry and resolved.path == key.root:
             raise _own_directory(key, need)
     scoped: MessageT = restricted(parts, key, declared.confine(parts, key, found) if declared.confine else found)

@@ -24,7 +24,7 @@ from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.master.state.operations.effects import find
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import status_of
-from dfs.master.state.tree.file_walk import entries_after
+from dfs.master.state.tree.file_walk import visible_after
 from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net import messages as m
@@ -104,7 +104,7 @@ def _check_copy(parts: StateParts, key: m.KeyRecord, request: Any, *, is_step: b
         if isinstance(source, Directory) and request.links:
             copied = tree_steps.files_named(source, chain.from_iterable(request.links)).values()
         elif isinstance(source, Directory):
-            copied = (node for _, node in islice(entries_after(source, request.after), tree_steps.STEP_MAX))
+            copied = (node for _, node in islice(visible_after(source, request.after), tree_steps.STEP_MAX))
     elif source is not None and (request.recursive or isinstance(source, File)):
         check_subtree(source, request.source)
         copied = walk(source)

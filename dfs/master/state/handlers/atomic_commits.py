@@ -25,6 +25,7 @@ from dfs.master.state.operations.rights import Rights
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import stored_size_of
 from dfs.master.state.tree.quotas import Growth, growths
+from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.paths import join, shown
 
@@ -38,6 +39,7 @@ from dfs.paths import join, shown
     changes={"files": Change.CONTENT},
     shares=(),
     new_chunks="chunks",
+    versions={"files": Effect.PUT},
     is_user_change=True,
 )
 def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitManyReply:

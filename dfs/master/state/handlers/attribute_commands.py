@@ -20,9 +20,11 @@ from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import APPEND, on_path, write_or_append
+from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File
+from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.attributes import (
     LINK_SIZE_MAX,
@@ -30,8 +32,10 @@ from dfs.net.attributes import (
     changed,
     default_mode,
     new_entry,
+    with_stamp,
 )
 from dfs.net.parts import TIME_NOW, NewAttributes
+from dfs.net.stamps import stored_stamp
 from dfs.paths import shown
 
 _TYPES: Final = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
@@ -57,12 +61,15 @@ def _path_if_access_changes(command: m.SetAttributes) -> Sequence[str]:
     changes={"path": Change.ENTRY, _path_if_access_changes: Change.CONTENT},
     shares=(),
     new_chunks=None,
+    versions=by_handler,
     is_user_change=True,
 )
 def set_attributes(parts: StateParts, command: m.SetAttributes) -> m.StatReply:
     resolved, node = existing(parts, command.path)
     require_expected(command.path, node, command.inode, command.version)
     attributes = changed(node.attributes, command.attributes)
+    if parts.versioned:
+        attributes = with_stamp(attributes, stored_stamp(node.attributes.xattrs))
     if isinstance(node, Directory) and attributes != node.attributes and parts.level >= LEVEL_EMPTIED_DIRECTORIES:
         attributes = without_implicit(attributes)
     mtime_us = node.mtime_us
@@ -83,6 +90,7 @@ def set_attributes(parts: StateParts, command: m.SetAttributes) -> m.StatReply:
     changes={"path": Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={"path": Effect.REWRITE},
     is_user_change=True,
 )
 def create_file(parts: StateParts, command: m.CreateFile) -> m.StatReply:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from dfs.errors import LimitExceeded
 from dfs.feature_level import LEVEL_BATCHES
 from dfs.master.state import error_texts
@@ -12,6 +14,7 @@ from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import Rights
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import status_of
+from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.parts import FileFailure
 
@@ -25,6 +28,7 @@ from dfs.net.parts import FileFailure
     changes={"files": Change.CONTENT},
     shares=(),
     new_chunks="chunks",
+    versions={"files": Effect.PUT},
     is_user_change=True,
 )
 def commit_files(parts: StateParts, command: m.CommitFiles) -> m.CommitFilesReply:
@@ -42,3 +46,12 @@ def files_reply(parts: StateParts, command: m.CommitFiles, failures: tuple[FileF
             assert node is not None, "a committed file does not exist"
             statuses.append(status_of(file.path, node))
     return m.CommitFilesReply(failures, tuple(statuses))
+
+
+def refreshed(parts: StateParts, command: m.Message, reply: m.Message) -> m.Message:
+    """Return a reply with the version stamps that its files got after the handler had built it."""
+    if isinstance(command, m.CommitFiles) and isinstance(reply, m.CommitFilesReply):
+        return files_reply(parts, command, reply.failures)
+    if isinstance(reply, m.StatReply) and (reply.status.xattrs or parts.versioned.governing(reply.status.path)):
+        return replace(reply, status=status_of(reply.status.path, parts.namespace.find(reply.status.path)))
+    return reply

@@ -36,6 +36,7 @@ def plan_reset(parts: StateParts, time_ms: int) -> m.ResetTimeReply:
     changes={(lambda _: [ROOT]): Change.UNKNOWN},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=False,
 )
 def set_calendar(parts: StateParts, command: SetCalendar) -> m.ResetTimeReply:

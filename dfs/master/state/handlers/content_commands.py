@@ -18,6 +18,7 @@ from dfs.feature_level import (
     LEVEL_LATER_VERSIONS,
     LEVEL_OBJECT_LINKS,
     LEVEL_OBJECTS,
+    LEVEL_VERSIONS,
 )
 from dfs.ids import ID_SIZE
 from dfs.master.state import error_texts, file_extents
@@ -37,6 +38,7 @@ from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights, need_to_put, on_path
+from dfs.master.state.operations.version_effects import Effects
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries import lineage
 from dfs.master.state.queries.files import require_content
@@ -44,21 +46,32 @@ from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath, files_below
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below, stored_size_of
 from dfs.master.state.tree.quotas import Growth
+from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.attributes import Attributes, changed, new_file, with_replication, without_content_xattrs
 from dfs.net.parts import FileFailure, NewAttributes, PackedFile
-from dfs.paths import is_below, shown
+from dfs.paths import INODE_MARK, is_below, shown
 
 LINKED_NAMES_MAX = 4_000  # hard links that one command updates, which takes about 0.2 s
 _EXTENTS_PER_NAME = 64  # referencing this many extents costs as much as updating a name
 FAILURE_TEXT_MAX = 300  # characters; the session table stores the reply until the client acknowledges it
 
 
+def _commit_effects(_parts: StateParts, sent: m.CommitFile, found: m.CommitFile) -> Effects:
+    """A mount names an open file by its inode, and may commit only the first part of what a program is writing."""
+    return {found.path: Effect.REWRITE if sent.path.startswith(INODE_MARK) and sent.lock is None else Effect.PUT}
+
+
 @mutation(
     m.CommitFile,
     since=Since(
         LEVEL_FIRST,
-        refuses={"version": LEVEL_ATTRIBUTES, "root_depth": LEVEL_OBJECTS, "emptied_version": LEVEL_EDITS},
+        refuses={
+            "version": LEVEL_ATTRIBUTES,
+            "root_depth": LEVEL_OBJECTS,
+            "emptied_version": LEVEL_EDITS,
+            "lock": LEVEL_VERSIONS,
+        },
         drops={"accepts_later": LEVEL_LATER_VERSIONS},
     ),
     paths={"path": follow(on_deleted=True)},
@@ -67,6 +80,7 @@ FAILURE_TEXT_MAX = 300  # characters; the session table stores the reply until t
     changes={"path": Change.CONTENT},
     shares=(),
     new_chunks="chunks",
+    versions=_commit_effects,
     is_user_change=True,
 )
 def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
@@ -140,6 +154,7 @@ def needs_to_commit_many(request: m.CommitMany | m.CommitTogether) -> Sequence[N
     changes={"files": Change.CONTENT},
     shares=(),
     new_chunks="chunks",
+    versions={"files": Effect.PUT},
     is_user_change=True,
 )
 def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> m.CommitManyReply:
@@ -373,6 +388,7 @@ def _replace_from(
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def set_replication(parts: StateParts, command: m.SetReplication) -> m.SetReplicationReply:

@@ -44,6 +44,7 @@ def require_delegate(parts: StateParts, delegate: bytes) -> None:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=False,
 )
 def acquire(parts: StateParts, command: m.AcquireDelegation) -> m.Done:
@@ -68,6 +69,7 @@ def acquire(parts: StateParts, command: m.AcquireDelegation) -> m.Done:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=False,
 )
 def give_back(parts: StateParts, command: m.ReturnDelegation) -> m.Done:
@@ -92,7 +94,13 @@ def give_back(parts: StateParts, command: m.ReturnDelegation) -> m.Done:
 
 
 @leader_command(
-    RevokeDelegations, since=LEVEL_DELEGATIONS, changes={}, shares=(), new_chunks=None, is_user_change=False
+    RevokeDelegations,
+    since=LEVEL_DELEGATIONS,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=False,
 )
 def revoke(parts: StateParts, command: RevokeDelegations) -> m.Done:
     key = LockKey(command.delegation.inode, command.delegation.is_flock)

@@ -35,6 +35,8 @@ def require_delegable(parts: StateParts, command: m.AcquireDirectory) -> None:
         raise Conflict(f"{shown(path)} is not a directory")
     if (above := delegates.subtree_of(path)) is not None and delegates.holders[above] != command.delegate:
         raise Conflict(f"{shown(path)} is below another mount's delegation")
+    if parts.versioned.overlapping(path):
+        raise Conflict(f"{shown(path)} cannot be delegated, because it overlaps a versioned directory")
     obstacles = {
         "another mount's delegation": any(
             delegates.holders[subtree] != command.delegate for subtree in delegates.subtrees_below(path)
@@ -65,6 +67,7 @@ def valid_delegate(parts: StateParts, delegate: bytes) -> Delegate:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=False,
 )
 def acquire(parts: StateParts, command: m.AcquireDirectory) -> m.DirectoryGrant:
@@ -128,6 +131,7 @@ def replenish(parts: StateParts, delegate: Delegate) -> None:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=False,
 )
 def give_back(parts: StateParts, command: m.ReturnDirectories) -> m.Done:
@@ -135,7 +139,9 @@ def give_back(parts: StateParts, command: m.ReturnDirectories) -> m.Done:
     return m.Done()
 
 
-@leader_command(RevokeDirectories, since=LEVEL_WRITE_BACK, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    RevokeDirectories, since=LEVEL_WRITE_BACK, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def revoke(parts: StateParts, command: RevokeDirectories) -> m.Done:
     if (delegate := parts.delegates.get(command.delegate)) is not None:
         parts.delegates.revoke(delegate, parts.now_us)
@@ -143,7 +149,13 @@ def revoke(parts: StateParts, command: RevokeDirectories) -> m.Done:
 
 
 @leader_command(
-    NarrowDirectories, since=LEVEL_WORKING_SETS, changes={}, shares=(), new_chunks=None, is_user_change=False
+    NarrowDirectories,
+    since=LEVEL_WORKING_SETS,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=False,
 )
 def narrow(parts: StateParts, command: NarrowDirectories) -> m.Done:
     if (working := parts.delegates.working_sets.get(command.delegate)) is not None and not working.revoked_us:

@@ -39,12 +39,14 @@ from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import APPEND, READ, WRITE, Need, Rights, on_path, write_or_append
+from dfs.master.state.operations.version_effects import Effects
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries import lineage
 from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, stored_size_of
 from dfs.master.state.tree.quotas import Growth, growths
+from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, KEPT_EXTENTS_MAX, KEPT_NUMBER, NewExtent
 from dfs.paths import shown
@@ -85,6 +87,7 @@ def _check_time(command: m.AppendExtents | m.Truncate | m.WriteRange) -> None:
     changes={"path": Change.CONTENT},
     shares=(),
     new_chunks="chunks",
+    versions={"path": Effect.APPEND},
     is_user_change=True,
 )
 def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
@@ -128,6 +131,13 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     return stat_reply(resolved)
 
 
+def _range_effects(parts: StateParts, _sent: m.Message, found: m.Truncate | m.WriteRange) -> Effects:
+    """`is_same_content` is only the client's claim, so it makes no difference."""
+    start, effect = (found.size, Effect.REWRITE) if isinstance(found, m.Truncate) else (found.offset, Effect.OVERWRITE)
+    file = effects.find(parts, found.path)
+    return {found.path: effect if file is not None and start < file.size else Effect.APPEND}
+
+
 @mutation(
     m.Truncate,
     since=Since(LEVEL_FIRST, refuses={"version": LEVEL_ATTRIBUTES}, drops={"accepts_later": LEVEL_LATER_VERSIONS}),
@@ -137,6 +147,7 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
     changes={"path": Change.CONTENT},
     shares=(),
     new_chunks=None,
+    versions=_range_effects,
     is_user_change=True,
 )
 def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
@@ -151,6 +162,7 @@ def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
             error_texts.BAD_TRUNCATION(path=shown(command.path), size=file.size, new_size=command.size)
         )
     if command.size < file.size:
+        parts.quotas.check(growths(resolved, 0, (command.size - file.size) * file.replication))  # for a kept version
         edit = Edit(EditKind.RESIZE, file.version, file.size)
         _write(parts, resolved, (command.size, file.size), (), edit, command.mtime_ns)
     return stat_reply(resolved)
@@ -174,6 +186,7 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
     changes={"path": Change.CONTENT},
     shares=(),
     new_chunks="chunks",
+    versions=_range_effects,
     is_user_change=True,
 )
 def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
@@ -253,6 +266,11 @@ def _needs_to_concat(request: m.Concat) -> Sequence[Need]:
     return [*(Need(rights, source) for source in request.sources), Need(APPEND, request.target)]
 
 
+def _concat_effects(_parts: StateParts, _sent: m.Concat, found: m.Concat) -> Effects:
+    removed = () if found.keep_sources else found.sources[: m.CONCAT_SOURCES_MAX]
+    return {found.target: Effect.APPEND, **dict.fromkeys(removed, Effect.PUT)}
+
+
 @mutation(
     m.Concat,
     since=LEVEL_FIRST,
@@ -262,6 +280,7 @@ def _needs_to_concat(request: m.Concat) -> Sequence[Need]:
     changes={"target": Change.CONTENT, "sources": Change.ENTRY},
     shares=["sources"],
     new_chunks=None,
+    versions=_concat_effects,
     is_user_change=True,
 )
 def concat(parts: StateParts, command: m.Concat) -> m.StatReply:

@@ -40,6 +40,7 @@ AFTER_MAX_DAYS: Final = 3650
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def set_erasure(parts: StateParts, command: m.SetErasure) -> m.Done:
@@ -67,6 +68,7 @@ def set_erasure(parts: StateParts, command: m.SetErasure) -> m.Done:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def unset_erasure(parts: StateParts, command: m.UnsetErasure) -> m.Done:
@@ -77,7 +79,9 @@ def unset_erasure(parts: StateParts, command: m.UnsetErasure) -> m.Done:
     return m.Done()
 
 
-@leader_command(FormGroups, since=LEVEL_ERASURE, changes={}, shares=(), new_chunks="chunks", is_user_change=False)
+@leader_command(
+    FormGroups, since=LEVEL_ERASURE, changes={}, shares=(), new_chunks="chunks", versions={}, is_user_change=False
+)
 def form_groups(parts: StateParts, command: FormGroups) -> m.Done:
     replaced = list(filter(None, map(parts.chunks.groups.get, dict.fromkeys(command.replaced))))
     groups = [Group(Code.parse(new.code), new.members, parts.clock_ms) for new in command.groups]
@@ -147,7 +151,9 @@ def _check_departures(parts: StateParts, group: Group, regrouped: Collection[Chu
             raise Conflict(f"chunk {id_text(handle)} has too few replicas to leave its erasure group")
 
 
-@leader_command(MoveHomes, since=LEVEL_ERASURE, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    MoveHomes, since=LEVEL_ERASURE, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def move_homes(parts: StateParts, command: MoveHomes) -> m.Done:
     for handle, server_id in command.moves:
         chunk = parts.chunks.view(handle)
@@ -158,7 +164,9 @@ def move_homes(parts: StateParts, command: MoveHomes) -> m.Done:
     return m.Done()
 
 
-@leader_command(ExpandMembers, since=LEVEL_ERASURE, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    ExpandMembers, since=LEVEL_ERASURE, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def expand_members(parts: StateParts, command: ExpandMembers) -> m.Done:
     for handle in command.handles:
         if parts.chunks.group_of(handle) is not None:

@@ -21,7 +21,7 @@ from dfs.master.state.tree.namespace import FIRST_ID
 from dfs.net import messages as m
 
 
-@leader_command(AddMark, since=LEVEL_HISTORY, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(AddMark, since=LEVEL_HISTORY, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def add_mark(parts: StateParts, command: AddMark) -> m.Done:
     if not 0 < command.epoch <= EPOCH_ID_MAX:
         raise InvalidArgument(f"epoch ID {command.epoch} is out of range")
@@ -29,7 +29,9 @@ def add_mark(parts: StateParts, command: AddMark) -> m.Done:
     return m.Done()
 
 
-@leader_command(RecordRollback, since=LEVEL_HISTORY, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    RecordRollback, since=LEVEL_HISTORY, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
     if not 0 < command.incarnation <= WRITER_ID_MAX:
         raise InvalidArgument(f"incarnation ID {command.incarnation} is out of range")
@@ -42,7 +44,9 @@ def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
     return m.Done()
 
 
-@leader_command(ClearRollback, since=LEVEL_HISTORY, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    ClearRollback, since=LEVEL_HISTORY, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def clear_rollback(parts: StateParts, _command: ClearRollback) -> m.Done:
     history = parts.history
     if history.rollback is not None:
@@ -53,7 +57,9 @@ def clear_rollback(parts: StateParts, _command: ClearRollback) -> m.Done:
     return m.Done()
 
 
-@leader_command(SkipIdentifiers, since=LEVEL_ID_SKIPS, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    SkipIdentifiers, since=LEVEL_ID_SKIPS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def skip_identifiers(parts: StateParts, command: SkipIdentifiers) -> m.Done:
     if not (0 <= command.floor <= FLOOR_MAX and SKIP_MIN <= command.step <= SKIP_MAX):
         raise InvalidArgument(f"cannot skip identifiers to {command.floor} or by {command.step}")

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NotADirectory, NotFound
-from dfs.feature_level import LEVEL_ENABLED_KEYS, LEVEL_KEYS
+from dfs.feature_level import LEVEL_ENABLED_KEYS, LEVEL_KEYS, LEVEL_VERSIONS
 from dfs.master.state.clients.keys import FIRST_GENERATION
 from dfs.master.state.handlers.tree_commands import make_directory
 from dfs.master.state.operations.declarations import Change, mutation
@@ -36,6 +36,7 @@ _ALL_RIGHTS: Final = sum(m.KeyRights)
     changes={"path": Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
@@ -43,6 +44,8 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
     check_key_name(command.name)
     if len(command.key_id) != KEY_ID_SIZE or not any(command.key_id) or parts.keys.get(command.key_id):
         raise InvalidArgument(f"the ID of a new access key must be {KEY_ID_SIZE} random bytes")
+    if command.rights & m.KeyRights.GOVERN and parts.level < LEVEL_VERSIONS:
+        raise InvalidArgument(f"the govern right needs feature level {LEVEL_VERSIONS}; run `dfs admin finish-upgrade`")
     if not 0 < command.rights <= _ALL_RIGHTS:
         raise InvalidArgument("an access key needs one or more of the rights read, list, append and write")
     _check_validity(parts, command.secret_number, command.expires_ms)
@@ -82,6 +85,7 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def rotate_key(parts: StateParts, command: m.RotateKey) -> m.KeyReply:
@@ -112,6 +116,7 @@ def rotate_key(parts: StateParts, command: m.RotateKey) -> m.KeyReply:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def enable_key(parts: StateParts, command: m.EnableKey) -> m.KeyReply:
@@ -130,6 +135,7 @@ def enable_key(parts: StateParts, command: m.EnableKey) -> m.KeyReply:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def revoke_key(parts: StateParts, command: m.RevokeKey) -> m.KeyReply:

@@ -31,6 +31,7 @@ from dfs.master.state.tree.detached import is_detached, unlinked_id
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, stored_size_of
 from dfs.master.state.tree.quotas import Growth
+from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.attributes import new_file
 from dfs.paths import is_below, join, shown
@@ -52,6 +53,7 @@ def _needs_to_link(request: m.Link) -> Sequence[Need]:
     changes={"source": Change.ENTRY, "target": Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={"target": Effect.PUT},
     is_user_change=True,
 )
 def link(parts: StateParts, command: m.Link) -> m.StatReply:
@@ -67,6 +69,9 @@ def link(parts: StateParts, command: m.Link) -> m.StatReply:
     check_replaceable(target, file, command.overwrite)
     if is_same_file(parts, file, target.node):
         return stat_reply(target)
+    names = [name.path for name in (target, source, *source.aliases)]
+    if (source.aliases or not is_nameless) and any(map(parts.versioned.governing, names)):
+        raise errors.NotPermitted(f"cannot link {shown(target.path)}: a versioned file cannot get another hard link")
     count = len(source.aliases) + 1 + (not is_nameless)
     check_new_name(parts, file, count, command.source, target)
     if target.node is not None:
@@ -102,6 +107,7 @@ def check_new_name(parts: StateParts, file: File, count: int, source: str, targe
     changes={"source": Change.TREE, "target": Change.TREE},
     shares=(),
     new_chunks=None,
+    versions={"source": Effect.PUT, "target": Effect.PUT},
     is_user_change=True,
 )
 def exchange(parts: StateParts, command: m.Exchange) -> m.StatReply:
@@ -143,6 +149,7 @@ def _place(parts: StateParts, resolved: ResolvedPath, node: Node) -> None:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def create_temporary(parts: StateParts, command: m.CreateTemporary) -> m.StatReply:
@@ -160,7 +167,9 @@ def create_temporary(parts: StateParts, command: m.CreateTemporary) -> m.StatRep
     return m.StatReply(status_of(parts.namespace.keep_unlinked(join(resolved.path, "#"), file), file))
 
 
-@leader_command(PinInodes, since=LEVEL_INODES, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    PinInodes, since=LEVEL_INODES, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def pin_inodes(parts: StateParts, command: PinInodes) -> m.Done:
     """Renew the lease that all mounts share, and keep those of the given open files that have no name left."""
     parts.require_index()
@@ -181,7 +190,7 @@ def _pin(parts: StateParts, path: str) -> None:
     assert entry is not None, "an indexed path does not exist"
     if isinstance(node, Directory) and len(node.entries):
         return
-    if node is entry.node:
+    if node is entry.node or parts.sweeps:  # a sweep may have yet to visit the file in its tree
         parts.unlinked.extend(number)
         return
     namespace.take_out(path, parts.now_us)

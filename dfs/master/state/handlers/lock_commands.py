@@ -29,6 +29,7 @@ OWNER_MAX = (1 << 64) - 1
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=False,
 )
 def lock_file(parts: StateParts, command: m.LockFile) -> m.LockReply:
@@ -74,6 +75,7 @@ def _is_evictable(parts: StateParts, lock: Lock) -> bool:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=False,
 )
 def unlock_file(parts: StateParts, command: m.UnlockFile) -> m.Done:
@@ -96,6 +98,7 @@ def unlock_file(parts: StateParts, command: m.UnlockFile) -> m.Done:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=False,
 )
 def keep_locks(parts: StateParts, command: m.KeepLocks) -> m.Done:
@@ -110,7 +113,9 @@ def keep_locks(parts: StateParts, command: m.KeepLocks) -> m.Done:
     return m.Done()
 
 
-@leader_command(ExpireLocks, since=LEVEL_LOCKS, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    ExpireLocks, since=LEVEL_LOCKS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def expire_locks(parts: StateParts, command: ExpireLocks) -> m.Done:
     if command.passed_ms < 0:
         raise InvalidArgument(f"elapsed time must not be negative, got {command.passed_ms} ms")

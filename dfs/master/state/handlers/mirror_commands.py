@@ -18,6 +18,7 @@ from dfs.master.state.handlers.snapshot_commands import add_snapshot, check_new_
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
+from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries.mirrors import is_suspect, mirror_status
 from dfs.net import messages as m
@@ -34,6 +35,7 @@ from dfs.paths import shown
     changes={"path": Change.TREE},
     shares=(),
     new_chunks=None,
+    versions=by_handler,
     is_user_change=True,
 )
 def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
@@ -70,6 +72,7 @@ def _shared_files(command: m.ApplyPull) -> Sequence[str]:
     changes={"path": Change.TREE},
     shares=[_shared_files],
     new_chunks="chunks",
+    versions=by_handler,
     is_user_change=True,
 )
 def apply_pull(parts: StateParts, command: m.ApplyPull) -> m.PullReply:
@@ -125,6 +128,7 @@ def _apply_changes(parts: StateParts, command: m.ApplyPull, stored: Iterator[Pac
     changes={"path": Change.TREE},
     shares=(),
     new_chunks=None,
+    versions=by_handler,
     is_user_change=True,
 )
 def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:
@@ -159,6 +163,7 @@ def _kept_path(command: m.KeepPulled) -> Sequence[str]:
     changes={_kept_path: Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def keep_pulled(parts: StateParts, command: m.KeepPulled) -> m.SnapshotReply:
@@ -181,6 +186,7 @@ def keep_pulled(parts: StateParts, command: m.KeepPulled) -> m.SnapshotReply:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def set_mirror(parts: StateParts, command: m.SetMirror) -> m.ListMirrorsReply:

@@ -5,13 +5,13 @@ Each handler validates first and then modifies the state. `delete_many` applies 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES, LEVEL_EXPIRY, LEVEL_OBJECTS
+from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES, LEVEL_EXPIRY, LEVEL_OBJECTS, LEVEL_VERSIONS
 from dfs.master.state import error_texts, file_extents
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import Piece
@@ -27,15 +27,16 @@ from dfs.master.state.handlers.content_commands import (
 from dfs.master.state.handlers.tree_commands import existing, modification_us, require_expected, rest_ns
 from dfs.master.state.implicit_directories import Pruner, is_key, mark_implicit, require_root, with_implicit
 from dfs.master.state.operations import effects
-from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import LITERAL, LITERAL_OR_EMPTY
 from dfs.master.state.operations.rights import READ, WRITE, Need, Rights, need_to_put, need_unless_upload
 from dfs.master.state.parts import SUBTREE_MAX, StateParts
 from dfs.master.state.queries.files import require_content
-from dfs.master.state.tree.file_walk import entries_in
+from dfs.master.state.tree.file_walk import visible_in
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, node_below, stored_size_of
 from dfs.master.state.tree.quotas import Growth, growths
+from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.attributes import changed
 from dfs.net.directory_keys import is_stored
@@ -65,13 +66,14 @@ def _prunable(path: str, root_depth: int) -> list[str]:
 
 @mutation(
     m.ComposeFile,
-    since=LEVEL_OBJECTS,
+    since=Since(LEVEL_OBJECTS, refuses={"lock": LEVEL_VERSIONS}),
     paths={"path": LITERAL, "ranges": LITERAL, "removed": LITERAL_OR_EMPTY},
     rights=Rights(_needs_to_compose),
     seals=True,
     changes={"path": Change.CONTENT, _pruned_after_compose: Change.ENTRY, "removed": Change.TREE},
     shares=["ranges"],
     new_chunks=None,
+    versions={"path": Effect.PUT, "removed": Effect.PUT},
     is_user_change=True,
 )
 def compose_file(parts: StateParts, command: m.ComposeFile) -> m.StatReply:
@@ -130,7 +132,7 @@ def _removed_directory(parts: StateParts, command: m.ComposeFile) -> ResolvedPat
     resolved, node = existing(parts, path)
     if not isinstance(node, Directory):
         raise errors.NotADirectory(f"{shown(path)} is a file")
-    parts.require_no_snapshots(path, "removed")
+    parts.require_removable(path, "removed")
     return resolved
 
 
@@ -143,6 +145,7 @@ def _removed_directory(parts: StateParts, command: m.ComposeFile) -> ResolvedPat
     changes={"path": Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def put_directory(parts: StateParts, command: m.PutDirectory) -> m.StatReply:
@@ -176,7 +179,7 @@ def _needs_to_delete_many(request: m.DeleteMany) -> Sequence[Need]:
     ] or [Need(WRITE)]
 
 
-def _deleted_or_pruned(command: m.DeleteMany | m.ExpireObjects) -> Sequence[str]:
+def deleted_or_pruned(command: m.DeleteMany | m.ExpireObjects | m.DeleteVersions) -> Sequence[str]:
     depth = command.root_depth
     return list({path: None for entry in command.entries for path in (*_prunable(entry.path, depth), entry.path)})
 
@@ -191,32 +194,44 @@ def _deleted_root(command: m.DeleteMany) -> Sequence[str]:
     paths={"entries": LITERAL},
     rights=Rights(_needs_to_delete_many),
     seals=True,
-    changes={_deleted_or_pruned: Change.ENTRY, _deleted_root: Change.TREE},
+    changes={deleted_or_pruned: Change.ENTRY, _deleted_root: Change.TREE},
     shares=(),
     new_chunks=None,
+    versions={"entries": Effect.PUT},
     is_user_change=True,
 )
 def delete_many(parts: StateParts, command: m.DeleteMany) -> m.CommitManyReply:
+    def delete(index: int, pruner: Pruner) -> int:
+        entry = command.entries[index]
+        if len(split(entry.path)) > command.root_depth:
+            return len(delete_key(parts, command, entry, pruner).aliases)
+        if not entry.is_directory or len(command.entries) > 1:
+            raise errors.InvalidArgument(f"{shown(entry.path)} is the root of the tree; delete it by itself")
+        _require_no_objects(parts, entry.path, command.hidden)
+        tree_commands.delete(parts, m.Delete(command.call, entry.path, recursive=True, skip_trash=True))
+        return 0
+
+    return m.CommitManyReply(delete_each(parts, command, delete))
+
+
+def delete_each(
+    parts: StateParts, command: m.DeleteMany | m.DeleteVersions, delete: Callable[[int, Pruner], int]
+) -> tuple[FileFailure, ...]:
+    """Call `delete` with the index of each entry, and collect its errors. It returns the hard links that it updated."""
     _check_count(command.entries)
     for entry in command.entries:
         require_root(parts, entry.path, command.root_depth)
     pruner, failures, link_count = Pruner(parts, command.root_depth), [], 0
-    for index, entry in enumerate(command.entries):
+    for index in range(len(command.entries)):
         try:
             if link_count >= LINKED_NAMES_MAX:
                 raise errors.Overloaded("the earlier files of this request had too many hard links; try again")
-            if len(split(entry.path)) > command.root_depth:
-                link_count += len(_delete(parts, command, entry, pruner).aliases)
-            elif entry.is_directory and len(command.entries) == 1:
-                _require_no_objects(parts, entry.path, command.hidden)
-                tree_commands.delete(parts, m.Delete(command.call, entry.path, recursive=True, skip_trash=True))
-            else:
-                raise errors.InvalidArgument(f"{shown(entry.path)} is the root of the tree; delete it by itself")
+            link_count += delete(index, pruner)
         except errors.NotADirectory as error:
             failures.append(FileFailure(index, errors.NotFound.code, error.message[:FAILURE_TEXT_MAX]))
         except errors.DfsError as error:
             failures.append(FileFailure(index, error.code, error.message[:FAILURE_TEXT_MAX]))
-    return m.CommitManyReply(tuple(failures))
+    return tuple(failures)
 
 
 def _check_count(entries: Sequence[m.DeletedEntry]) -> None:
@@ -230,7 +245,7 @@ def _require_no_objects(parts: StateParts, root: str, hidden: str) -> None:
     while pending:
         path, directory = pending.pop()
         assert isinstance(directory, Directory)
-        for name, node in entries_in(directory, ""):
+        for name, node in visible_in(directory, ""):
             if (visited := visited + 1) > SUBTREE_MAX:
                 raise errors.LimitExceeded(f"{shown(root)} has more than {SUBTREE_MAX} directories; delete some first")
             if isinstance(node, Directory) and name == hidden:
@@ -240,7 +255,9 @@ def _require_no_objects(parts: StateParts, root: str, hidden: str) -> None:
             pending.append((join(path, name), node))
 
 
-def _delete(parts: StateParts, command: m.DeleteMany, entry: m.DeletedEntry, pruner: Pruner) -> ResolvedPath:
+def delete_key(
+    parts: StateParts, command: m.DeleteMany | m.DeleteVersions, entry: m.DeletedEntry, pruner: Pruner
+) -> ResolvedPath:
     resolved, node = existing(parts, entry.path)
     if isinstance(node, Directory) and entry.is_directory:
         pruner.delete_key(resolved)
@@ -258,9 +275,10 @@ def _delete(parts: StateParts, command: m.DeleteMany, entry: m.DeletedEntry, pru
     paths={"entries": LITERAL},
     rights=Rights(lambda it: [Need(WRITE, entry.path, is_entry=True) for entry in it.entries] or [Need(WRITE)]),
     seals=True,
-    changes={_deleted_or_pruned: Change.ENTRY},
+    changes={deleted_or_pruned: Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={"entries": Effect.PUT},
     is_user_change=True,
 )
 def expire_objects(parts: StateParts, command: m.ExpireObjects) -> m.CommitManyReply:
@@ -268,13 +286,8 @@ def expire_objects(parts: StateParts, command: m.ExpireObjects) -> m.CommitManyR
     _check_count(command.entries)
     unchanged, failures = [], []
     for index, entry in enumerate(command.entries):
-        names = split(entry.path)
-        if not 0 <= command.root_depth < len(names):
-            raise errors.InvalidArgument(f"{shown(entry.path)} is not below a root of {command.root_depth} components")
-        root = node_below(parts.namespace.root, names[: command.root_depth])
-        if root is None or (m.RULES_XATTR, command.rules) not in root.attributes.xattrs:
-            raise errors.Conflict(f"the lifecycle rules for {shown(entry.path)} have changed")
-        if _is_unchanged(parts.namespace.root, names, entry):
+        require_rules(parts, entry.path, command.root_depth, command.rules)
+        if _is_unchanged(parts.namespace.root, split(entry.path), entry):
             unchanged.append(index)
         else:
             failures.append(FileFailure(index, errors.Conflict.code, "the entry was changed, moved or removed"))
@@ -282,6 +295,16 @@ def expire_objects(parts: StateParts, command: m.ExpireObjects) -> m.CommitManyR
     deleted = delete_many(parts, m.DeleteMany(command.call, entries, command.root_depth, command.skip_trash))
     failures += [replace(failure, index=unchanged[failure.index]) for failure in deleted.failures]
     return m.CommitManyReply(tuple(sorted(failures, key=lambda failure: failure.index)))
+
+
+def require_rules(parts: StateParts, path: str, root_depth: int, rules: bytes) -> None:
+    """Raise `Conflict` unless the root of a path has these lifecycle rules."""
+    names = split(path)
+    if not 0 <= root_depth < len(names):
+        raise errors.InvalidArgument(f"{shown(path)} is not below a root of {root_depth} components")
+    root = node_below(parts.namespace.root, names[:root_depth])
+    if root is None or (m.RULES_XATTR, rules) not in root.attributes.xattrs:
+        raise errors.Conflict(f"the lifecycle rules for {shown(path)} have changed")
 
 
 def _is_unchanged(node: Node | None, names: Sequence[str], entry: m.ExpiredEntry) -> bool:

@@ -7,9 +7,11 @@ from dfs.master.state import error_texts
 from dfs.master.state.handlers.content_commands import check_replication
 from dfs.master.state.handlers.tree_commands import require_expected
 from dfs.master.state.implicit_directories import require_root
+from dfs.master.state.operations.version_effects import kept_usage
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.nodes import Directory, stored_size_of
+from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.paths import shown
 
@@ -31,5 +33,6 @@ def check_put(parts: StateParts, query: m.CheckPut) -> m.Done:
         if not (query.overwrite or query.version):
             raise AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(path)))
     growth = query.size * replication - (0 if old is None else stored_size_of(old))
-    parts.require_room(len(resolved.missing) + (old is None), growth, resolved)
+    with parts.quotas.keeping(kept_usage(parts, {path: Effect.PUT})):
+        parts.require_room(len(resolved.missing) + (old is None), growth, resolved)
     return m.Done()

@@ -120,7 +120,13 @@ def _new_chunk(command: RelocateExtents) -> Sequence[NewChunk]:
 
 
 @leader_command(
-    RelocateExtents, since=LEVEL_COMPACTION, changes={}, shares=(), new_chunks=_new_chunk, is_user_change=False
+    RelocateExtents,
+    since=LEVEL_COMPACTION,
+    changes={},
+    shares=(),
+    new_chunks=_new_chunk,
+    versions={},
+    is_user_change=False,
 )
 def relocate_extents(parts: StateParts, command: RelocateExtents) -> RelocatedExtents:
     """Repoint whatever still uses the copied bytes. If nothing does, a new chunk stays uncommitted."""

@@ -44,6 +44,7 @@ _DIRECTORY_COST: Final = 8  # of reading or replacing one directory of one snaps
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def raise_retained_step(parts: StateParts, command: m.RaiseRetainedStep) -> m.TreeStepReply:

@@ -46,6 +46,7 @@ class RunSchedule(m.Message, frozen=True, array_like=True):
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def set_schedule(parts: StateParts, command: m.SetSchedule) -> m.ListSchedulesReply:
@@ -63,6 +64,7 @@ def set_schedule(parts: StateParts, command: m.SetSchedule) -> m.ListSchedulesRe
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def set_schedules(parts: StateParts, command: m.SetSchedules) -> m.ListSchedulesReply:
@@ -112,6 +114,7 @@ def _snapshots_path(command: RunSchedule) -> Sequence[str]:
     changes={_snapshots_path: Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=False,
 )
 def run_schedule(parts: StateParts, command: RunSchedule) -> m.SnapshotReply | m.Done:
@@ -123,8 +126,7 @@ def run_schedule(parts: StateParts, command: RunSchedule) -> m.SnapshotReply | m
         parts.schedules.remove(schedule.inode, schedule.period)
     if path is None or path != command.path:
         return m.Done()
-    if parts.restore is not None:
-        parts.restore.check(path)  # the tree is partly restored, or an expired snapshot is the restore's source
+    parts.require_settled(path)  # the tree is partly restored, or an expired snapshot is the restore's source
     parts.require_returned(path)
     if parts.tails.below(path):
         raise TailOpen(f"records are being appended at or below {shown(path)}; the tail must be sealed first")

@@ -33,7 +33,9 @@ from dfs.master.state.views import RegisteredServer
 from dfs.net.messages import Done, EmptyTrashReply
 
 
-@leader_command(commands.SetServerMode, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    commands.SetServerMode, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def set_server_mode(parts: StateParts, command: commands.SetServerMode) -> Done:
     server = _known(parts, command.server_id)
     if not 0 <= command.maintenance_until_ms <= TIME_MAX_MS:
@@ -44,7 +46,9 @@ def set_server_mode(parts: StateParts, command: commands.SetServerMode) -> Done:
     return Done()
 
 
-@leader_command(commands.ForgetServer, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    commands.ForgetServer, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def forget_server(parts: StateParts, command: commands.ForgetServer) -> Done:
     """Remove a server that nothing refers to. The leader unregisters its replicas first, in bounded batches."""
     server_id = _known(parts, command.server_id).server_id
@@ -64,7 +68,9 @@ def forget_server(parts: StateParts, command: commands.ForgetServer) -> Done:
     return Done()
 
 
-@leader_command(commands.TrimReplicas, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    commands.TrimReplicas, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def trim_replicas(parts: StateParts, command: commands.TrimReplicas) -> Done:
     """Unregister surplus replicas. Each chunk is rechecked here, so none survives fewer losses than promised."""
     for handle in command.handles:
@@ -74,7 +80,9 @@ def trim_replicas(parts: StateParts, command: commands.TrimReplicas) -> Done:
     return Done()
 
 
-@leader_command(commands.SetBalance, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    commands.SetBalance, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def set_balance(parts: StateParts, command: commands.SetBalance) -> Done:
     if command.mode not in commands.BALANCE_MODES:
         raise InvalidArgument(f"unknown balance mode {command.mode}")
@@ -91,14 +99,22 @@ def _known(parts: StateParts, server_id: ServerId) -> RegisteredServer:
     return server
 
 
-@leader_command(commands.PutServer, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    commands.PutServer, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def put_server(parts: StateParts, command: commands.PutServer) -> Done:
     parts.servers.put(RegisteredServer(command.server_id, command.name, command.address, command.rack))
     return Done()
 
 
 @leader_command(
-    commands.PutHardware, since=LEVEL_MACHINES, changes={}, shares=(), new_chunks=None, is_user_change=False
+    commands.PutHardware,
+    since=LEVEL_MACHINES,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=False,
 )
 def put_hardware(parts: StateParts, command: commands.PutHardware) -> Done:
     parts.servers.put_hardware(_known(parts, command.server_id), command.boot_id, command.devices)
@@ -106,7 +122,13 @@ def put_hardware(parts: StateParts, command: commands.PutHardware) -> Done:
 
 
 @leader_command(
-    commands.ChangeReplicas, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False
+    commands.ChangeReplicas,
+    since=LEVEL_FIRST,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=False,
 )
 def change_replicas(parts: StateParts, command: commands.ChangeReplicas) -> Done:
     """Register and unregister replicas.
@@ -126,7 +148,9 @@ def change_replicas(parts: StateParts, command: commands.ChangeReplicas) -> Done
     return Done()
 
 
-@leader_command(commands.MoveInline, since=LEVEL_INLINE, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    commands.MoveInline, since=LEVEL_INLINE, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def move_inline(parts: StateParts, command: commands.MoveInline) -> Done:
     """Drop the inline data of each chunk that has a registered replica on all servers that the command lists."""
     for move in command.moves:
@@ -134,7 +158,9 @@ def move_inline(parts: StateParts, command: commands.MoveInline) -> Done:
     return Done()
 
 
-@leader_command(commands.ExpireTrash, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    commands.ExpireTrash, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrashReply:
     """Release expired trash entries in O(entries). Their subtrees are freed in bounded steps after each command."""
     due: list[int] = []
@@ -149,14 +175,22 @@ def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrash
 
 
 @leader_command(
-    commands.ExpireKeyTrash, since=LEVEL_YIELDING_TRASH, changes={}, shares=(), new_chunks=None, is_user_change=False
+    commands.ExpireKeyTrash,
+    since=LEVEL_YIELDING_TRASH,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=False,
 )
 def expire_key_trash(parts: StateParts, command: commands.ExpireKeyTrash) -> EmptyTrashReply:
     due = sorted({it for it in command.trash_ids if parts.trash.of_keys.is_charged(it, command.key_id)})
     return EmptyTrashReply(len(due), parts.namespace.purge(due), False)
 
 
-@leader_command(commands.ForgetGarbage, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    commands.ForgetGarbage, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
     record_collection(parts, command.handles)
     record_losses(parts, command.server_id, command.handles)
@@ -166,7 +200,13 @@ def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
 
 
 @leader_command(
-    commands.BeginIncarnation, since=LEVEL_WRITERS, changes={}, shares=(), new_chunks=None, is_user_change=False
+    commands.BeginIncarnation,
+    since=LEVEL_WRITERS,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=False,
 )
 def begin_incarnation(parts: StateParts, command: commands.BeginIncarnation) -> Done:
     if not 0 < command.incarnation <= WRITER_ID_MAX:
@@ -176,7 +216,13 @@ def begin_incarnation(parts: StateParts, command: commands.BeginIncarnation) -> 
 
 
 @leader_command(
-    commands.FenceWriters, since=LEVEL_WRITERS, changes={}, shares=(), new_chunks=None, is_user_change=False
+    commands.FenceWriters,
+    since=LEVEL_WRITERS,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=False,
 )
 def fence_writers(parts: StateParts, command: commands.FenceWriters) -> Done:
     """Mark the uncommitted chunks of abandoned uploads as impossible to commit.
@@ -193,14 +239,22 @@ def fence_writers(parts: StateParts, command: commands.FenceWriters) -> Done:
     return Done()
 
 
-@leader_command(commands.FenceStrays, since=LEVEL_DISKS, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    commands.FenceStrays, since=LEVEL_DISKS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def fence_strays(parts: StateParts, _command: commands.FenceStrays) -> Done:
     parts.horizon_ms = max(parts.horizon_ms, min(parts.began_ms, parts.clock_ms))
     return Done()
 
 
 @leader_command(
-    commands.ExpireSessions, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False
+    commands.ExpireSessions,
+    since=LEVEL_FIRST,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=False,
 )
 def expire_sessions(parts: StateParts, command: commands.ExpireSessions) -> Done:
     if command.idle_ms < 1:
@@ -209,7 +263,9 @@ def expire_sessions(parts: StateParts, command: commands.ExpireSessions) -> Done
     return Done()
 
 
-@leader_command(commands.SetOptions, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    commands.SetOptions, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def set_options(parts: StateParts, command: commands.SetOptions) -> Done:
     check_replication(command.replication)
     if not 0 <= command.trash_keep_ms <= TIME_MAX_MS:
@@ -222,7 +278,9 @@ def set_options(parts: StateParts, command: commands.SetOptions) -> Done:
     return Done()
 
 
-@leader_command(commands.RaiseLevel, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    commands.RaiseLevel, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def raise_level(parts: StateParts, command: commands.RaiseLevel) -> Done:
     starts_compaction = parts.level < LEVEL_COMPACTION <= command.level
     if parts.level < LEVEL_MIRRORS <= command.level:

@@ -21,6 +21,7 @@ from dfs.errors import (
     InvalidName,
     LimitExceeded,
     NotADirectory,
+    NotPermitted,
 )
 from dfs.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_FIRST, LEVEL_INODES, LEVEL_NAMES, LEVEL_PULL_NOTES
 from dfs.master.state import error_texts
@@ -28,6 +29,7 @@ from dfs.master.state.handlers.tree_commands import stat_reply
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
+from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import NODES_MAX, StateParts
 from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.tree import sharing
@@ -56,6 +58,7 @@ def _snapshot_path(command: m.CreateSnapshot | m.RemoveSnapshot) -> Sequence[str
     changes={_snapshot_path: Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotReply:
@@ -74,6 +77,7 @@ def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotR
     changes={_snapshot_path: Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def remove_snapshot(parts: StateParts, command: m.RemoveSnapshot) -> m.SnapshotReply:
@@ -98,6 +102,7 @@ def _restore_source(command: m.RestoreSnapshot) -> str:
     changes={"path": Change.UNKNOWN},
     shares=[lambda it: [_restore_source(it)]],
     new_chunks=None,
+    versions=by_handler,
     is_user_change=True,
 )
 def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatReply:
@@ -151,7 +156,7 @@ def _record_restored_damage(parts: StateParts, command: m.RestoreSnapshot, path:
 def _begin_restore(parts: StateParts, restore: Restore, source: Node) -> m.StatReply:
     """Start a validated snapshot restore, and return the status that the restored path will have when it completes."""
     resolved = parts.namespace.force(restore.path, parents=True)
-    RestoreStep(parts.namespace, restore, source, parts.now_us, parts.level).begin(resolved)
+    RestoreStep(parts.namespace, restore, source, parts.now_us, parts.level, parts.keeper).begin(resolved)
     parts.continue_restore(restore)
     node = parts.namespace.find(restore.path)
     status = status_of(restore.path, node if parts.restore is None else source)
@@ -215,6 +220,7 @@ def _check_restorable(parts: StateParts, command: m.RestoreSnapshot, path: str, 
     inner = parts.snapshots.first_below(path, itself=path != command.path)
     if inner is not None:
         raise HasSnapshots(error_texts.RESTORE_LOSES_SNAPSHOTS(path=shown(path), inner=shown(inner)))
+    _check_versioned(parts, path, source)
     if path == "/" and isinstance(source, File):
         raise InvalidArgument("the root directory cannot become a file")
     if parts.level >= LEVEL_NAMES:
@@ -232,6 +238,16 @@ def _check_restorable(parts: StateParts, command: m.RestoreSnapshot, path: str, 
         if known != path and isinstance(now, Directory) and isinstance(then, Directory):
             growth = count_nodes(then) - count_nodes(now)
             parts.quotas.check_directory(known, now, growth, then.stored_size - now.stored_size)
+
+
+def _check_versioned(parts: StateParts, path: str, source: Node) -> None:
+    for root in parts.versioned.below(path):
+        if not parts.versioned[root] and not isinstance(node_below(source, split(root)[len(split(path)) :]), Directory):
+            raise NotPermitted(
+                f"restoring {shown(path)} would remove the versioned directory {shown(root)}; move that away first"
+            )
+    if parts.versioned.governing(path) and isinstance(source, File) and isinstance(parts.keeper.node(path), Directory):
+        raise NotPermitted(f"{shown(path)} is now a directory with versioned files; remove it first")
 
 
 def _check_small(directory: Directory, names: tuple[str, ...] | None, path: str) -> None:
@@ -271,6 +287,7 @@ def _exchange(parts: StateParts, resolved: ResolvedPath, directory: Directory, s
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def set_quota(parts: StateParts, command: m.SetQuota) -> m.QuotaReply:

@@ -29,6 +29,8 @@ from dfs.master.state.handlers import (  # noqa: F401
     tail_commands,
     tree_commands,
     tree_steps,
+    version_commands,
+    versioning_commands,
     write_back,
 )
 from dfs.master.state.handlers.legacy import hold_commands  # noqa: F401

@@ -17,10 +17,12 @@ from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.content.edits import Edit, EditKind
 from dfs.master.state.handlers.backup_commands import record_empty_seal
 from dfs.master.state.operations.declarations import Change, leader_command
+from dfs.master.state.operations.version_effects import Effects
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.master.state.tree.tails import TailRecord
+from dfs.master.state.versions.rule import Effect
 from dfs.master.state.views import Extent
 from dfs.net.attributes import new_file
 from dfs.net.messages import REPLICATION_MAX, Done
@@ -31,8 +33,19 @@ TOUCH_LAG_MS = 15_000  # how far a writer's own mtime update may precede the lea
 REOPENED_MODE = 0o600  # the owner and mode of the original file are unknown
 
 
+def _opening_effects(parts: StateParts, _sent: BeginTail, found: BeginTail) -> Effects:
+    """An existing file changes only when its tail is sealed."""
+    return {} if parts.keeper.node(found.path) else {found.path: Effect.APPEND}
+
+
 @leader_command(
-    BeginTail, since=LEVEL_FIRST, changes={"path": Change.CONTENT}, shares=(), new_chunks=None, is_user_change=True
+    BeginTail,
+    since=LEVEL_FIRST,
+    changes={"path": Change.CONTENT},
+    shares=(),
+    new_chunks=None,
+    versions=_opening_effects,
+    is_user_change=True,
 )
 def begin_tail(parts: StateParts, command: BeginTail) -> Done:
     """Open a record-append chunk. All limits and quotas are checked here, because committing it later must not fail."""
@@ -40,7 +53,13 @@ def begin_tail(parts: StateParts, command: BeginTail) -> Done:
 
 
 @leader_command(
-    ReopenTail, since=LEVEL_DISKS, changes={"path": Change.UNKNOWN}, shares=(), new_chunks=None, is_user_change=True
+    ReopenTail,
+    since=LEVEL_DISKS,
+    changes={"path": Change.UNKNOWN},
+    shares=(),
+    new_chunks=None,
+    versions={"path": Effect.APPEND},
+    is_user_change=True,
 )
 def reopen_tail(parts: StateParts, command: ReopenTail) -> Done:
     """Give a tail of a lost state a new file, and create the directories above it."""
@@ -51,8 +70,7 @@ def reopen_tail(parts: StateParts, command: ReopenTail) -> Done:
 def _open_tail(parts: StateParts, command: BeginTail, *, is_lost: bool) -> Done:
     resolved = parts.namespace.locate(command.path, parents=is_lost)
     file = resolved.node
-    if parts.restore is not None:
-        parts.restore.check(resolved.path)
+    parts.require_settled(resolved.path)
     for name in (resolved, *resolved.aliases):
         parts.require_returned(name.path)
     if isinstance(file, Directory):
@@ -108,8 +126,19 @@ def _check_handle(parts: StateParts, command: BeginTail, *, is_lost: bool) -> No
             raise InvalidArgument(f"tail chunk {text} is on server {id_text(server_id)[:64]}, which is not registered")
 
 
+def _seal_effects(parts: StateParts, _sent: CommitTail, found: CommitTail) -> Effects:
+    tail = parts.tails.of_handle(found.handle)
+    return {} if tail is None else {tail.path: Effect.APPEND}
+
+
 @leader_command(
-    CommitTail, since=LEVEL_FIRST, changes={"path": Change.ENTRY}, shares=(), new_chunks=None, is_user_change=False
+    CommitTail,
+    since=LEVEL_FIRST,
+    changes={"path": Change.ENTRY},
+    shares=(),
+    new_chunks=None,
+    versions=_seal_effects,
+    is_user_change=False,
 )
 def commit_tail(parts: StateParts, command: CommitTail) -> Done:
     """Add a sealed record-append chunk to its file. Only the first attempt succeeds; later ones get `Conflict`.
@@ -174,7 +203,9 @@ def _check_sealed(parts: StateParts, command: CommitTail, tail: TailRecord) -> N
             raise InvalidArgument(f"tail chunk {text} is on server {id_text(server_id)}, which is not registered")
 
 
-@leader_command(ForgetAppenders, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    ForgetAppenders, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def forget_appenders(parts: StateParts, command: ForgetAppenders) -> Done:
     if command.idle_ms < 1:
         raise InvalidArgument(f"appender idle timeout must be positive, got {command.idle_ms} ms")

@@ -42,19 +42,21 @@ from dfs.master.state.operations.rights import (
     on_path,
     write_or_append,
 )
+from dfs.master.state.operations.version_effects import Effects
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS, StateParts
 from dfs.master.state.queries import symlinks
 from dfs.master.state.queries.statuses import status_of
-from dfs.master.state.tree.copies import Copier, is_linked
+from dfs.master.state.tree.copies import Copier, is_linked, without_histories
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath, files_below
 from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.tree.path_bounds import check_names
 from dfs.master.state.tree.quotas import Growth
+from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.attributes import DIRECTORY_MODE, WHITEOUT_MODE, new_entry, new_file
 from dfs.net.parts import TIME_MS_MIN, TIME_NOW, Kind, NewAttributes, split_time
-from dfs.paths import ROOT, SNAPSHOTS, join, shown, split
+from dfs.paths import ROOT, SNAPSHOTS, basename, join, parent, shown, split
 
 EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
 
@@ -68,6 +70,7 @@ EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
     changes={"path": Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
@@ -93,6 +96,7 @@ def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
     changes={"path": Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
@@ -101,9 +105,9 @@ def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
         raise errors.InvalidArgument("the root directory cannot be removed")
     if isinstance(node, File):
         raise errors.NotADirectory(f"{shown(command.path)} is a file; rm removes it")
-    if len(node.entries):
+    if len(node.entries) > (command.path in parts.versioned):
         raise errors.DirectoryNotEmpty(error_texts.NOT_EMPTY(path=shown(command.path)))
-    parts.require_no_snapshots(command.path, "removed")
+    parts.require_removable(command.path, "removed")
     parts.namespace.discard(resolved, parts.now_us)
     parts.forget_directory(command.path, node)
     return m.Done()
@@ -118,6 +122,7 @@ def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
     changes={"path": Change.TREE},
     shares=(),
     new_chunks=None,
+    versions={"path": Effect.PUT},
     is_user_change=True,
 )
 def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
@@ -132,7 +137,7 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
     if isinstance(node, Directory) and not command.recursive:
         raise errors.IsADirectory(error_texts.REMOVING_DIRECTORY(path=shown(command.path)))
     kind, file_count = (Kind.FILE, 1) if isinstance(node, File) else (Kind.DIRECTORY, node.file_count)
-    parts.require_no_snapshots(command.path, "removed")
+    parts.require_removable(command.path, "removed")
     _record_move(parts, node, command.path, "")
     has_other_names = any(not is_detached(one.path) for one in resolved.aliases)
     if command.skip_trash or not parts.trash_keep_ms or has_other_names:
@@ -142,6 +147,14 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
     trash_id = parts.namespace.move_to_trash(resolved, parts.now_us, parts.clock_ms)
     parts.forget_directory(command.path, node)
     return m.DeleteReply(kind, file_count, node.size, parts.calendar_ms + parts.trash_keep_ms, trash_id, parts.now_us)
+
+
+def _rename_effects(parts: StateParts, _sent: m.Rename, found: m.Rename) -> Effects:
+    """Editors rename `f` to a backup such as `f~`, which they then delete. That replaces `f`, and is no move."""
+    source, target = found.source, found.target
+    stays = parts.versioned.governing(source) == parts.versioned.governing(target)
+    is_move = stays and not basename(target).startswith(basename(source))
+    return {source: Effect.MOVE if is_move else Effect.PUT, target: Effect.PUT}
 
 
 @mutation(
@@ -161,6 +174,7 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
     changes={"source": Change.TREE, "target": Change.TREE},
     shares=(),
     new_chunks=None,
+    versions=_rename_effects,
     is_user_change=True,
 )
 def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
@@ -179,7 +193,7 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
         require_expected(command.target, target.node, 0, command.target_version)
     is_onto_empty = parts.level >= LEVEL_EMPTY_TARGETS and command.overwrite and _are_directories(node, target.node)
     if is_onto_empty:
-        parts.require_no_snapshots(command.target, "replaced")
+        parts.require_removable(command.target, "replaced")
     else:
         check_replaceable(target, node, command.overwrite or command.target_version > 0)
     if is_same_file(parts, node, target.node):
@@ -236,6 +250,8 @@ def is_same_file(parts: StateParts, node: Node, other: Node | None) -> bool:
 
 def check_movable(parts: StateParts, source: str, target: str, node: Node, *, is_replacing: bool = False) -> None:
     """Raise an error if moving a directory would exceed a quota, or make a path in it or its snapshots too long."""
+    if isinstance(node, Directory) and parts.versioned.above(parent(target)) and parts.versioned.below(source):
+        raise errors.NotPermitted(f"{shown(source)} is or has a versioned directory, which cannot move into another")
     if parts.quotas and isinstance(node, Directory):
         parts.quotas.check_arrival(target, node, is_replacing=is_replacing)
     if parts.level >= LEVEL_NAMES and isinstance(node, Directory):
@@ -262,6 +278,7 @@ def _needs_to_copy(request: m.Copy) -> Sequence[Need]:
     changes={"target": Change.COPY},
     shares=["source"],
     new_chunks=None,
+    versions={"target": Effect.PUT},
     is_user_change=True,
 )
 def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
@@ -278,6 +295,8 @@ def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
     check_replaceable(target, node, command.overwrite)
     target.breaks_link = bool(target.aliases)
     check_subtree(node, command.source)
+    if parts.namespace.has_versions:
+        node = without_histories(node)
     if command.preserve:
         check_copied_links(command.source, sum(map(is_linked, files_below(node))))
     if parts.level >= LEVEL_NAMES:
@@ -316,6 +335,7 @@ def check_copied_links(path: str, count: int) -> None:
     changes={"path": Change.ENTRY},
     shares=(),
     new_chunks=None,
+    versions={"path": Effect.REWRITE},
     is_user_change=True,
 )
 def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
@@ -335,6 +355,10 @@ def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
     return stat_reply(resolved)
 
 
+def _undelete_effects(parts: StateParts, _sent: m.Undelete, found: m.Undelete) -> Effects:
+    return {symlinks.follow(parts, found.path, is_followed=False): Effect.PUT}
+
+
 @mutation(
     m.Undelete,
     since=LEVEL_FIRST,
@@ -344,6 +368,7 @@ def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
     changes={"path": Change.UNKNOWN},
     shares=(),
     new_chunks=None,
+    versions=_undelete_effects,
     is_user_change=True,
 )
 def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
@@ -361,8 +386,7 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
             f"trash entry {trash_id} was deleted from {shown(entry.path)}, not {shown(command.path)}"
         )
     path = symlinks.follow(parts, entry.path, is_followed=False)
-    if parts.restore is not None:
-        parts.restore.check(path)
+    parts.require_settled(path)
     resolved = parts.namespace.locate(path, parents=True)
     if resolved.node is not None:
         raise errors.AlreadyExists(f"{shown(resolved.path)} exists again; rename it, then undelete")
@@ -394,6 +418,7 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def empty_trash(parts: StateParts, command: m.EmptyTrash) -> m.EmptyTrashReply:

@@ -19,13 +19,16 @@ from dfs.master.state.handlers.tree_commands import check_copied_links, copier_f
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow, no_follow
 from dfs.master.state.operations.rights import APPEND, LIST, READ, WRITE, Need, Rights, on_path
+from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, StateParts
 from dfs.master.state.tree.copies import Copier, is_linked
-from dfs.master.state.tree.file_walk import entries_after
+from dfs.master.state.tree.detached import is_detached
+from dfs.master.state.tree.file_walk import entries_after, visible_after
 from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, node_below, stored_size_of
 from dfs.master.state.tree.path_bounds import check_names
 from dfs.master.state.tree.quotas import Growth
 from dfs.net import messages as m
+from dfs.net.stamps import Written
 from dfs.paths import is_below, join, shown
 
 STEP_MAX = 2_000  # entries per command, which then takes about 0.1 s
@@ -42,6 +45,7 @@ _CHARACTERS_PER_ENTRY: Final = 64  # of a path in a reply, which the session tab
     changes={"target": Change.COPY_STEP},
     shares=["source"],
     new_chunks=None,
+    versions=by_handler,
     is_user_change=True,
 )
 def copy_step(parts: StateParts, command: m.CopyStep) -> m.TreeStepReply:
@@ -54,7 +58,8 @@ def copy_step(parts: StateParts, command: m.CopyStep) -> m.TreeStepReply:
     if command.links:
         return _copy_links(parts, command, source, copier)
     if not command.after:
-        parts.require_room(count_nodes(source), source.stored_size, target)
+        names, stored_size = parts.versioned.usage(command.source, source)  # old versions are not copied
+        parts.require_room(count_nodes(source) - names, source.stored_size - stored_size, target)
         parts.quotas.check_arrival(command.target, source)
         _copy_entries(parts, command.target, {"": source}, copier)  # after these checks, no entry of this step can fail
     linked: list[tuple[str, str]] = []
@@ -68,7 +73,7 @@ def copy_step(parts: StateParts, command: m.CopyStep) -> m.TreeStepReply:
     def cost(path: str, file: File) -> int:
         return 1 + len(path) // _CHARACTERS_PER_ENTRY if command.preserve and is_linked(file) else _cost(file)
 
-    reply = _step(source, command.after, copy, cost)
+    reply = _step(visible_after(source, command.after), command.after, copy, cost)
     return m.CopyStepReply(reply.file_count, reply.after, reply.has_more, tuple(linked)) if command.preserve else reply
 
 
@@ -104,6 +109,7 @@ def _copy_entries(parts: StateParts, root: str, nodes: Mapping[str, Node], copie
     """Copy files, or directories without their entries, to their relative paths below `root`: all or none."""
     growths = []
     for path, node in nodes.items():
+        parts.namespace.check_outside_history(path)
         target = parts.namespace.locate_known(join(root, path) if path else root)
         if target.node is not None:
             raise AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(target.path)))
@@ -119,14 +125,16 @@ def _copy_entries(parts: StateParts, root: str, nodes: Mapping[str, Node], copie
         if copier.preserve and path:
             directory.mtime_us, directory.mtime_rest_ns = mtime
     copier.count_links()
+    for growth in growths if parts.versioned else ():
+        parts.keeper.stamp(growth.resolved.path, Written.WHOLE, [root])
 
 
 def copied_paths(parts: StateParts) -> Iterator[str]:
     """Yield one path of each file and directory that the current `CopyStep` has created."""
     for inode in dict.fromkeys(inode for directory, _, inode in parts.namespace.changes if directory):
         path = parts.namespace.path_of(inode)
-        assert path is not None, "a new entry is not indexed"
-        yield path
+        if path is not None and not is_detached(path):  # otherwise a version `null` that the copy has replaced
+            yield path
 
 
 @mutation(
@@ -138,6 +146,7 @@ def copied_paths(parts: StateParts) -> Iterator[str]:
     changes={},
     shares=(),
     new_chunks=None,
+    versions={},
     is_user_change=True,
 )
 def set_replication_step(parts: StateParts, command: m.SetReplicationStep) -> m.TreeStepReply:
@@ -155,7 +164,10 @@ def set_replication_step(parts: StateParts, command: m.SetReplicationStep) -> m.
             one = m.SetReplication(command.call, join(command.path, relative), command.replication)
             content_commands.set_replication(parts, one)
 
-    return _step(root, command.after, change, lambda _, file: file.link_count * _cost(file))
+    with parts.namespace.histories_opened():
+        return _step(
+            entries_after(root, command.after), command.after, change, lambda _, file: file.link_count * _cost(file)
+        )
 
 
 def _directory(parts: StateParts, path: str, inode: int) -> Directory:
@@ -171,12 +183,12 @@ def _cost(file: File) -> int:
 
 
 def _step(
-    root: Directory, after: str, act: Callable[[str, Node], None], cost: Callable[[str, File], int]
+    entries: Iterable[tuple[str, Node]], after: str, act: Callable[[str, Node], None], cost: Callable[[str, File], int]
 ) -> m.TreeStepReply:
     """Call `act` for the next entries of a tree. `cost` tells how many entries a file counts as."""
     batch: list[tuple[str, Node]] = []
     budget, has_more = STEP_MAX, False
-    for path, node in entries_after(root, after):
+    for path, node in entries:
         if budget <= 0:
             has_more = True
             break

@@ -32,6 +32,7 @@ from dfs.master.state.handlers.new_content import check_content
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import COMMANDS, Handler, Since, mutation, select
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights
+from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import Subtree
 from dfs.master.state.tree.nodes import File
@@ -62,6 +63,7 @@ class _Step(NamedTuple):
     changes={},
     shares=(),
     new_chunks="chunks",
+    versions=by_handler,
     is_user_change=True,
 )
 def write_back(parts: StateParts, command: m.WriteBack, execute: Execute | None = None) -> m.WriteBackReply:

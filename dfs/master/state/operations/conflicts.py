@@ -54,12 +54,12 @@ def _visible_below(delegates: DelegateTable, request: m.Message, path: str, *, i
 
 
 def _recall_moved(parts: StateParts, command: m.Message, sender: bytes) -> None:
-    """Keep a delegate from moving or removing its own subtree, and from moving quotas or snapshots into it."""
+    """Keep a delegate from moving or removing its subtree, and from moving quotas, snapshots or versions into it."""
     declared, delegates = COMMANDS[type(command)], parts.delegates
     moved = [*declared.changed(command, Change.TREE), *declared.changed(command, Change.UNKNOWN)]
     for path in [command.path] if isinstance(command, m.RemoveDirectory) else moved:
         delegates.recall(delegates.subtrees_below(path), path, sender)
     if len(moved) > 1 and len(subtrees := {delegates.subtree_of(path) for path in moved}) > 1:
         for path in moved:
-            if parts.quotas.paths_below(path) or parts.snapshots.first_below(path):
+            if parts.quotas.paths_below(path) or parts.snapshots.first_below(path) or parts.versioned.below(path):
                 delegates.recall([one for one in subtrees if one is not None], path, sender)

@@ -18,7 +18,9 @@ from msgspec.structs import replace
 
 from dfs.master.state.operations.lookups import Lookup
 from dfs.master.state.operations.rights import NODE_ONLY, Rights
+from dfs.master.state.operations.version_effects import Effects, EffectsOf
 from dfs.master.state.parts import StateParts
+from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk
 
@@ -28,6 +30,7 @@ MutationT = TypeVar("MutationT", bound=m.Mutation)
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 Selector: TypeAlias = str | Callable[[Any], Sequence[str]]  # a path field, or a function that returns a command's paths
 ChunkSelector: TypeAlias = str | Callable[[Any], Sequence[NewChunk]]  # the same for the chunks that it commits
+Versions: TypeAlias = Mapping[str, Effect] | EffectsOf  # the effect at each path field, or a function
 
 # With these fields, an access key could act as another client or user.
 _IDENTITY_FIELDS: Final = frozenset({"holder", "delegate", "key_id", "creator", "whiteout"})
@@ -42,6 +45,9 @@ class Change(enum.Enum):
     COPY = enum.auto()  # creates a copy of `source`; a key's copy gets the attributes that the key may set
     COPY_STEP = enum.auto()  # the same, for the entries of `source` that follow `after`
     UNKNOWN = enum.auto()  # may change anything at or below the path; the change feed reports a gap
+
+
+_REPLACING: Final = frozenset({Change.CONTENT, Change.TREE, Change.COPY, Change.COPY_STEP})
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +83,7 @@ class Command(Operation):
     changes: Mapping[Selector, Change]
     shares: Sequence[Selector]
     new_chunks: ChunkSelector | None
+    versions: Versions
     is_user_change: bool
 
     def needs_seal(self, command: m.Message) -> bool:
@@ -90,6 +97,12 @@ class Command(Operation):
         if change not in self.changes.values():
             return []
         return [path for one, kind in self.changes.items() if kind is change for path in select(command, one)]
+
+    def effects(self, parts: StateParts, sent: m.Message, found: m.Message) -> Effects:
+        """Return what a command does to the content at each of its resolved paths."""
+        if callable(self.versions):
+            return self.versions(parts, sent, found)
+        return {path: effect for one, effect in self.versions.items() for path in select(found, one)}
 
     def shared(self, command: m.Message) -> list[str]:
         """Return the paths whose content a command gives to other files."""
@@ -110,6 +123,7 @@ def mutation(
     changes: Mapping[Selector, Change],
     shares: Sequence[Selector],
     new_chunks: str | None,
+    versions: Versions,
     is_user_change: bool,
 ) -> Callable[[HandlerT], HandlerT]:
     """Declare the handler of a client's request that changes the replicated state.
@@ -124,6 +138,7 @@ def mutation(
       finds new snapshots and hard links by itself.
     - `new_chunks`: the field with the `NewChunk` records that it commits, or None. The leader checks an access key's
       receipts for them, assigns handles to the inline ones, and watches their replicas after an election.
+    - `versions`: what it does to the content of which names. The file versions that are kept follow from this.
     - `is_user_change`: whether the command is audited, and counts as a change when a recovery compares copies of the
       state. It is false for what idle clients send.
     """
@@ -140,6 +155,7 @@ def mutation(
             changes=changes,
             shares=shares,
             new_chunks=new_chunks,
+            versions=versions,
             is_user_change=is_user_change,
         )
         _declare(kind, command)
@@ -155,6 +171,7 @@ def leader_command(
     changes: Mapping[Selector, Change],
     shares: Sequence[Selector],
     new_chunks: ChunkSelector | None,
+    versions: Versions,
     is_user_change: bool,
 ) -> Callable[[HandlerT], HandlerT]:
     """Declare the handler of a command that the leader generates; see `mutation`. Its paths are already resolved."""
@@ -171,6 +188,7 @@ def leader_command(
             changes=changes,
             shares=shares,
             new_chunks=new_chunks,
+            versions=versions,
             is_user_change=is_user_change,
         )
         _declare(kind, command)
@@ -232,6 +250,8 @@ def _declare(kind: type[m.Message], operation: Operation) -> None:
         raise TypeError(f"the declaration of {name} names fields that it does not have: {sorted(unknown)}")
     if operation.rights is not None and operation.rights.confine is None and (found := fields & _IDENTITY_FIELDS):
         raise TypeError(f"the rights of {name} must confine the fields {sorted(found)} to those of the access key")
+    if isinstance(operation, Command) and not operation.versions and _REPLACING & {*operation.changes.values()}:
+        raise TypeError(f"{name} changes files, so it must declare its effect on their versions")
     OPERATIONS[kind] = operation
     if isinstance(operation, Command):
         COMMANDS[kind] = operation
@@ -245,5 +265,5 @@ def _named_fields(operation: Operation) -> set[str]:
         names.append(operation.rights.node_only_flag)
     if isinstance(operation, Command):
         names += [*operation.since.refuses, *operation.since.drops, *operation.changes, *operation.shares]
-        names.append(operation.new_chunks)
+        names += [operation.new_chunks, *(() if callable(operation.versions) else operation.versions)]
     return {name for name in names if isinstance(name, str)}

@@ -10,7 +10,7 @@ from dfs import errors
 from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_DELEGATIONS, LEVEL_FIRST, LEVEL_INODES, LEVEL_WRITE_BACK
 from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.net import messages as m
-from dfs.net.attributes import check_new, without_attributes, without_nanoseconds
+from dfs.net.attributes import check_new, without_attributes, without_nanoseconds, without_stamps
 
 MutationT = TypeVar("MutationT", bound=m.Mutation)
 
@@ -52,6 +52,8 @@ def in_logged_form(mutation: MutationT, level: int, replication: int) -> Mutatio
         mutation = without_attributes(mutation)
     if level < LEVEL_INODES:
         mutation = without_nanoseconds(mutation)
+    if not isinstance(mutation, m.ApplyPull):
+        mutation = without_stamps(mutation)
     for name, needed in declared.since.drops.items():
         if level < needed:
             mutation = replace(mutation, **{name: _default(mutation, name)})

@@ -23,6 +23,7 @@ from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
 from dfs.net.parts import PackedFile
+from dfs.net.stamps import split_version
 from dfs.paths import INODE_MARK, ROOT, shown, split, split_inode
 
 MessageT = TypeVar("MessageT", bound=m.Message)
@@ -48,10 +49,9 @@ def _resolved(parts: StateParts, message: MessageT, within: Subtree | None) -> M
     if getattr(message, "root_depth", None) is not None:  # an object request follows no links and takes no inodes
         for path in _object_paths(message):
             split(path)
-            if parts.restore is not None:
-                parts.restore.check(path)
+            parts.require_settled(path)
         return message
-    is_plain = not parts.has_links and parts.restore is None  # fast path: only an inode needs resolving
+    is_plain = not (parts.has_links or parts.restore or parts.sweeps)  # fast path: only an inode needs resolving
     changes: dict[str, Any] = {}
     for field, lookup in OPERATIONS[type(message)].paths.items():
         if not lookup.is_resolved:
@@ -101,9 +101,8 @@ def _resolve(parts: StateParts, message: m.Message, lookup: Lookup, path: str, w
     is_bare, requested = False, path
     if path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES:
         path, is_bare = _from_inode(parts, message, lookup, path, within)
-    if parts.restore is not None:
-        parts.restore.check(path, is_shallow=is_set(message, lookup.is_shallow))
-    if parts.has_links and not is_bare:
+    parts.require_settled(path, is_shallow=is_set(message, lookup.is_shallow))
+    if parts.has_links and not is_bare and not (parts.namespace.has_versions and split_version(path)):
         is_followed = lookup.follows and not (lookup.unless and getattr(message, lookup.unless))
         try:
             path = follow(parts, path, is_followed, ROOT if within is None else within.root)
@@ -111,8 +110,7 @@ def _resolve(parts: StateParts, message: m.Message, lookup: Lookup, path: str, w
             raise OutsideRoot(requested) from None
         if parts.level >= LEVEL_INODES and is_detached(path):  # a link to `/` followed by a component with NUL
             raise NotFound(f"{shown(path)} does not exist")
-        if parts.restore is not None:
-            parts.restore.check(path, is_shallow=is_set(message, lookup.is_shallow))
+        parts.require_settled(path, is_shallow=is_set(message, lookup.is_shallow))
     return path
 
 

@@ -15,7 +15,7 @@ from dfs.net import messages as m
 from dfs.upload_names import UPLOADS
 
 ANY: Final = 0  # every key has at least one right
-READ, LIST, APPEND, WRITE = (right.value for right in m.KeyRights)
+READ, LIST, APPEND, WRITE, GOVERN = (right.value for right in m.KeyRights)
 
 
 class Attempt(NamedTuple):

@@ -9,7 +9,8 @@ import stat
 from collections.abc import Iterator
 from typing import Final
 
-from dfs.master.state.tree.file_walk import walk_after
+from dfs.master.state.tree.copies import visible_part
+from dfs.master.state.tree.file_walk import has_history, walk_after, without_history
 from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net.parts import ListedDirectory
 
@@ -36,6 +37,8 @@ def directories_page(root: Directory, start: str) -> tuple[tuple[ListedDirectory
 def _listed(path: str, directory: Directory) -> ListedDirectory:
     if len(directory.entries) > ENTRIES_MAX:
         return ListedDirectory(path, is_long=True)
+    if has_history(directory):
+        directory = visible_part(directory, {})
     sizes: list[int] = []
     times_ms: list[int] = []
     undated: list[int] = []
@@ -67,4 +70,4 @@ def _directories_from(root: Directory, start: str) -> Iterator[tuple[str, Direct
     first = node_below(root, start.split("/")) if start else root
     if isinstance(first, Directory):
         yield start, first
-    yield from walk_after(root, start, Directory.directories)
+    yield from walk_after(root, start, lambda it, after: without_history(it, it.directories(after)))

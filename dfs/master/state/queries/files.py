@@ -11,7 +11,7 @@ from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.tree.detached import is_detached
-from dfs.master.state.tree.file_walk import WalkPage, entries_after, walk_page
+from dfs.master.state.tree.file_walk import WalkPage, visible_after, walk_page
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.master.state.tree.tails import TailRecord
 from dfs.master.state.views import Extent, ExtentsView
@@ -84,7 +84,7 @@ def content_below(parts: StateParts, path: str, after: str) -> Iterator[tuple[st
         raise errors.NotADirectory(f"{shown(path)} is a file")
     return (
         (name, node, _few_extents(parts.chunks, node, tails.at(f"{above}/{name}")) if isinstance(node, File) else ())
-        for name, node in entries_after(root, after)
+        for name, node in visible_after(root, after)
     )
 
 
@@ -94,8 +94,7 @@ def contents_of(parts: StateParts, paths: Iterable[str]) -> Iterator[tuple[str, 
     The extents are None if the file has too many for one reply, has an unsealed chunk, or has a hole.
     """
     for path in paths:
-        if parts.restore is not None:
-            parts.restore.check(path, is_shallow=True)
+        parts.require_settled(path, is_shallow=True)
         if is_detached(path):
             raise errors.InvalidName(f"{shown(path)}: a batch cannot address files by inode")
         try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import accumulate
+from itertools import accumulate, islice
 
 from dfs import errors, paths
 from dfs.master.state.parts import StateParts
@@ -10,7 +10,7 @@ from dfs.master.state.queries.directory_walk import directories_page
 from dfs.master.state.queries.files import check_limit
 from dfs.master.state.queries.statuses import status_below, status_of, statuses_of
 from dfs.master.state.tree import quotas
-from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, entries_after
+from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, has_history, visible_after, visible_in
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net import messages as m
 from dfs.net.attributes import xattrs_size
@@ -28,7 +28,11 @@ def list_directory(
     node = parts.find(path)
     if isinstance(node, File):
         raise errors.NotADirectory(f"{shown(path)} is a file")
-    entries, has_more = node.entries.page(after, limit)
+    if has_history(node):
+        entries = list(islice(visible_in(node, after), limit + 1))
+        entries, has_more = entries[:limit], len(entries) > limit
+    else:
+        entries, has_more = node.entries.page(after, limit)
     if with_xattrs:
         sizes = accumulate(xattrs_size(node.attributes.xattrs) for _, node in entries)
         fitting = sum(size <= XATTRS_PAGE_MAX for size in sizes)
@@ -47,7 +51,7 @@ def list_tree(parts: StateParts, path: str, after: str, limit: int) -> tuple[tup
         raise errors.NotADirectory(f"{shown(path)} is a file")
     found: list[tuple[str, Node]] = []
     room = PATHS_SIZE_MAX
-    for entry in entries_after(root, after):
+    for entry in visible_after(root, after):
         if len(found) == limit or room <= 0:
             return statuses_of(found), True
         found.append(entry)

@@ -8,9 +8,10 @@ name that sorts after the directory's keys. A page costs O(page size), wherever 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 from dfs.errors import InvalidArgument, NotADirectory, NotFound
+from dfs.ids import ChunkHandle
 from dfs.key_order import common_prefix, successor
 from dfs.master.state.implicit_directories import is_key, require_root
 from dfs.master.state.parts import StateParts
@@ -19,32 +20,40 @@ from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, entries_in
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net import messages as m
 from dfs.net.attributes import xattrs_size
+from dfs.net.stamps import HISTORY
 from dfs.paths import join, split
 
 VISITED_MAX: Final = 5000  # nodes per page, including those that are not keys
 
 
-def list_objects(parts: StateParts, request: m.ListObjects) -> m.ListObjectsReply:
+RequestT = TypeVar("RequestT", bound=m.ListObjects)
+
+
+def check_listing(parts: StateParts, request: m.ListObjects) -> None:
     if not 1 <= request.limit <= m.OBJECTS_PAGE_MAX:
         raise InvalidArgument(f"the limit must be 1 to {m.OBJECTS_PAGE_MAX}, got {request.limit}")
     if "\0" in request.prefix + request.start:
         raise InvalidArgument("the prefix and the start of a listing must not contain NUL")
     require_root(parts, request.path, request.root_depth)
+
+
+def list_objects(parts: StateParts, request: m.ListObjects) -> m.ListObjectsReply:
+    check_listing(parts, request)
     try:
         root = parts.find(request.path)
     except (NotFound, NotADirectory):
         root = None
-    page = _Page(request)
+    page = _ObjectPage(request)
     start = max(request.start, request.prefix) if isinstance(root, Directory) else None
     while isinstance(root, Directory) and start is not None and not page.is_full:
         start = page.fill(root, start)
-    keys = [key for key, _ in page.entries] if request.with_tails and len(parts.tails) else []
-    tails = tuple((key, tail.handle) for key in keys if (tail := parts.tails.at(join(request.path, key))) is not None)
-    return m.ListObjectsReply(statuses_of(page.entries), tuple(page.prefixes), start, tails)
+    return m.ListObjectsReply(statuses_of(page.entries), tuple(page.prefixes), start, page.open_tails(parts))
 
 
-class _Page:
-    def __init__(self, request: m.ListObjects) -> None:
+class Page(Generic[RequestT]):
+    """The content and the limits of one reply."""
+
+    def __init__(self, request: RequestT) -> None:
         self._request = request
         self._lists_root = len(split(request.path)) > request.root_depth
         self.entries: list[tuple[str, Node]] = []
@@ -56,6 +65,12 @@ class _Page:
         count = len(self.entries) + len(self.prefixes)
         return count >= self._request.limit or self._visited >= VISITED_MAX or self._size >= PATHS_SIZE_MAX
 
+    def open_tails(self, parts: StateParts) -> tuple[tuple[str, ChunkHandle], ...]:
+        keys = dict(self.entries) if self._request.with_tails and len(parts.tails) else {}
+        return tuple((key, tail.handle) for key in keys if (tail := parts.tails.at(join(self._request.path, key))))
+
+
+class _ObjectPage(Page[m.ListObjects]):
     def fill(self, root: Directory, start: str) -> str | None:
         """Add the keys from `start` on. Return where to continue if the page is full or must skip keys, else None."""
         prefix, delimiter, hidden = self._request.prefix, self._request.delimiter, self._request.hidden
@@ -86,7 +101,7 @@ def _starts_with_key(node: Node, hidden: str) -> bool:
     """Whether a node is a key, or its first entry starts with one. This proves a common prefix without a search."""
     while not is_key(node):
         first = node.entries.first() if isinstance(node, Directory) else None
-        if first is None or first[0] == hidden:
+        if first is None or first[0] in (hidden, HISTORY):
             return False
         node = first[1]
     return True
@@ -100,7 +115,7 @@ def _walk(root: Directory, start: str, hidden: str, *, is_shallow: bool) -> Iter
     while levels:
         above, inner_start, children = levels[-1]
         for name, node in children:
-            if name == hidden:
+            if name in (hidden, HISTORY):
                 continue
             if isinstance(node, File):
                 yield above + name, node

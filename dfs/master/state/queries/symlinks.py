@@ -42,8 +42,7 @@ def follow(parts: StateParts, path: str, is_followed: bool = True, root: str = R
             continue
         if root != ROOT and not (is_below(join(current, name), root) or is_below(root, join(current, name))):
             raise OutsideRoot(path)
-        if parts.restore is not None:
-            parts.restore.check(join(current, name), is_shallow=True)
+        parts.require_settled(join(current, name), is_shallow=True)
         child = _child(parts, current, found, name)
         link = child.attributes.link if child is not None and (is_followed or names) else b""
         if link or (count and ".." in names):  # the result does not show that it depends on this entry

@@ -7,16 +7,41 @@ and the version of a copy are always new, because caches and lifecycle rules rel
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from dfs.inheritance import Inheritance
+from dfs.master.state.tree.file_walk import has_history, visible_in, without_history
 from dfs.master.state.tree.namespace import Namespace
-from dfs.master.state.tree.nodes import Directory, File, Node
+from dfs.master.state.tree.nodes import Directory, File, Node, account
 from dfs.master.state.tree.sharing import take_totals
-from dfs.net.attributes import NO_INHERITANCE, copied
+from dfs.net.attributes import NO_INHERITANCE, copied, with_stamp
 from dfs.paths import SNAPSHOTS_MARK
 
 
 def is_linked(node: Node) -> bool:
     return isinstance(node, File) and node.link_count > 1
+
+
+def without_histories(tree: Node) -> Node:
+    """Return a read-only view of a tree that lacks the old versions of its versioned directories."""
+    order = [tree] if isinstance(tree, Directory) else []
+    for directory in order:
+        order += [child for _, child in without_history(directory, directory.directories())]
+    views: dict[int, Node] = {}
+    for directory in reversed(order) if any(map(has_history, order)) else ():
+        views[id(directory)] = visible_part(directory, views)
+    return views.get(id(tree), tree)
+
+
+def visible_part(directory: Directory, views: Mapping[int, Node]) -> Directory:
+    """Return a read-only view of a directory without its history. `views` replaces entries, by their `id`."""
+    view = Directory(directory.inode, directory.mtime_us, directory.ctime_us, directory.attributes)
+    view.mtime_rest_ns = directory.mtime_rest_ns
+    for name, entry in visible_in(directory, ""):
+        view.entries.add(name, node := views.get(id(entry), entry))
+        view.extend_bounds(name, node)
+        account((view,), node, 1)
+    return view
 
 
 class Copier:
@@ -34,7 +59,8 @@ class Copier:
 
     def content(self, file: File, inode: int = 0) -> File:
         """Return a copy of a file with the given inode number."""
-        attributes, now_us = copied(self._parent, file.attributes), self._now_us
+        own = with_stamp(file.attributes, None) if self._namespace.has_versions else file.attributes
+        attributes, now_us = copied(self._parent, own), self._now_us
         mtime_us, rest_ns = (file.mtime_us, file.mtime_rest_ns) if self.preserve else (now_us, 0)
         return File(inode, inode, mtime_us, now_us, attributes, file.size, file.extents, rest_ns, 1, file.hole_size)
 

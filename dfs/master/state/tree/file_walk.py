@@ -16,6 +16,7 @@ from dfs.master.state.content.extent_pages import PageTable
 from dfs.master.state.content.extent_tree import window
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below
 from dfs.master.state.views import Extent
+from dfs.net.stamps import HISTORY
 
 PATHS_SIZE_MAX = 1024 * 1024  # total characters of the paths in a page, so that the reply fits in a frame
 _PEEK, _PEEK_MAX = 16, 256  # initial and maximum number of entries fetched from a directory per batch
@@ -89,6 +90,24 @@ def entries_after(root: Directory, after: str) -> Iterator[tuple[str, Node]]:
     The tree must not change during iteration.
     """
     return walk_after(root, after, entries_in)
+
+
+def visible_after(root: Directory, after: str) -> Iterator[tuple[str, Node]]:
+    """Like `entries_after`, without the histories of versioned directories."""
+    return walk_after(root, after, visible_in)
+
+
+def visible_in(directory: Directory, name: str) -> Iterator[tuple[str, Node]]:
+    return without_history(directory, entries_in(directory, name))
+
+
+def without_history(directory: Directory, entries: Iterator[tuple[str, FoundT]]) -> Iterator[tuple[str, FoundT]]:
+    """Filter entries of a directory. One that is not versioned costs nothing per entry."""
+    return (it for it in entries if it[0] != HISTORY) if has_history(directory) else entries
+
+
+def has_history(directory: Directory) -> bool:
+    return bool(directory.directory_count) and directory.entries.get(HISTORY) is not None
 
 
 def walk_after(

@@ -13,6 +13,7 @@ copies a change to the others, so totals, chunk references and snapshots need no
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 
@@ -41,6 +42,7 @@ from dfs.net.attributes import (
     with_replication,
     without_content_xattrs,
 )
+from dfs.net.stamps import HISTORY_MARK, split_version
 from dfs.paths import (
     INODE_MARK,
     ROOT,
@@ -123,6 +125,8 @@ class Namespace:
         self.adopt: Callable[[Directory, str, Node], None] | None = None  # set while the index is being built
         self.check_alias: Callable[[str], None] | None = None  # set during a restore: `Restore.check`
         self.has_inheritance = False  # True from LEVEL_INHERITANCE on
+        self.has_versions = False  # True from LEVEL_VERSIONS on
+        self._are_histories_open = False
         # Called with the path of each linked subtree that brings directories, its root, and the ancestors created.
         self.on_directories: Callable[[str, Node, int], None] | None = None
         self.has_hard_links = False  # until one exists, batches skip looking for them
@@ -150,13 +154,13 @@ class Namespace:
         of the file is being restored). If `with_aliases` is false, the file's other hard links are not resolved, so it
         may be removed but not changed.
         """
-        if SNAPSHOTS_MARK in path:
+        if SNAPSHOTS_MARK in path or HISTORY_MARK in path:
             self.check_changeable(path)
         resolved = self._walk(path, self._split(path), parents, self.sharing.unshare)
         if resolved.node is None:
             if self.index is not None and not path.isascii():
                 for name in (*resolved.missing, resolved.name):
-                    check_canonical(name)
+                    check_canonical(name.removeprefix(HISTORY_MARK) if self._are_histories_open else name)
         elif with_aliases:
             self._add_aliases(resolved, self.sharing.unshare, self.check_alias)
         return resolved
@@ -211,9 +215,12 @@ class Namespace:
 
     def check_changeable(self, path: str) -> None:
         """Raise `ReadOnly` if a path is a snapshot or inside one, and `InvalidName` if it is `.snapshot` itself."""
+        self.check_outside_history(path)
         in_snapshot = self.split_snapshot(path)
         if in_snapshot is None:
             return
+        if split_version(path) and self.has_versions:
+            raise ReadOnly(f"{shown(path)} is a file version, which is read-only; see `dfs versions`")
         directory, inner = in_snapshot
         if not inner:
             raise InvalidName(
@@ -223,6 +230,19 @@ class Namespace:
         if len(inner) == 1:
             raise ReadOnly(error_texts.SNAPSHOT_READ_ONLY(path=shown(path)))
         raise ReadOnly(error_texts.INSIDE_SNAPSHOT(path=shown(path)))
+
+    def check_outside_history(self, path: str) -> None:
+        if HISTORY_MARK in path and self.has_versions and not self._are_histories_open:
+            raise InvalidName(f"{shown(path)} has a name that is reserved for old file versions")
+
+    @contextmanager
+    def histories_opened(self) -> Iterator[None]:
+        """Enclose a command that treats the old versions of files as ordinary files."""
+        self._are_histories_open = self.has_versions
+        try:
+            yield
+        finally:
+            self._are_histories_open = False
 
     def _split(self, path: str) -> Sequence[str]:
         if self.index is None:

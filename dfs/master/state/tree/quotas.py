@@ -12,7 +12,7 @@ directory back. If an access key removed the directory, the quota returns with a
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
@@ -74,13 +74,18 @@ def growths(resolved: ResolvedPath, names: int, stored_size: int, *, is_inside: 
 class QuotaTable(dict[str, Quota]):
     """Quotas by the path of their directory."""
 
-    def __init__(self, reserved: Callable[[str], int], delegates: DelegateTable) -> None:
+    def __init__(
+        self, reserved: Callable[[str], int], delegates: DelegateTable, advice: Callable[[str, Directory], str]
+    ) -> None:
         """Create an empty quota table.
 
         `reserved(path)` returns the bytes, counting replicas, reserved for unsealed chunks at or below a path.
+        `advice` returns what an error says about the old file versions in a directory.
         """
         super().__init__()
-        self._reserved, self._delegates = reserved, delegates
+        self._reserved, self._delegates, self._advice = reserved, delegates, advice
+        self._to_keep: dict[str, tuple[str, int, int]] = {}  # see `keeping`
+        self._kept: dict[str, tuple[int, int]] = {}  # by versioned directory, for the changes that `check` has passed
         self.removed: dict[str, RemovedQuota] = {}  # by path, oldest first
         self.is_protected = False
 
@@ -96,6 +101,15 @@ class QuotaTable(dict[str, Quota]):
             yield
         finally:
             self.is_protected = False
+
+    @contextmanager
+    def keeping(self, usage: Mapping[str, tuple[str, int, int]]) -> Iterator[None]:
+        """Enclose a command after which a change of each path adds names and stored bytes to a versioned directory."""
+        self._to_keep = dict(usage)
+        try:
+            yield
+        finally:
+            self._to_keep, self._kept = {}, {}
 
     def paths_below(self, path: str) -> list[str]:
         """Return the sorted paths of the quotas at or below `path`."""
@@ -117,8 +131,16 @@ class QuotaTable(dict[str, Quota]):
             for path, created_count in self._waiting_above(growth.resolved):
                 directory, names, stored_size = sums.get(path, (Directory(0, 0, 0), -created_count, 0))
                 sums[path] = directory, names + growth.names, stored_size + growth.stored_size
-        for path, (directory, names, stored_size) in sums.items():
-            self.check_directory(path, directory, names, stored_size)
+        kept, changed = dict(self._kept), self._to_keep.keys() & {it.resolved.path for it in growths}
+        for root, names, stored_size in map(self._to_keep.__getitem__, changed):
+            earlier = kept.get(root, (0, 0))
+            kept[root] = earlier[0] + names, earlier[1] + stored_size
+        for path, (directory, *own) in sums.items():
+            added = [own, *(usage for root, usage in kept.items() if is_below(root, path))]
+            self.check_directory(path, directory, sum(it[0] for it in added), sum(it[1] for it in added))
+        self._kept = kept
+        for path in changed:
+            del self._to_keep[path]
 
     def check_directory(self, path: str, directory: Directory, names: int, stored_size: int) -> None:
         """Raise `QuotaExceeded` if this growth exceeds the quota of `directory`. Ancestors are not checked."""
@@ -128,7 +150,12 @@ class QuotaTable(dict[str, Quota]):
         if names > 0 and 0 < quota.names < used + names:
             raise QuotaExceeded(
                 error_texts.NAME_QUOTA_EXCEEDED(
-                    path=shown(path), limit=quota.names, used=used, names=names, argument=shell_quote(path)
+                    path=shown(path),
+                    limit=quota.names,
+                    used=used,
+                    names=names,
+                    versions=self._advice(path, directory),
+                    argument=shell_quote(path),
                 ),
                 directory=path,
             )
@@ -141,6 +168,7 @@ class QuotaTable(dict[str, Quota]):
                     used=Size(used),
                     kept=Size(reserved, ", {} are kept for records being appended" if reserved else ""),
                     stored_size=Size(stored_size),
+                    versions=self._advice(path, directory),
                     argument=shell_quote(path),
                 ),
                 directory=path,

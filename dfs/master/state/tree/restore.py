@@ -11,8 +11,9 @@ symbolic link or through a hard link (`Restore.check`). The command validates ev
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 from dfs.errors import RESTORING, Overloaded
 from dfs.feature_level import LEVEL_BUCKET_SETTINGS
@@ -21,6 +22,7 @@ from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below
 from dfs.net.attributes import with_bucket_settings
+from dfs.net.stamps import HISTORY
 from dfs.paths import is_below, join, shown
 
 STEP_MAX = 4_000  # entries compared after each command; restoring one counts as `_RESTORE_COST` of them
@@ -59,12 +61,27 @@ class Restore:
         return Overloaded(text, **{RESTORING: "yes"})
 
 
+class Versions(Protocol):
+    """What a restore needs of the versioned directories (dfs.master.state.versions.keeper)."""
+
+    def is_fixed(self, path: str) -> bool:
+        """Whether a directory must not be replaced, because it is or has a versioned directory."""
+
+    def keeps_history(self, directory: str) -> bool:
+        """Whether the restore must neither remove, change nor add the history of a directory."""
+
+    def replacing(self, path: str) -> AbstractContextManager[None]:
+        """Enclose the creation, replacement or removal of an entry."""
+
+
 class RestoreStep:
     """Performs one bounded step of a snapshot restore. `root` is the node in the snapshot that is being restored."""
 
-    def __init__(self, namespace: Namespace, restore: Restore, root: Node, now_us: int, level: int) -> None:
+    def __init__(
+        self, namespace: Namespace, restore: Restore, root: Node, now_us: int, level: int, versions: Versions
+    ) -> None:
         self._namespace, self._restore, self._root, self._now_us = namespace, restore, root, now_us
-        self._budget, self._level = STEP_MAX, level
+        self._budget, self._level, self._versions = STEP_MAX, level, versions
 
     def begin(self, resolved: ResolvedPath) -> None:
         """Restore the top file or directory of the subtree, without its descendants."""
@@ -88,7 +105,8 @@ class RestoreStep:
         pairs, has_more = ([], False) if live.entries is source.entries else _next_pairs(live, source, frame.after)
         for name, present, wanted in pairs:
             self._budget -= 1
-            if present is None or wanted is None or not _is_unchanged(present, wanted):
+            is_skipped = name == HISTORY and self._versions.keeps_history(path)
+            if not is_skipped and (present is None or wanted is None or not _is_unchanged(present, wanted)):
                 self._restore_entry(self._namespace.locate_known(join(path, name)), wanted, _relative(frame.path, name))
             top = self._restore.stack[-1]
             if top is frame or not top.is_displaced:
@@ -107,12 +125,12 @@ class RestoreStep:
             self._namespace.changed(resolved)
 
     def _restore_entry(self, resolved: ResolvedPath, wanted: Node | None, relative: str) -> None:
-        namespace, present = self._namespace, resolved.node
+        present = resolved.node
         self._budget -= _RESTORE_COST * (1 + len(resolved.aliases))
         if (
             isinstance(wanted, Directory)
             and isinstance(present, Directory)
-            and (not relative or _is_same(present, wanted))
+            and (not relative or _is_same(present, wanted) or self._versions.is_fixed(resolved.path))
         ):
             self._restore.stack.append(Frame(relative))
             return
@@ -122,7 +140,12 @@ class RestoreStep:
             # Hard links in a tree that is discarded whole would stay in the link counts until the tree is released.
             self._restore.stack.append(Frame(relative, is_displaced=True))
             return
-        if present is not None:
+        with self._versions.replacing(resolved.path):
+            self._replace_entry(resolved, wanted, relative)
+
+    def _replace_entry(self, resolved: ResolvedPath, wanted: Node | None, relative: str) -> None:
+        namespace = self._namespace
+        if resolved.node is not None:
             namespace.discard(resolved, self._now_us)
         if isinstance(wanted, Directory):
             made = Directory(namespace.allocate_id(), self._now_us, self._now_us, wanted.attributes)

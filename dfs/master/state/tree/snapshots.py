@@ -61,6 +61,12 @@ class SnapshotTable:
         for path in sorted(self._snapshot_dirs):
             yield path, self._snapshot_dirs[path]
 
+    def mirrors(self) -> Iterator[str]:
+        """Yield the directories that receive pulls, and have not been promoted."""
+        for path, found in self._snapshot_dirs.items():
+            if found.origins and not found.origins[last_pulled(found.origins)].is_promoted:
+                yield path
+
     def roots(self) -> Iterator[tuple[str, str, int, Directory]]:
         """Yield (directory, name, created_ms, root) for each snapshot, sorted by directory and name."""
         for path, snapshot_dir in self.snapshot_dirs():

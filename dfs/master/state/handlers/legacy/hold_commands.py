@@ -15,7 +15,9 @@ def hold_all(parts: StateParts, until_ms: int) -> None:
     parts.holds.add(HoldRow(ALL_FILES, parts.namespace.next_id - 1, until_ms))
 
 
-@leader_command(HoldFile, since=LEVEL_COMPACTION, changes={}, shares=(), new_chunks=None, is_user_change=False)
+@leader_command(
+    HoldFile, since=LEVEL_COMPACTION, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
 def hold_file(parts: StateParts, command: HoldFile) -> m.Done:
     parts.holds.expire(parts.clock_ms)
     if len(parts.holds) < HOLDS_MAX:

@@ -1,0 +1,123 @@
+"""The `versions` property of a declaration, and how it makes a command keep file versions.
+
+`keeping_versions` encloses the handler, which knows nothing of versions. It copies beforehand what the rule would keep
+at the declared paths. Afterwards it stores the copies of the files that have changed, and stamps their successors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, NamedTuple, TypeAlias
+
+from dfs.errors import InvalidArgument
+from dfs.master.state.operations.effects import find
+from dfs.master.state.parts import StateParts
+from dfs.master.state.tree.detached import is_detached
+from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, stored_size_of
+from dfs.master.state.versions import rule
+from dfs.master.state.versions.history import as_regular, stamp_in
+from dfs.master.state.versions.keeper import Keeper
+from dfs.master.state.versions.rule import Effect
+from dfs.master.state.versions.sweeps import Sweep, SweepQueue
+from dfs.net.stamps import UNLOCKED, VersionLock, Written
+from dfs.paths import shown
+
+Effects: TypeAlias = Mapping[str, Effect]  # by path
+EffectsOf: TypeAlias = Callable[[StateParts, Any, Any], Effects]  # of a command, as it was sent and as resolved
+
+
+def by_handler(_parts: StateParts, _sent: object, _found: object) -> Effects:
+    """Declare that a handler maintains the versions itself."""
+    return {}
+
+
+def require_locks(parts: StateParts, path: str) -> None:
+    if not parts.keeper.settings(parts.versioned.governing(path)).has_locks:
+        raise InvalidArgument(f"{shown(path)} cannot be locked: object lock is not enabled in its directory")
+
+
+class _Before(NamedTuple):
+    """What a path had before a command."""
+
+    identity: tuple[int, int] | None
+    is_directory: bool
+    copy: File | None
+    written: Written  # for the next content
+
+
+@contextmanager
+def keeping_versions(parts: StateParts, effects: Effects, lock: VersionLock | None = None) -> Iterator[None]:
+    """Enclose a change that has these effects. `lock` is for the file that it puts at the first path."""
+    if lock is not None:
+        require_locks(parts, next(iter(effects)))
+        rule.check_retention(lock.mode, lock.until_ms, parts.calendar_ms)
+    keeper = parts.keeper
+    effects = _with_hard_links(parts, effects)
+    for path in effects if parts.sweeps else ():
+        parts.sweeps.check(parts.namespace, path, is_shallow=False)
+    if not any(map(parts.versioned.governing, effects)):
+        yield
+        return
+    before = {path: _before(keeper, path, effect) for path, effect in effects.items() if not is_detached(path)}
+    try:
+        with parts.quotas.keeping(kept_usage(parts, effects)):
+            yield
+    finally:
+        _record(parts, keeper, before, lock or UNLOCKED)
+
+
+def _with_hard_links(parts: StateParts, effects: Effects) -> Effects:
+    """Add the other names of the files."""
+    namespace, found = parts.namespace, {}
+    for path, effect in effects.items() if namespace.has_hard_links else ():
+        node = find(parts, path)
+        if isinstance(node, File) and node.link_count > 1 and path not in found:
+            found.update(dict.fromkeys(namespace.paths_of(node.inode), effect))
+    return {**found, **effects}
+
+
+def _identity(node: Node | None) -> tuple[int, int] | None:
+    return None if node is None else (node.inode, node.version if isinstance(node, File) else 0)
+
+
+def _before(keeper: Keeper, path: str, effect: Effect) -> _Before:
+    node = keeper.node(path)
+    copy, file = keeper.copy_to_keep(path, node, effect), as_regular(node)
+    unkept = stamp_in(file) if copy is None and file is not None and file.size else None
+    return _Before(_identity(node), isinstance(node, Directory), copy, rule.written_by(effect, unkept, keeper.now_us))
+
+
+def kept_usage(parts: StateParts, effects: Effects) -> dict[str, tuple[str, int, int]]:
+    """Return, for each path, the root whose usage grows if it changes, and by how many names and stored bytes."""
+    usage, keeper = {}, parts.keeper
+    for path, effect in effects.items() if parts.quotas else ():
+        root, node = keeper.roots.governing(path), keeper.node(path)
+        if root and node and (isinstance(node, Directory) or keeper.would_keep(path, node, effect)):
+            files = node.file_count if isinstance(node, Directory) else 1
+            directories = count_nodes(node) if files and keeper.name(path).past is None else 0
+            usage[path] = root, files + directories, stored_size_of(node)
+    return usage
+
+
+def _record(parts: StateParts, keeper: Keeper, before: Mapping[str, _Before], lock: VersionLock) -> None:
+    changed: dict[str, Node | None] = {}
+    sweeps = SweepQueue()
+    for path, old in before.items():
+        if _identity(node := keeper.node(path)) == old.identity:
+            if old.copy is not None:
+                parts.release(old.copy)
+            continue
+        changed[path] = node
+        keeper.keep(path, old.copy)
+        if old.is_directory and old.identity is not None and keeper.roots.governing(path):
+            sweeps.append(Sweep(old.identity[0], path, has_left=True, time_us=keeper.now_us))
+    for path, node in changed.items():
+        if as_regular(node) is not None:
+            keeper.stamp(path, before[path].written, changed, lock)
+            continue
+        keeper.record_absence(path)
+        if isinstance(node, Directory):
+            sweeps.append(Sweep(node.inode, path, has_left=False, time_us=keeper.now_us))
+    sweeps.step(keeper)
+    parts.sweeps += sweeps

@@ -1,0 +1,143 @@
+"""The listings of versioned directories, and of the versions below a directory in the order of their keys.
+
+The order is that of dfs.master.state.queries.object_listing. A page costs O(page size), wherever it starts.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from itertools import groupby
+from operator import itemgetter
+
+from dfs.key_order import common_prefix, successor
+from dfs.master.state.implicit_directories import is_key
+from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.object_listing import Page, check_listing
+from dfs.master.state.queries.statuses import statuses_of
+from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes
+from dfs.master.state.versions.history import Name, as_regular, stamp_in, unmarked_entries
+from dfs.master.state.versions.roots import history_of, settings_of
+from dfs.net import messages as m
+from dfs.net.attributes import xattrs_size
+from dfs.net.stamps import HISTORY_MARK, NULL_ID, check_version_id
+from dfs.paths import NAME_SIZE_MAX, split
+
+
+def versioning_status(parts: StateParts, path: str) -> m.VersioningStatus:
+    if (history := history_of(parts.keeper.node(path))) is None:
+        return m.VersioningStatus(path, m.VersioningSettings())
+    usage = history.file_count, count_nodes(history), history.size, history.stored_size
+    return m.VersioningStatus(path, settings_of(history), parts.versioned[path], *usage)
+
+
+def list_versioning(parts: StateParts, query: m.ListVersioning) -> m.ListVersioningReply:
+    split(query.path)
+    roots = [parts.versioned.above(query.path)] if query.is_effective else parts.versioned.below(query.path)
+    found = [root for root in roots if root is not None and root > query.after]
+    entries = tuple(versioning_status(parts, root) for root in found[: m.VERSIONED_PAGE_MAX])
+    return m.ListVersioningReply(entries, len(found) > len(entries))
+
+
+def list_versions(parts: StateParts, request: m.ListVersions) -> m.ListVersionsReply:
+    check_listing(parts, request)
+    if request.after_id:
+        check_version_id(request.after_id)
+    page, root = _VersionPage(request), parts.find_name(request.path)
+    start: str | None = max(request.start, request.prefix)
+    while start is not None and not page.is_full:
+        start = page.fill(root, start)
+    found = statuses_of(page.entries), tuple(page.prefixes), start, page.open_tails(parts)
+    return m.ListVersionsReply(*found, tuple(page.latest), page.after_id)
+
+
+class _VersionPage(Page[m.ListVersions]):
+    def __init__(self, request: m.ListVersions) -> None:
+        super().__init__(request)
+        self.latest: list[bool] = []
+        self.after_id = ""
+
+    def fill(self, root: Name, start: str) -> str | None:
+        """Add the keys from `start` on. Return where to continue if the page is full or must skip keys, else None."""
+        request = self._request
+        for key, name in _walk(root, start, request.hidden):
+            if key != request.prefix if request.is_exact else not key.startswith(request.prefix):
+                return None
+            if self.is_full:
+                return key
+            newest = self._newest(key, name)
+            if newest is not None and (common := common_prefix(key, request.prefix, request.delimiter)):
+                self.prefixes.append(common)
+                self._size += len(common)
+                return successor(common)
+            if newest is not None and not self._add_versions(key, name, newest):
+                return key
+            self._visited += 1
+        return None
+
+    def _newest(self, key: str, name: Name) -> Node | None:
+        if key and not key.endswith("/"):
+            return next(name.versions(), None)
+        is_listed = isinstance(name.live, Directory) and is_key(name.live) and (key or self._lists_root)
+        return name.live if is_listed else None
+
+    def _add_versions(self, key: str, name: Name, newest: Node) -> bool:
+        """Add the versions of a key, and return whether all have fitted."""
+        after_id = self._request.after_id if key == self._request.start else ""
+        last = newest
+        for node in _versions_after(name, after_id) if isinstance(newest, File) else () if after_id else (newest,):
+            if self.is_full and isinstance(last, File):
+                self.after_id = stamp_in(last)._replace(is_null=False).version_id
+                return False
+            self.entries.append((key, last := node))
+            self.latest.append(node is newest)
+            self._size += len(key) + xattrs_size(node.attributes.xattrs)
+        return True
+
+
+def _versions_after(name: Name, after_id: str) -> Iterator[File]:
+    cursor = name.find(after_id) if after_id else None
+    if cursor is None and after_id in ("", NULL_ID):
+        yield from name.versions()
+        return
+    before_us = int(after_id, 16) if cursor is None else stamp_in(cursor).time_us
+    if (current := as_regular(name.live)) is not None and stamp_in(current).time_us < before_us:
+        yield current  # the newer versions were deleted since the last page
+    yield from name.old_versions(before_us)
+
+
+def _walk(root: Name, start: str, hidden: str) -> Iterator[tuple[str, Name]]:
+    """Yield the possible keys from `start` on, in order: each name as a file, and with a slash as a directory."""
+    if not start:
+        yield "", root
+    levels = [("", start, _children(root, start))]
+    while levels:
+        above, inner_start, children = levels[-1]
+        for key, name in children:
+            if key.removesuffix("/") == hidden:
+                continue
+            if key >= inner_start:
+                yield above + key, name
+            if key.endswith("/"):
+                rest = inner_start.removeprefix(key) if inner_start.startswith(key) else ""
+                levels.append((above + key, rest, _children(name, rest)))
+                break
+        else:
+            levels.pop()
+
+
+def _children(directory: Name, start: str) -> Iterator[tuple[str, Name]]:
+    """Yield, in key order, the entries of a directory that can have keys from the relative key `start` on."""
+    first, slash, _ = start.partition("/")
+    ends = range(1, 1 + min(len(first), NAME_SIZE_MAX)) if not first.startswith(HISTORY_MARK) else ()
+    sides = [unmarked_entries(it, first + slash) for it in directory.entered() if isinstance(it, Directory)]
+    following = (name for name, _ in groupby(heapq.merge(*sides, key=itemgetter(0)), itemgetter(0)))
+    held: list[tuple[str, Name]] = []  # each name extends the one before it, so the last has the least keys
+    for names in (first[:end] for end in ends if end == len(first) or first[end] < "/"), following:
+        for text in names:
+            while held and held[-1][0] < text:
+                yield held.pop()
+            yield text, (name := directory.below((text,)))
+            if isinstance(name.live, Directory) or (name.past is not None and name.past.directory_count):
+                held.append((text + "/", name))
+    yield from reversed(held)

@@ -1,0 +1,1 @@
+"""File versions: the versioned directories, their histories, and the rule for what is kept."""

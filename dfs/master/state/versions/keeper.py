@@ -1,0 +1,193 @@
+"""The changes of histories and stamps. Commands are validated beforehand, so no change here fails."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from dfs.errors import DirectoryNotEmpty
+from dfs.master.state.content import extents
+from dfs.master.state.tree.detached import components
+from dfs.master.state.tree.namespace import Namespace, ResolvedPath
+from dfs.master.state.tree.nodes import Directory, File, Node, node_below
+from dfs.master.state.versions import rule
+from dfs.master.state.versions.history import Name, as_regular, stamp_in
+from dfs.master.state.versions.roots import RootTable, history_of, settings_of
+from dfs.master.state.versions.rule import Effect
+from dfs.net.attributes import FILE_MODE, plain, with_stamp
+from dfs.net.messages import VersioningSettings, VersioningState
+from dfs.net.stamps import HISTORY, NULL_ID, UNLOCKED, Stamp, VersionLock, Written, entry_name, stored_stamp
+from dfs.paths import basename, is_below, join, parent, shown
+from dfs.upload_names import UPLOADS
+
+
+class Keeper(NamedTuple):
+    """Keeps versions at the time `now_us`. `trash_ms` is the state clock, or 0 if the trash is disabled."""
+
+    namespace: Namespace
+    roots: RootTable
+    now_us: int
+    trash_ms: int
+
+    def node(self, path: str) -> Node | None:
+        return node_below(self.namespace.root, components(path))
+
+    def name(self, path: str) -> Name:
+        return Name(self.namespace.root).below(components(path))
+
+    def settings(self, root: str | None) -> VersioningSettings:
+        return settings_of(None if root is None else history_of(self.node(root)))
+
+    def locate_old(self, path: str, version_id: str) -> ResolvedPath:
+        """Resolve the place of a version in the history, for writing."""
+        root = self.roots.above(path)
+        assert root is not None, "the path is in no versioned directory"
+        stored = f"{join(root, HISTORY)}{path[len(root.rstrip('/')) :]}/{entry_name(version_id)}"
+        return self.namespace.force(stored, parents=True)
+
+    # --- the old content of a name
+
+    def would_keep(self, path: str, file: File, effect: Effect) -> bool:
+        root = self.roots.governing(path) if file.attributes.is_regular else None
+        return bool(root) and rule.is_kept(effect, stamp_in(file), file.size, self.settings(root), self.now_us)
+
+    def copy_to_keep(self, path: str, node: Node | None, effect: Effect) -> File | None:
+        """Return a copy of a node that `path` loses, if the rule keeps it. The caller must `keep` or release it."""
+        if isinstance(node, File) and self.would_keep(path, node, effect):
+            return self.namespace.sharing.clone_file(node)
+        return None
+
+    def keep(self, path: str, copy: File | None) -> None:
+        """Add the result of `copy_to_keep` to the history."""
+        if copy is None:
+            return
+        name, stamp = self.name(path), stamp_in(copy)
+        # A file that was changed while its directory was mirrored has no stamp, although it has older versions.
+        is_null = stamp.is_null and name.find_old(NULL_ID) is None
+        stamp = Stamp(_after(name, stamp.time_us), Written.WHOLE, is_null, False, stamp.lock)
+        copy.inode, copy.link_count, copy.attributes = 0, 1, with_stamp(copy.attributes, stamp)
+        self.namespace.link(self.locate_old(path, stamp.version_id), copy, self.now_us)
+
+    def record_absence(self, path: str) -> None:
+        """Add a delete marker if a name has no file now, but its history says that it has."""
+        if self.roots.governing(path) and not as_regular((name := self.name(path)).live):
+            newest = name.newest_old()
+            if newest is not None and not newest.is_marker:
+                self.add_marker(path)
+
+    def add_marker(self, path: str) -> Stamp:
+        stamp = self._next_stamp([path])._replace(is_marker=True)
+        marker = File(0, 0, self.now_us, self.now_us, with_stamp(plain(FILE_MODE, 0, 0, 1), stamp), 0, extents.EMPTY)
+        self.namespace.create_file(self.locate_old(path, stamp.version_id), marker, self.now_us)
+        return stamp
+
+    def remove_old(self, path: str, version_id: str, *, skip_trash: bool) -> None:
+        """Delete a version of the history. It goes to the trash under its original path."""
+        file = self.take_old(path, version_id)
+        if skip_trash or not self.trash_ms or stamp_in(file).is_marker:
+            self.namespace.sharing.release(file)
+        else:
+            self.namespace.add_to_trash(path, file, self.trash_ms)
+
+    def take_old(self, path: str, version_id: str) -> File:
+        """Unlink a version, and the directories of the history that become empty."""
+        namespace, resolved = self.namespace, self.locate_old(path, version_id)
+        file = namespace.unlink(resolved, self.now_us)
+        assert isinstance(file, File), "a version is a directory"
+        while not len(resolved.chain[-1].entries) and basename(above := parent(resolved.path)) != HISTORY:
+            namespace.sharing.release(namespace.unlink(resolved := namespace.force(above), self.now_us))
+        return file
+
+    # --- the new content of a name
+
+    def stamp(self, path: str, written: Written, changed: Collection[str], lock: VersionLock = UNLOCKED) -> None:
+        """Make the file that has arrived at `path` a new version, or remove its stamp if it has no versioned name.
+
+        Hard links share the stamp. Those that are not at or below the `changed` paths first keep their version.
+        """
+        if (file := as_regular(self.node(path))) is None:
+            return
+        old = stored_stamp(file.attributes.xattrs)
+        links = self.namespace.paths_of(file.inode) if file.link_count > 1 else [path]
+        names = {name: root for name in links if (root := self.roots.governing(name))}
+        if not names and old is not None:
+            self.set_stamp(self.namespace.force(path), None)
+        if path not in names:
+            return
+        if len(names) > 1 and old is not None and old.time_us >= _after(self.name(path), self.now_us):
+            return  # this command has stamped it under another name
+        for name in names:
+            if name not in changed and not any(is_below(name, one) for one in changed):
+                self.keep(name, self.copy_to_keep(name, file, Effect.PUT))
+        if not lock.mode:
+            defaults = [rule.default_lock(self.settings(it).retention, self.now_us // 1000) for it in names.values()]
+            lock = replace(max(defaults, key=lambda it: (it.mode, it.until_ms)), is_held=lock.is_held)
+        self.set_stamp(self.namespace.force(path), self._next_stamp(names)._replace(written=written, lock=lock))
+
+    def set_stamp(self, resolved: ResolvedPath, stamp: Stamp | None) -> None:
+        assert resolved.node is not None, "the path does not exist"
+        resolved.node.attributes = with_stamp(resolved.node.attributes, stamp)
+        self.namespace.changed(resolved)
+
+    def _next_stamp(self, paths: Collection[str]) -> Stamp:
+        """Return a stamp that follows all versions of these names. A new version `null` replaces the previous one."""
+        time_us = max([_after(self.name(path), self.now_us) for path in paths])
+        if any(self.settings(self.roots.above(path)).state is not VersioningState.SUSPENDED for path in paths):
+            return Stamp(time_us)
+        nulls = {path: null for path in paths if (null := self.name(path).find_old(NULL_ID)) is not None}
+        if any(stamp_in(null).lock.is_active(self.now_us // 1000) for null in nulls.values()):
+            return Stamp(time_us)  # it was locked through a hard link in another directory
+        for path in nulls:
+            self.remove_old(path, NULL_ID, skip_trash=False)
+        return Stamp(time_us, is_null=True)
+
+    # --- the removal of versioned directories
+
+    def require_removable(self, path: str, verb: str) -> None:
+        """Raise `DirectoryNotEmpty` if a versioned directory at or below `path` has any version, current or old."""
+        for root in self.roots.below(path) if isinstance(self.node(path), Directory) else ():
+            directory = self.node(root)
+            assert isinstance(directory, Directory), "a file is versioned"
+            uploads = directory.entries.get(UPLOADS)
+            if not self.roots[root] and directory.file_count > getattr(uploads, "file_count", 0):
+                raise DirectoryNotEmpty(
+                    f"{shown(path)} cannot be {verb}, because the versioned directory {shown(root)} has files or old "
+                    "versions; remove its files, and then their versions with `dfs versions rm`"
+                )
+
+    def forget_roots(self, path: str, removed: Directory) -> None:
+        """End the versioning at and below a directory that has left `path` for the trash or the unlinked list."""
+        for root in [parent(path)] if basename(path) == HISTORY else self.roots.below(path):
+            self.roots.pop(root, None)
+            history = history_of(node_below(removed, components(root)[len(components(path)) :]))
+            if history is not None and (place := self.namespace.path_of(history.inode)):
+                self.namespace.discard(self.namespace.force(place), self.now_us)
+
+    # --- snapshot restore (dfs.master.state.tree.restore.Versions)
+
+    def is_fixed(self, path: str) -> bool:
+        return any(not self.roots[root] for root in self.roots.below(path))
+
+    def keeps_history(self, directory: str) -> bool:
+        return any(root != directory or not self.roots[root] for root in self.roots.overlapping(directory))
+
+    @contextmanager
+    def replacing(self, path: str) -> Iterator[None]:
+        self.keep(path, self.copy_to_keep(path, old := self.node(path), Effect.PUT))
+        yield
+        if self.roots and isinstance(old, Directory):
+            self.forget_roots(path, old)
+        if self.namespace.has_versions and basename(path) == HISTORY and isinstance(self.node(path), Directory):
+            self.roots[parent(path)] = True  # until the restore is complete, so that its files keep their stamps
+        elif self.roots.governing(path):
+            self.record_absence(path)
+            self.stamp(path, Written.WHOLE, [path])
+
+
+def _after(name: Name, time_us: int) -> int:
+    """Return `time_us`, or a later time if the name has an old version that is not older."""
+    newest = name.newest_old()
+    return time_us if newest is None else max(time_us, newest.time_us + 1)
