@@ -13,8 +13,8 @@ from collections import Counter
 from functools import partial
 from typing import NamedTuple
 
-from tests.support.sim.cluster.history import History
-from tests.support.sim.cluster.regressions import REGRESSIONS
+from tests.support.sim.cluster.history import VERSIONED_FIRST, History
+from tests.support.sim.cluster.regressions import REGRESSIONS, VERSION_FAULTS
 
 COMMANDS = {  # the actions of the leader that the summary counts besides the events
     "FormGroups": "groups formed or dropped",
@@ -49,6 +49,8 @@ def run_seed(seed: int, *, is_traced: bool = False) -> Outcome:
 
 def find(name: str, seeds: range) -> str:
     """Put a fault back, and describe the first history that detects it."""
+    if name in VERSION_FAULTS and seeds.start < VERSIONED_FIRST:
+        seeds = range(VERSIONED_FIRST + seeds.start, VERSIONED_FIRST + seeds.stop)
     for seed in seeds:
         with REGRESSIONS[name].installed():
             failure = run_seed(seed).failure
@@ -60,7 +62,9 @@ def find(name: str, seeds: range) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.sim.cluster", description=__doc__)
     parser.add_argument("--seed", type=int, help="replay this history, and print its events")
-    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument(
+        "--first", type=int, default=0, help=f"the first seed; from {VERSIONED_FIRST} on, with file versions"
+    )
     parser.add_argument("--count", type=int, default=200, help="the number of histories")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="the number of processes")
     parser.add_argument(

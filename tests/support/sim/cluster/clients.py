@@ -12,6 +12,7 @@ from dfs.ids import ChunkHandle, new_session_id
 from dfs.net import messages as m
 from dfs.net.copy_orders import CopyOrder, CopyResult
 from dfs.net.parts import CallId, NewChunk, NewExtent, ServerInfo
+from dfs.net.stamps import VersionLock
 from tests.support.sim.cluster.contents import Content, cut, joined, size_of
 from tests.support.sim.cluster.disk import WHOLE, block_pieces, report_of
 from tests.support.sim.cluster.network import FromKey
@@ -41,7 +42,9 @@ class Clients:
             (await self._reach(info)).store(handle, length)
         return NewChunk(handle, length, report_of(handle, length).crc, tuple(info.server_id for info in chain))
 
-    async def put(self, path: str, lengths: list[int], replication: int, duration_s: float) -> list[ChunkHandle]:
+    async def put(
+        self, path: str, lengths: list[int], replication: int, duration_s: float, lock: VersionLock | None = None
+    ) -> list[ChunkHandle]:
         """Write the chunks of a file, and commit it after `duration_s`."""
         place = await self._cluster.ask(m.Allocate(len(lengths), replication, is_kept=True))
         call = CallId(new_session_id(), 1, 1)
@@ -52,15 +55,21 @@ class Clients:
         ]
         await asyncio.sleep(duration_s)
         extents = tuple(NewExtent(index, 0, length) for index, length in enumerate(lengths))
-        commit = m.CommitFile(call, path, tuple(chunks), extents, replication, overwrite=True, parents=True)
+        commit = m.CommitFile(call, path, tuple(chunks), extents, replication, overwrite=True, parents=True, lock=lock)
         await self._cluster.ask(commit)
         self._files.acknowledge_put(path, call)
         return [chunk.handle for chunk in chunks]
 
+    async def write_range(self, path: str, offset: int, length: int) -> None:
+        place, call = await self._cluster.ask(m.Allocate(1, 3, is_kept=True)), CallId(new_session_id(), 1, 1)
+        content = self._files.puts[call] = self._files.new_write("write", length)
+        chunk = await self._write(place.chunks[0].handle, content, [place.servers[it] for it in place.chunks[0].chain])
+        await self._cluster.ask(m.WriteRange(call, path, offset, (chunk,), (NewExtent(0, 0, length),)))
+
     async def create_key(self, name: str, directory: str) -> bytes:
-        """Return the ID of an access key with all rights, which is created unless it exists."""
+        """Return the ID of an access key with all rights but govern, which is created unless it exists."""
         if self._cluster.parts.keys.get(key_id := name.encode().ljust(16)) is None:
-            await self._cluster.change(m.CreateKey, key_id, name, directory, int(~m.KeyRights(0)))
+            await self._cluster.change(m.CreateKey, key_id, name, directory, int(~m.KeyRights.GOVERN))
         return key_id
 
     async def wait_for_room(self, key_id: bytes, timeout_s: float = 30) -> None:

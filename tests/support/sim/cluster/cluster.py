@@ -40,6 +40,7 @@ from tests.support.sim.cluster.network import Node, call
 from tests.support.sim.cluster.oracle import Oracle
 from tests.support.sim.cluster.recovery import Recovery
 from tests.support.sim.cluster.servers import RESERVE, SimServer, host_of_machine
+from tests.support.sim.cluster.version_model import DAY_MS
 
 SETTINGS = {  # a history of two minutes passes each of these periods several times
     "chunk_size": MIB,
@@ -64,6 +65,9 @@ LIMITS = {  # the periods that have no setting
     "dfs.master.healing.orders.BACKOFF_MAX_S": 10,
     "dfs.master.compaction.compactor.UNREADABLE_S": 10,
     "dfs.master.backup.schedule.PAUSE_MAX_S": 10,
+    "dfs.master.files.version_expiry.REST_FACTOR": 2,
+    "dfs.master.state.versions.rule.SETTLE_US": 5_000_000,
+    "dfs.net.messages.versions.DAY_MS": DAY_MS,
 }
 EPOCH_MS = 1_700_000_000_000
 STEPS_MAX = 150  # seconds within which a condition must hold
@@ -90,6 +94,7 @@ class SimCluster:
     def __init__(self, racks: str, seed: int = 0, *, machines: str = "", level: int = LEVEL, **settings: Any) -> None:
         self.machines, self.boot_count = machines, 0
         self.rng, self.level, self._racks, self._settings = Random(seed), level, racks, {**SETTINGS, **settings}
+        self.limits = dict(LIMITS)
         self.loop = VirtualLoop()
         self.clock, self.key = VirtualClock(self.loop), ClusterKey.from_secret(b"0" * 64, "test")
         self.nodes: dict[str, Node] = {}  # by address
@@ -158,7 +163,7 @@ class SimCluster:
             f"{ChunkMap.__module__}.ChunkMap.handles": lambda *it: filter(None, handles(*it)),  # most shards are empty
         }
         with contextlib.ExitStack() as stack:
-            for name, value in (replaced | LIMITS).items():
+            for name, value in (replaced | self.limits).items():
                 stack.enter_context(patch(name, value))
             yield
 

@@ -89,6 +89,10 @@ def _is_repairable(cluster: SimCluster, handle: ChunkHandle) -> bool:
 
 def _problems(cluster: SimCluster) -> Iterator[object]:
     chunks, protection = cluster.chunks, cluster.oracle.protection
+    versions = cluster.replication.lineage.files.versions
+    for path in versions.names:
+        if due := versions.due(path, cluster.clock.wall_ms()):
+            yield "versions have not expired", path, due
     handles = [handle for handle, _ in chunks.chunks()]
     lost = {it for handle in handles if not _is_repairable(cluster, handle) for it in members_of(chunks, handle)}
     staying_count = sum(it.is_up and not _is_leaving(cluster, it) for it in cluster.servers)
@@ -169,10 +173,22 @@ async def _delete_files(cluster: SimCluster, snapshots: Iterable[str]) -> None:
             await cluster.step(1)
         with contextlib.suppress(Conflict):
             await cluster.ask(m.EndTail(tail.path, gives_up=True, is_forced=True))
+    await _delete_versions(cluster)
     for entry in list_directory(cluster.parts, "/", "", 100)[0]:
         await cluster.change(m.Delete, f"/{entry.path}", recursive=True, skip_trash=True)
     if len(cluster.parts.trash):
         await cluster.change(m.EmptyTrash)
+
+
+async def _delete_versions(cluster: SimCluster) -> None:
+    """Delete all file versions, oldest first. Those in compliance mode remain for a later attempt."""
+    names = cluster.replication.lineage.files.versions.names
+    versions = [(path, it) for path in names for it in reversed(names[path])]
+    for path, version in versions:
+        if version.lock.is_held:
+            await cluster.change(m.ChangeVersion, path, 1, version.id, is_held=False, bypass=True)
+    if entries := tuple(m.DeletedVersion(path, version_id=it.id) for path, it in versions):
+        await cluster.change(m.DeleteVersions, entries, 1, skip_trash=True, bypass=True)
 
 
 def _remaining(cluster: SimCluster) -> list[object]:

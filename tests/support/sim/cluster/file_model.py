@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 
 from dfs.ids import ChunkHandle
 from dfs.net import messages as m
-from tests.support.sim.cluster.contents import Content, cut, joined, zeros
+from tests.support.sim.cluster.contents import Content, cut, joined, size_of, zeros
+from tests.support.sim.cluster.version_model import VersionModel
 
 
 def snapshot_path(directory: str, name: str) -> str:
@@ -22,9 +23,15 @@ class FileModel:
     contents: dict[str, Content] = field(default_factory=dict)  # by path, without the records in open tails
     open_tails: dict[ChunkHandle, str] = field(default_factory=dict)  # with the paths of their files
     sealed_tails: dict[ChunkHandle, int] = field(default_factory=dict)  # with their lengths
+    versions: VersionModel = field(default_factory=VersionModel)
 
     def copy(self) -> FileModel:
-        return FileModel(dict(self.contents), dict(self.open_tails), dict(self.sealed_tails))
+        return FileModel(dict(self.contents), dict(self.open_tails), dict(self.sealed_tails), self.versions.copy())
+
+    def write(self, path: str, offset: int, content: Content) -> None:
+        old = self.contents[path]
+        before, after = cut(joined(old, zeros(offset)), 0, offset), cut(old, offset + size_of(content), size_of(old))
+        self.contents[path] = joined(before, content, after)
 
     def apply(self, request: m.Mutation, reply: m.Message) -> None:
         """Apply a successful request that writes no data."""
@@ -38,6 +45,8 @@ class FileModel:
                 self._take(request.path)
             case m.Delete():
                 self._add(trash_path(reply.trash_id), self._take(request.path))
+            case m.Undelete():
+                self._add(request.path, self._take(trash_path(request.trash_id)))
             case m.Rename():
                 self._add(request.target, self._take(request.source))
             case m.Copy():
@@ -47,8 +56,8 @@ class FileModel:
             case m.RemoveSnapshot():
                 self._take(snapshot_path(request.path, request.name))
             case m.RestoreSnapshot():
-                self._take(request.path)
-                self._add(request.path, self._below(snapshot_path(request.path, request.name)))
+                self._take(target := f"{request.path}/{request.inner}")
+                self._add(target, self._below(f"{snapshot_path(request.path, request.name)}/{request.inner}"))
 
     def _below(self, root: str) -> dict[str, Content]:
         """Return the files at and below a path by the rest of their paths, without the snapshots below it."""

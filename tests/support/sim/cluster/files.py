@@ -21,13 +21,17 @@ from dfs.master.state.tree.file_walk import entries_after
 from dfs.master.state.tree.nodes import File, Node
 from dfs.net import messages as m
 from dfs.net.parts import CallId
+from dfs.net.stamps import HISTORY
 from tests.support.sim.cluster.contents import Content, Piece, cut, joined, size_of, zeros
 from tests.support.sim.cluster.file_model import FileModel, snapshot_path, trash_path
+from tests.support.sim.cluster.versions import VersionCheck, is_waiting
 
 if TYPE_CHECKING:
     from tests.support.sim.cluster.cluster import SimCluster
     from tests.support.sim.cluster.log import Replication
     from tests.support.sim.cluster.oracle import Oracle
+
+FILE_COMMANDS = (m.Mutation, c.BeginTail, c.ReopenTail, c.CommitTail, c.ExpireVersions, RelocateExtents)
 
 
 class Files:
@@ -84,6 +88,8 @@ class Files:
             case m.CommitFile():
                 self._committed.add(command.call)
                 model.contents[command.path] = self.puts.get(command.call, ())
+            case m.WriteRange():
+                model.write(command.path, command.offset, self.puts[command.call])
             case m.Mutation():
                 model.apply(command, reply)
             case c.BeginTail() | c.ReopenTail():
@@ -97,8 +103,14 @@ class Files:
                 for change in command.changes:
                     if not replication.parts.tails.of_handle(change.handle):
                         model.open_tails.pop(change.handle, None)
-        if isinstance(command, m.Mutation | c.CommitTail | RelocateExtents):
-            self.check(replication, f"after {type(command).__name__}")
+        if isinstance(command, FILE_COMMANDS) or replication.lineage.was_blocked:
+            when = f"after {type(command).__name__}"
+            versions = VersionCheck(self._cluster, replication, self._read, when)
+            if not isinstance(reply, m.ErrorReply):
+                versions.apply(command, reply)
+            versions.compare()
+            self._compare(replication, when)
+        replication.lineage.was_blocked = replication.parts.is_blocked
 
     def _is_forced_out(self, server_id: ServerId) -> bool:
         return bool(self._forced_out & {id_text(server_id), self._cluster.server_of(server_id).name})
@@ -116,13 +128,19 @@ class Files:
     # --- the comparison
 
     def check(self, replication: Replication, when: str) -> None:
+        versions = VersionCheck(self._cluster, replication, self._read, when)
+        versions.compare()
+        versions.compare_snapshots()
+        self._compare(replication, when)
+
+    def _compare(self, replication: Replication, when: str) -> None:
         """Compare all files, including those in snapshots and in the trash entries that have not expired."""
         parts, model = replication.parts, replication.lineage.files
         roots = dict(_roots(parts))
         found = {path: self._read(parts, file) for root in roots.items() for path, file in _files(*root)}
         expected = {path: it for path, it in model.contents.items() if path.partition("/")[0] in roots}
         for path in sorted(found.keys() | expected.keys()):
-            if found.get(path) != expected.get(path):
+            if found.get(path) != expected.get(path) and not is_waiting(parts, path):
                 self._oracle.report(f"{when}, {path} has {found.get(path)}, but clients wrote {expected.get(path)}")
         for handle, path in sorted({(it.handle, it.path) for it in parts.tails.all()} ^ model.open_tails.items()):
             self._oracle.report(f"{when}, {path} has lost or gained the open tail {handle[:4].hex()}")
@@ -149,4 +167,6 @@ def _roots(parts: StateParts) -> Iterator[tuple[str, Node]]:
 def _files(path: str, node: Node) -> list[tuple[str, File]]:
     if isinstance(node, File):
         return [(path, node)]
-    return [(f"{path}/{name}", it) for name, it in entries_after(node, "") if isinstance(it, File)]
+    return [
+        (f"{path}/{name}", it) for name, it in entries_after(node, "") if isinstance(it, File) and HISTORY not in name
+    ]

@@ -8,7 +8,7 @@ from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.net import messages as m
 from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.convergence import converge, delete_everything
-from tests.support.sim.cluster.events import administration, clients, master_faults, server_faults
+from tests.support.sim.cluster.events import administration, clients, master_faults, server_faults, versions
 from tests.support.sim.cluster.events.run import DIRECTORIES, DURATION_S, SNAPSHOTS, Events, Run
 
 TOPOLOGIES = (  # the rack of each server, and the codes
@@ -35,6 +35,12 @@ SHARED_MACHINES = (  # the same, and the machine of each server
 LAYOUTS = (*((*it, "") for it in TOPOLOGIES), *SHARED_MACHINES)
 EVENTS = Events(clients.EVENTS | administration.EVENTS | server_faults.EVENTS | master_faults.EVENTS)
 CHECK_EVERY_S = 20  # between two checks of the invariants of the state
+VERSIONED_FIRST = 1_000_000  # seeds from this one on have versioned directories
+STEP_LIMITS = {  # of which those seeds choose one each
+    "dfs.master.state.versions.sweeps.STEP_MAX": (1, 1, 2, 200),
+    "dfs.master.state.tree.restore.STEP_MAX": (4, 16, 4000),
+    "dfs.master.files.version_expiry.STEP_MAX": (2, 7, 200),
+}
 
 
 class History:
@@ -42,9 +48,12 @@ class History:
 
     def __init__(self, seed: int) -> None:
         racks, codes, machines = LAYOUTS[seed % len(LAYOUTS)]
-        level = LEVEL_FIRST if seed % 20 == 19 else LEVEL
+        self._is_versioned = seed >= VERSIONED_FIRST
+        level = LEVEL_FIRST if seed % 20 == 19 and not self._is_versioned else LEVEL
         self.cluster = SimCluster(racks, seed, machines=machines, level=level, balance=bool(seed % 2))
         self._seed, self._run = seed, Run(self.cluster, racks, codes, EVENTS)
+        if self._is_versioned:
+            self.cluster.limits |= {name: self.cluster.rng.choice(values) for name, values in STEP_LIMITS.items()}
 
     def run(self) -> SimCluster:
         try:
@@ -60,6 +69,8 @@ class History:
         recovery, events_per_s, check_s = run.spawn(master_faults.recover(run)), rng.choice((0.5, 1.0, 1.5)), 0.0
         while cluster.now < DURATION_S:
             run.happen()
+            if self._is_versioned:
+                versions.happen(run)
             await cluster.step(rng.expovariate(events_per_s))
             cluster.oracle.protection.check_verdict()
             if cluster.now > check_s:
@@ -79,6 +90,8 @@ class History:
             await cluster.change(m.SetErasure, "/cold", run.codes[0], 0)
         for _ in range(6):
             await cluster.put(run.path(), run.lengths(), rng.choice((2, 3)))
+        if self._is_versioned:
+            await versions.prepare(run)
         cluster.reply_loss_rate, cluster.outcome_loss_rate = rng.choice((0, 0, 0.1)), rng.choice((0, 0, 0.03))
         cluster.wrong_parity_rate, cluster.after_request = rng.choice((0, 0.05)), self._interrupt
         for server in cluster.servers:

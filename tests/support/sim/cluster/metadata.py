@@ -56,6 +56,8 @@ class Lineage:
         self.files = image.files.copy()
         self.claims: list[Claim] = []  # besides the state itself and its newest backup
         self.sealed_s: dict[ChunkHandle, float] = {}
+        self.was_blocked = image.parts.is_blocked  # any command then continues a sweep or a snapshot restore
+        self.due_ms: dict[tuple[str, str], int] = {}  # when a file version was last seen to be due for expiry
         self.registered_s: dict[ServerId, float] = dict.fromkeys(image.parts.servers, installed_s)
 
     def image(self, pieces: list[bytes], now_s: float) -> Image:

@@ -209,7 +209,7 @@ class Oracle:
                 lineage.written_s = now_s
             case c.CommitTail():
                 lineage.sealed_s.setdefault(command.handle, now_s)
-            case m.CommitFile() if all(it.handle in replication.parts.chunks for it in command.chunks):
+            case m.CommitFile() | m.WriteRange() if all(it.handle in replication.parts.chunks for it in command.chunks):
                 lineage.written_s = now_s
             case c.PutServer():
                 lineage.registered_s.setdefault(command.server_id, now_s)

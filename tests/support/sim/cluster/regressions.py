@@ -11,10 +11,16 @@ from dfs.master.deletion.pins import Pins
 from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.deletion.trust import Trust
 from dfs.master.files.sealing.plan import plan_seal
+from dfs.master.files.version_expiry import VersionExpiryTask
 from dfs.master.healing.protection import protection_status
 from dfs.master.healing.reports import Reports
 from dfs.master.servers.sessions import ServerSession
 from dfs.master.state.cluster.backups import Backups, Pin
+from dfs.master.state.handlers import version_commands
+from dfs.master.state.operations import version_effects
+from dfs.master.state.versions import rule
+from dfs.master.state.versions.keeper import Keeper
+from dfs.master.state.versions.sweeps import SweepQueue
 from tests.support.sim.source_mutations import Mutation
 
 _LOST = "parts.kept_copies.may_be_lost(handle)"
@@ -67,3 +73,25 @@ REGRESSIONS = {
     "a start waits for most servers": Mutation(RollbackGuard._has_enough_witnesses, " or is_enough", " and is_enough"),
     "a draining server counts as reliable": Mutation(FactFinder._is_reliable, " or server.is_leaving", ""),
 }
+VERSION_FAULTS = {  # only histories with versioned directories can find these
+    "a write in place keeps no version of a put": Mutation(rule.is_kept, "old.written is Written.WHOLE", "False"),
+    "a locked version is overwritten in place": Mutation(rule.is_kept, "is_locked or _is_settled", "_is_settled"),
+    "a sweep of versions ends after one step": Mutation(version_effects._record, "parts.sweeps += sweeps", "pass"),
+    "requests do not wait for a sweep of versions": Mutation(SweepQueue.check, "in self:", "in ():"),
+    "a snapshot restore replaces the old versions": Mutation(Keeper.keeps_history, "return ", "return False and "),
+    "a deleted name gets no marker version": Mutation(Keeper.record_absence, "self.add_marker(path)", "pass"),
+    "a new version lacks the default retention": Mutation(Keeper.stamp, "if not lock.mode", "if False"),
+    "an old version loses its lock": Mutation(Keeper.keep, "stamp.lock", "UNLOCKED"),
+    "a bypass unlocks a version in compliance mode": Mutation(
+        rule.check_unlocked, "old.mode is LockMode.COMPLIANCE", "False"
+    ),
+    "a version in governance mode needs no bypass": Mutation(rule.check_unlocked, "not bypass", "False"),
+    "a held version can be deleted": Mutation(rule.check_unlocked, "old.is_held and not new.is_held", "False"),
+    "the previous version does not become current": Mutation(
+        version_commands._delete_version, "if file is newest and", "if False and"
+    ),
+    "versions expire despite keep_count": Mutation(rule.has_expired, ">= settings.keep_count", ">= 0"),
+    "versions expire by their own age": Mutation(rule.has_expired, "replaced_us // 1000", "stamp.time_us // 1000"),
+    "the expiry of versions ends after one step": Mutation(VersionExpiryTask._step, "len(seen) == STEP_MAX", "False"),
+}
+REGRESSIONS |= VERSION_FAULTS
