@@ -340,7 +340,12 @@ class StateParts:
         """Return the node at a live, snapshot or version path, for reading only; raise an error such as `NotFound`."""
         in_snapshot = self.namespace.split_snapshot(path) if SNAPSHOTS_MARK in path else None
         if in_snapshot is None:
-            return self.namespace.find(path)
+            try:
+                return self.namespace.find(path)
+            except NotFound as error:
+                if self.versioned.above(path) and (newest := self.keeper.name(path).newest_old()) and newest.is_marker:
+                    error.details["marker_id"] = newest.version_id
+                raise
         if self.namespace.has_versions and (version := split_version(path)):
             return self._find_version(*version)
         directory, inner = in_snapshot
