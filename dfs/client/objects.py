@@ -40,7 +40,7 @@ from dfs.net import messages as m
 from dfs.net.directory_keys import is_directory_key
 from dfs.net.messages import ABSENT, FileRange
 from dfs.net.parts import FileFailure, FileStatus, NewAttributes
-from dfs.net.stamps import LockMode, Stamp, VersionLock, stamp_of
+from dfs.net.stamps import NULL_ID, LockMode, Stamp, VersionLock, stamp_of, stored_stamp
 
 __all__ = ["ABSENT", "FileRange", "KeyPage", "KeyVersion", "ObjectTree", "VersionPage"]
 
@@ -84,8 +84,11 @@ class VersionPage:
 
     @property
     def last(self) -> tuple[str, str]:
-        """The last key and its version ID, or the last prefix and "". The next page starts after it."""
-        version = (self.versions[-1].key, self.versions[-1].stamp.version_id) if self.versions else ("", "")
+        """The last key and a position among its versions, or the last prefix and "". The next page starts after it."""
+        version = "", ""
+        if self.versions:  # unlike the ID `null`, a time remains a position after its version is deleted
+            stamp = stored_stamp(self.versions[-1].status.xattrs)
+            version = self.versions[-1].key, NULL_ID if stamp is None else Stamp(stamp.time_us).version_id
         return max([version, *((prefix, "") for prefix in self.prefixes[-1:])])
 
 

@@ -62,6 +62,10 @@ class Account:
     def may_replace(self) -> bool:
         return bool(self.record.rights & KeyRights.WRITE)
 
+    @property
+    def may_govern(self) -> bool:
+        return bool(self.record.rights & KeyRights.GOVERN)
+
     def check_active(self) -> None:
         """Raise `S3Error` if the key has been invalid for more than `RECORD_AGE_MAX_S`.
 

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.client.objects import ObjectTree
 from dfs.errors import Conflict, LimitExceeded, LinkLoop, NotADirectory, NotFound
-from dfs.feature_level import LEVEL_BUCKET_SETTINGS
+from dfs.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_VERSIONS
+from dfs.net.messages import VersioningSettings
 from dfs.net.parts import FileStatus, Kind
+from dfs.net.stamps import (
+    NULL_ID,
+)
 from dfs.s3.accounts import Account
 from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind, may_configure
 from dfs.s3.credentials import Credential
@@ -57,6 +61,11 @@ class Context:
     def bucket_named(self, name: str) -> ObjectTree:
         return self.client.objects(paths.join(self.settings.root, name))
 
+    def for_object(self, bucket: str, key: str, version_id: str) -> Context:
+        """Return the context for an object that a header or the body names."""
+        query = {"versionId": version_id} if version_id else {}
+        return replace(self, request=replace(self.request, bucket=bucket, key=key, query=query))
+
     def find(self) -> FileStatus | None:
         """Return the status of the request's object, or None if there is none."""
         try:
@@ -89,6 +98,38 @@ class Context:
         key_root = self.account.record.root
         return key_root if paths.is_below(key_root, bucket) else bucket
 
+    @property
+    def has_versions(self) -> bool:
+        return core_of(self.client).has_feature_level(LEVEL_VERSIONS)
+
+    def require_versions(self) -> None:
+        self._require_level(LEVEL_VERSIONS, "versioning and object lock")
+
+    def _require_level(self, level: int, feature: str) -> None:
+        if not core_of(self.client).has_feature_level(level):
+            raise not_implemented(f"{feature} below feature level {level}; run `dfs admin finish-upgrade`")
+
+    def versioning(self) -> VersioningSettings:
+        """Ask the masters for the settings that apply to the request's object, or without a key to its bucket."""
+        tree, key = self.bucket, self.request.key
+        with suppress(NotFound, NotADirectory, LinkLoop):
+            directory = self.visible_root(paths.parent(tree.path_of(key)) if key else tree.root)
+            if found := self.client.versioning.effective(directory):
+                return found.settings
+        return VersioningSettings()
+
+    @property
+    def names_version(self) -> bool:
+        """Whether the request has a version ID. Without versioning, `null` is only another name of the object."""
+        version_id = self.request.version_id
+        return bool(self.versioning().state if version_id == NULL_ID else version_id)
+
+    @property
+    def bypasses_governance(self) -> bool:
+        """Some clients always send the header, so without the govern right it is ignored instead of refused."""
+        is_asked = self.request.headers.get("x-amz-bypass-governance-retention", "").lower() == "true"
+        return is_asked and self.account.may_govern and not self.is_anonymous
+
     def setting(self, kind: SettingKind) -> bytes | None:
         """Return the content of a setting of the bucket, or None if it is not set."""
         self.require_bucket()
@@ -99,9 +140,7 @@ class Context:
 
     def store_setting(self, kind: SettingKind, content: bytes) -> None:
         """Store a setting of the bucket, which from now on acts as the request's access key."""
-        if not core_of(self.client).has_feature_level(LEVEL_BUCKET_SETTINGS):
-            remedy = "run `dfs admin finish-upgrade`"
-            raise not_implemented(f"bucket settings below feature level {LEVEL_BUCKET_SETTINGS}; {remedy}")
+        self._require_level(LEVEL_BUCKET_SETTINGS, "bucket settings")
         setting = Setting(self.account.record.key_id, self.require_bucket().inode, content)
         with self._changing_settings():
             self.buckets.store(self.request.bucket, kind, setting)
@@ -116,14 +155,17 @@ class Context:
     def _covers_bucket(self) -> bool:
         return paths.is_below(self.bucket.root, self.account.record.root)
 
-    @contextmanager
-    def _changing_settings(self) -> Iterator[None]:
-        """Authorize a change. The gateway makes it with the cluster secret, so the masters do not check the rights."""
+    def require_owner_rights(self) -> None:
         if not may_configure(self.account.record, self.bucket.root):
             raise S3Error(
                 "AccessDenied",
                 "Changing a bucket's settings needs the rights read, list and write on the whole bucket.",
             )
+
+    @contextmanager
+    def _changing_settings(self) -> Iterator[None]:
+        """Authorize a change. The gateway makes it with the cluster secret, so the masters do not check the rights."""
+        self.require_owner_rights()
         try:
             yield
         except (Conflict, NotFound):

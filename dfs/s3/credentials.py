@@ -20,7 +20,7 @@ from dfs.client import DfsClient
 from dfs.client.calls.startup import once_accepted
 from dfs.client.keys import parse_rights
 from dfs.config import decode_text
-from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, NotFound
+from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, NotFound, Unsupported
 from dfs.log import get_logger
 from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.security.access_key import KEY_ID_SIZE
@@ -120,7 +120,7 @@ def _with_key_settings(choice: Choice, values: Mapping[str, str]) -> Choice:
     try:
         rights = parse_rights(values.get("rights", "").strip())
     except InvalidArgument:
-        raise ConfigError(f"{choice.source}: rights must be a list of read, list, append and write") from None
+        raise ConfigError(f"{choice.source}: rights must be a list of read, list, append, write and govern") from None
     rights |= KeyRights.APPEND if rights & KeyRights.WRITE else 0
     return replace(choice, rights=int(rights), path=path and paths.normalise(path))
 
@@ -253,7 +253,7 @@ def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
             node.keys.get(key_id)
             break
         with suppress(AlreadyExists, InvalidArgument):  # the name is taken or invalid, or another gateway was faster
-            once_accepted(partial(node.keys.create, name, root, "read,list,write", key_id=key_id))
+            _create_own_key(node, name, root, key_id)
     key = node.keys.get(key_id)
     if not paths.is_below(root, key.root):
         raise ConfigError(
@@ -262,6 +262,14 @@ def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
             "with --credentials"
         )
     return key
+
+
+def _create_own_key(node: DfsClient, name: str, root: str, key_id: bytes) -> None:
+    """Create a key with all rights that the cluster knows. A new cluster has its feature level only after a moment."""
+    try:
+        once_accepted(partial(node.keys.create, name, root, "read,list,write,govern", key_id=key_id))
+    except (InvalidArgument, Unsupported):
+        once_accepted(partial(node.keys.create, name, root, "read,list,write", key_id=key_id))
 
 
 def refusals(node: DfsClient, choices: Sequence[Choice]) -> Iterator[str]:

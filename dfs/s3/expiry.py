@@ -1,9 +1,9 @@
 """The expiry pass, which applies the lifecycle rules of each bucket once a day.
 
 A pass acts as the access key that set the rules. Its safety does not depend on timing or on its lock: the masters
-delete an object only if neither the object nor the rules have changed since the pass read them (`ExpireObjects`).
-The lock only keeps gateways from repeating each other's work. The progress of a pass is an extended attribute of the
-bucket's directory, so any gateway can continue it.
+delete an object only if neither the object nor the rules have changed since the pass read them (`ExpireObjects`,
+`DeleteVersions`). The lock only keeps gateways from repeating each other's work. The progress of a pass is an extended
+attribute of the bucket's directory, so any gateway can continue it.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -22,17 +23,30 @@ from msgspec.structs import replace
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
-from dfs.errors import AccessDenied, ConfigError, Conflict, DfsError, FileLocked, NoAttribute, NotFound, Unsupported
+from dfs.client.objects import KeyVersion
+from dfs.errors import (
+    AccessDenied,
+    ConfigError,
+    Conflict,
+    DfsError,
+    FileLocked,
+    NoAttribute,
+    NotFound,
+    NotPermitted,
+    ReadOnly,
+    Unsupported,
+)
 from dfs.formatting import rough_duration
 from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_stored
-from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
+from dfs.net.parts import BUCKET_XATTRS, FileFailure, FileStatus, Kind, NewAttributes
 from dfs.s3.bucket_settings import Setting, bucket_status, settings_of
 from dfs.s3.context import Settings
 from dfs.s3.metrics import ExpiryCounters
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.lifecycle import DAY_MS, Rule, due_ms, enabled_rules, expiry_of
+from dfs.s3.protocol.version_expiry import VersionScan
 from dfs.s3.uploads import expire_uploads, remove_upload, uploads_in
 from dfs.upload_names import UPLOADS, id_of
 
@@ -78,10 +92,11 @@ def is_upload_expired(rules: Iterable[Rule], key: str, directory: FileStatus, no
     return any(due_ms(directory, rule.upload_days, day_ms) <= now_ms for rule in selecting)
 
 
-def prefixes_to_list(rules: Iterable[Rule]) -> list[str]:
+def prefixes_to_list(rules: Iterable[Rule], *, is_versioned: bool = False) -> list[str]:
     """Return disjoint prefixes, in key order, that cover all objects that the rules can expire."""
     found: list[str] = []
-    for prefix in sorted(rule.prefix for rule in rules if rule.days):
+    acting = (it for it in rules if it.days or (is_versioned and (it.noncurrent_days or it.expires_markers)))
+    for prefix in sorted(rule.prefix for rule in acting):
         if not found or not prefix.startswith(found[-1]):
             found.append(prefix)
     return found
@@ -206,7 +221,9 @@ class Expiry:
             self._save(bucket.setting.inode, progress)  # the metric then covers a bucket whose first pass keeps failing
         with self._node.as_key(self._active_key(bucket)) as client:
             self._abort_uploads(client, bucket)
-            for after in self._expire_objects(client, bucket, progress.after or ""):
+            is_versioned = client.versioning.effective(bucket.path) or any(client.versioning.list(bucket.path))
+            expire = self._expire_versions if is_versioned else self._expire_objects
+            for after in expire(client, bucket, progress.after or ""):
                 self._save(bucket.setting.inode, replace(progress, after=after[:CURSOR_LENGTH_MAX]))
         self._save(bucket.setting.inode, replace(progress, completed_ms=self._now_ms(), after=None))
 
@@ -223,22 +240,55 @@ class Expiry:
         for prefix in prefixes_to_list(bucket.rules):
             while True:
                 page = tree.list_keys(prefix, after=after, limit=PAGE_SIZE, hidden=UPLOADS)
-                expired = tuple(expired_entries(bucket.rules, bucket.path, page.objects, self._now_ms(), self._day_ms))
-                if expired:
-                    self._delete(client, bucket, expired)
+                self._delete_objects(client, bucket, page.objects)
                 if not page.has_more:
                     break
                 yield (after := page.last)
 
-    def _delete(self, client: DfsClient, bucket: _Bucket, entries: tuple[m.ExpiredEntry, ...]) -> None:
-        fields = entries, len(paths.split(bucket.path)), bucket.stored_rules, self._settings.skip_trash
-        failures = core_of(client).change(lambda call: m.ExpireObjects(call, *fields), m.CommitManyReply).failures
-        if count := len(entries) - len(failures):
-            self._counters.objects += count
-            log.info("objects_expired", directory=bucket.path, count=count)
+    def _expire_versions(self, client: DfsClient, bucket: _Bucket, after: str) -> Iterator[str]:
+        """`_expire_objects` for a bucket with versions. A pass resumes only between keys, to count their versions."""
+        tree = client.objects(bucket.path)
+        for prefix in prefixes_to_list(bucket.rules, is_versioned=True):
+            scan, cursor = VersionScan(bucket.rules, self._now_ms(), self._day_ms), (after, "")
+            while True:
+                page = tree.list_versions(prefix, after=cursor, limit=PAGE_SIZE, hidden=UPLOADS)
+                current = [(it.key, it.status) for it in page.versions if it.is_latest and not it.stamp.is_marker]
+                self._delete_objects(client, bucket, current)
+                expired = scan.expired(page)
+                while batch := list(islice(expired, PAGE_SIZE)):
+                    self._delete_versions(client, bucket, batch)
+                if not page.has_more:
+                    break
+                cursor = page.last
+                yield (after := scan.finished_key or after)
+
+    def _delete_objects(self, client: DfsClient, bucket: _Bucket, listed: Iterable[tuple[str, FileStatus]]) -> None:
+        if entries := tuple(expired_entries(bucket.rules, bucket.path, listed, self._now_ms(), self._day_ms)):
+            fields = entries, len(paths.split(bucket.path)), bucket.stored_rules, self._settings.skip_trash
+            reply = core_of(client).change(lambda call: m.ExpireObjects(call, *fields), m.CommitManyReply)
+            if count := self._count_deleted(bucket, len(entries), reply.failures):
+                log.info("objects_expired", directory=bucket.path, count=count)
+
+    def _delete_versions(self, client: DfsClient, bucket: _Bucket, expired: Iterable[KeyVersion]) -> None:
+        entries = tuple(
+            m.DeletedVersion(paths.join(bucket.path, key), status.version, False, stamp.version_id, status.ctime_us)
+            for key, status, stamp, _ in expired
+        )
+        fields = entries, len(paths.split(bucket.path)), self._settings.skip_trash
+        reply = core_of(client).change(
+            lambda call: m.DeleteVersions(call, *fields, only_old=True, rules=bucket.stored_rules),
+            m.DeleteVersionsReply,
+        )
+        # A version may have been locked since the listing, and those of a mirror expire at its source.
+        if count := self._count_deleted(bucket, len(entries), reply.failures, NotPermitted.code, ReadOnly.code):
+            log.info("noncurrent_versions_expired", directory=bucket.path, count=count)
+
+    def _count_deleted(self, bucket: _Bucket, sent: int, failures: Sequence[FileFailure], *expected_codes: str) -> int:
         for failure in failures:
-            if failure.code not in (Conflict.code, NotFound.code):
+            if failure.code not in (Conflict.code, NotFound.code, *expected_codes):
                 self._fail(bucket.path, failure.text)
+        self._counters.objects += (count := sent - len(failures))
+        return count
 
     def _abort_uploads(self, client: DfsClient, bucket: _Bucket) -> None:
         if not any(rule.upload_days for rule in bucket.rules):

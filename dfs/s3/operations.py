@@ -22,15 +22,18 @@ from dfs.s3.handlers import (
     forms,
     lifecycle,
     listings,
+    locks,
     multipart,
     policies,
     reads,
     tags,
+    versioning,
     writes,
 )
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.minio_extensions import HEADER_PREFIXES, PARAMETER_PREFIXES, Use, check_extension
+from dfs.s3.protocol.object_lock import LOCK_HEADERS
 from dfs.s3.protocol.request import SUBRESOURCES, S3Request, check_bucket, check_key, check_version_id
 from dfs.s3.protocol.virtual_hosts import check_path
 
@@ -60,6 +63,7 @@ class Operation:
 
 
 _VERSION: Final = ("versionId",)
+_LOCK: Final = ("object-lock",)
 _READ: Final = ("versionId", "partNumber")
 _PART: Final = ("uploadId", "partNumber")
 OPERATIONS: Final = (  # for each method and target, the most specific operation comes first
@@ -69,6 +73,8 @@ OPERATIONS: Final = (  # for each method and target, the most specific operation
     Operation("PutBucketLifecycle", "PUT", "bucket", lifecycle.put_bucket_lifecycle, ("lifecycle",)),
     Operation("PutBucketPolicy", "PUT", "bucket", policies.put_bucket_policy, ("policy",)),
     Operation("PutBucketTagging", "PUT", "bucket", tags.put_bucket_tagging, ("tagging",)),
+    Operation("PutBucketVersioning", "PUT", "bucket", versioning.put_bucket_versioning, ("versioning",)),
+    Operation("PutObjectLockConfiguration", "PUT", "bucket", versioning.put_object_lock_configuration, _LOCK),
     Operation(
         "PutBucketConfiguration", "PUT", "bucket", configurations.put_configuration, choices=configurations.WRITABLE
     ),
@@ -89,7 +95,8 @@ OPERATIONS: Final = (  # for each method and target, the most specific operation
     Operation("DeleteObjects", "POST", "bucket", deletes.delete_objects, ("delete",)),
     Operation("PostObject", "POST", "bucket", forms.post_object),
     Operation("GetBucketLocation", "GET", "bucket", buckets.get_bucket_location, ("location",)),
-    Operation("GetBucketVersioning", "GET", "bucket", buckets.get_bucket_versioning, ("versioning",)),
+    Operation("GetBucketVersioning", "GET", "bucket", versioning.get_bucket_versioning, ("versioning",)),
+    Operation("GetObjectLockConfiguration", "GET", "bucket", versioning.get_object_lock_configuration, _LOCK),
     Operation("GetBucketAcl", "GET", "bucket", policies.get_acl, ("acl",)),
     Operation("GetBucketCors", "GET", "bucket", cors.get_bucket_cors, ("cors",)),
     Operation("GetBucketLifecycle", "GET", "bucket", lifecycle.get_bucket_lifecycle, ("lifecycle",)),
@@ -110,12 +117,14 @@ OPERATIONS: Final = (  # for each method and target, the most specific operation
     Operation("ListParts", "GET", "object", multipart.list_parts, ("uploadId",)),
     Operation("GetObjectAcl", "GET", "object", policies.get_acl, ("acl",), _VERSION),
     Operation("GetObjectAttributes", "GET", "object", reads.get_object_attributes, ("attributes",), _VERSION),
-    Operation("GetObjectLegalHold", "GET", "object", configurations.get_object_lock, ("legal-hold",), _VERSION),
-    Operation("GetObjectRetention", "GET", "object", configurations.get_object_lock, ("retention",), _VERSION),
+    Operation("GetObjectLegalHold", "GET", "object", locks.get_object_legal_hold, ("legal-hold",), _VERSION),
+    Operation("GetObjectRetention", "GET", "object", locks.get_object_retention, ("retention",), _VERSION),
     Operation("GetObjectTagging", "GET", "object", tags.get_object_tagging, ("tagging",), _VERSION),
     Operation("GetObject", "GET", "object", reads.get_object, (), _READ),
     Operation("HeadObject", "HEAD", "object", reads.head_object, (), _READ),
     Operation("PutObjectAcl", "PUT", "object", policies.put_acl, ("acl",), _VERSION),
+    Operation("PutObjectLegalHold", "PUT", "object", locks.put_object_legal_hold, ("legal-hold",), _VERSION),
+    Operation("PutObjectRetention", "PUT", "object", locks.put_object_retention, ("retention",), _VERSION),
     Operation("PutObjectTagging", "PUT", "object", tags.put_object_tagging, ("tagging",), _VERSION),
     Operation("UploadPartCopy", "PUT", "object", multipart.upload_part_copy, (*_PART, COPY_SOURCE)),
     Operation("UploadPart", "PUT", "object", multipart.upload_part, _PART),
@@ -146,18 +155,16 @@ _MISSING_FEATURES: Final = (  # prefixes of the headers that are refused in ever
 _MISSING_WRITE_FEATURES: Final = (  # the same for PUT and POST; S3 ignores them in other requests
     *("x-amz-acl", "x-amz-grant-", "x-amz-storage-class", "x-amz-website-redirect-location"),
     *("x-amz-server-side-encryption", "x-amz-copy-source-server-side-encryption"),
-    *("x-amz-object-lock-", "x-amz-bucket-object-lock-enabled", "x-amz-bucket-namespace"),
+    *("x-amz-object-lock-", "x-amz-bucket-namespace"),
     *("x-amz-rename-source", checksums.HEADER),
 )
 _IMPLEMENTED: Final = frozenset(  # exceptions to these prefixes
     checksums.HEADER + it for it in ("algorithm", "mode", "type", *digests.ALGORITHMS)
-)
+).union(LOCK_HEADERS)
 _RANGE_FROM_START: Final = re.compile(r"bytes 0-(-1|[0-9]{1,18})/([0-9]{1,18})")
 _DEFAULT_VALUES: Final = {  # values, in lower case, that ask for nothing new; an empty value never does
     "x-amz-acl": ("private", "bucket-owner-read", "bucket-owner-full-control", "public-read"),  # none grants anything
     "x-amz-bucket-namespace": ("global",),
-    "x-amz-bucket-object-lock-enabled": ("false",),
-    "x-amz-object-lock-legal-hold": ("off",),
     "x-amz-server-side-encryption-bucket-key-enabled": ("false",),
     "x-amz-storage-class": ("standard", "reduced_redundancy"),  # the second permits less redundancy, but needs none
 }

@@ -63,7 +63,7 @@ class PublicAccess:
             if action == GET_OBJECT and self._is_visibly_missing(request.bucket, request.key):
                 raise S3Error("NoSuchKey", "The key does not exist.")
             raise anonymous_denied()
-        if operation in ("CopyObject", "UploadPartCopy") and not self.is_readable(*parse_copy_source(request)):
+        if operation in ("CopyObject", "UploadPartCopy") and not self.is_readable(*parse_copy_source(request)[:2]):
             raise anonymous_denied()
         if any(name.startswith("response-") and not _is_attachment(name, text) for name, text in request.query.items()):
             # A link could otherwise make a browser run a stored file as a page.

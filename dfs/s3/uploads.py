@@ -21,6 +21,9 @@ from dfs.errors import Conflict, DfsError, LinkLoop, NotADirectory, NotFound
 from dfs.key_order import common_prefix
 from dfs.log import get_logger
 from dfs.net.parts import CONTENT_XATTRS, FileStatus, Kind, NewAttributes
+from dfs.net.stamps import (
+    VersionLock,
+)
 from dfs.upload_names import OWNED_MARK, UPLOADS, id_of, name_prefix
 
 XATTR: Final = CONTENT_XATTRS + "s3-upload"
@@ -37,6 +40,13 @@ class Upload(msgspec.Struct, frozen=True, array_like=True):
     algorithm: str
     is_composite: bool
     tags: tuple[tuple[str, str], ...] = ()
+    lock: VersionLock | None = None
+
+    def lock_at(self, now_ms: int) -> VersionLock | None:
+        """Return the lock for the completed object, without a retention that has ended during the upload."""
+        if self.lock is None or self.lock.is_retained(now_ms):
+            return self.lock
+        return VersionLock(is_held=self.lock.is_held)
 
     def attributes(self) -> NewAttributes:
         return NewAttributes(xattrs=((XATTR, msgspec.msgpack.encode(self)),))

@@ -9,14 +9,17 @@ from xml.etree.ElementTree import Element
 from dfs import paths
 from dfs.errors import AlreadyExists
 from dfs.http.messages import Response
+from dfs.net.messages import VersioningState
 from dfs.net.parts import Kind
 from dfs.s3.context import Context
+from dfs.s3.handlers.versioning import set_versioning
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document, timestamp
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.request import check_new_bucket
 from dfs.upload_names import UPLOADS
 
 REGION: Final = "us-east-1"  # the region that the gateway reports; it accepts signatures for any
+LOCK_ENABLED: Final = "x-amz-bucket-object-lock-enabled"
 BUCKETS_PAGE_MAX: Final = 10_000
 
 
@@ -45,13 +48,36 @@ def create_bucket(context: Context) -> Response:
     for option in _bucket_options(context):
         if option.tag != "LocationConstraint":
             raise not_implemented(f"the bucket option {option.tag}")
-    if context.find_bucket() is None:
+    needs_locks = _needs_locks(context)
+    if (status := context.find_bucket()) is None:
         check_new_bucket(name)
         with suppress(AlreadyExists):
             context.client.make_directory(context.bucket.root)
-        if context.find_bucket() is None:
+        if (status := context.find_bucket()) is None:
             raise S3Error("BucketAlreadyExists", "A file or a symbolic link has the name of the bucket.")
+    if needs_locks:
+        if status.file_count:  # an empty one may be left from an interrupted request
+            raise S3Error("BucketAlreadyOwnedByYou", "The bucket exists without object lock, and is not empty.")
+        set_versioning(context, status.inode, VersioningState.ENABLED, enable_locks=True)
     return Response(headers={"Location": f"/{name}"} if name.isascii() and name.isprintable() else {})
+
+
+def _needs_locks(context: Context) -> bool:
+    """Whether object lock is requested and not yet enabled. Refuse what would fail after the bucket is created."""
+    value = context.request.headers.get(LOCK_ENABLED, "").lower()
+    if value not in ("", "true", "false"):
+        raise S3Error("InvalidArgument", f"{LOCK_ENABLED} must be true or false.")
+    if value != "true" or context.versioning().has_locks:
+        return False
+    context.require_versions()
+    context.require_owner_rights()
+    if _inherits_versioning(context):
+        raise S3Error("InvalidBucketState", "A directory above the bucket is versioned without object lock.")
+    return True
+
+
+def _inherits_versioning(context: Context) -> bool:
+    return context.account.node.versioning.effective(context.settings.root) is not None
 
 
 def _bucket_options(context: Context) -> list[Element]:
@@ -75,12 +101,11 @@ def get_bucket_location(context: Context) -> Response:
     return document("LocationConstraint")
 
 
-def get_bucket_versioning(context: Context) -> Response:
-    context.require_bucket()
-    return document("VersioningConfiguration")
-
-
 def delete_bucket(context: Context) -> Response:
     """Remove a bucket without objects, together with its unfinished uploads and empty directories, in one command."""
+    if _inherits_versioning(context):  # the masters would allow it, because the history is outside the bucket
+        page = context.bucket.list_versions(hidden=UPLOADS)
+        if page.has_more or any(version.status.kind is Kind.FILE for version in page.versions):
+            raise S3Error("BucketNotEmpty", "The bucket has objects, old versions or delete markers.")
     context.bucket.remove(hidden=UPLOADS)
     return Response(204)

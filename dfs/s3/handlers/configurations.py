@@ -1,4 +1,4 @@
-"""The configurations that dfs does not store: versioning, encryption, object lock, replication and the like.
+"""The configurations that dfs does not store: encryption, replication and the like.
 
 Each is always in S3's initial state. A request that reads that state, or asks for it, gets the same answer as from S3.
 A request for any other state is refused with 501.
@@ -16,7 +16,6 @@ from dfs.s3.protocol.errors import S3Error, not_implemented
 
 _ABSENT: Final = {  # subresource: the error code for a bucket without this configuration
     "encryption": "ServerSideEncryptionConfigurationNotFoundError",
-    "object-lock": "ObjectLockConfigurationNotFoundError",
     "ownershipControls": "OwnershipControlsNotFoundError",
     "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
     "replication": "ReplicationConfigurationNotFoundError",
@@ -40,11 +39,10 @@ _WRITABLE: Final[dict[str, tuple[str, Collection[tuple[str, str]]]]] = {
     "logging": ("BucketLoggingStatus", ()),
     "notification": ("NotificationConfiguration", ()),
     "requestPayment": ("RequestPaymentConfiguration", {("Payer", "BucketOwner")}),
-    "versioning": ("VersioningConfiguration", {("Status", "Suspended"), ("MfaDelete", "Disabled")}),
 }
 READABLE: Final = frozenset({*_ABSENT, *_INITIAL, *_COLLECTIONS})
 WRITABLE: Final = frozenset(_WRITABLE)
-DELETABLE: Final = frozenset(_ABSENT) - {"object-lock"}
+DELETABLE: Final = frozenset(_ABSENT)
 
 
 def get_bucket_configuration(context: Context) -> Response:
@@ -70,12 +68,6 @@ def put_configuration(context: Context) -> Response:
 def delete_configuration(context: Context) -> Response:
     context.require_bucket()
     return Response(204)
-
-
-def get_object_lock(context: Context) -> Response:
-    """Answer GetObjectRetention and GetObjectLegalHold."""
-    context.require_bucket()
-    raise S3Error("InvalidRequest", "Bucket is missing Object Lock Configuration.")  # clients match S3's wording
 
 
 def _subresource(context: Context, names: frozenset[str]) -> str:

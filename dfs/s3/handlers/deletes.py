@@ -2,13 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple, TypeAlias
 from xml.etree.ElementTree import Element
 
 from dfs.client.object_metadata.record import metadata_of
-from dfs.errors import AuthenticationFailed, Conflict, ConnectionFailed, DeadlineExceeded, DfsError, NoQuorum, NotFound
+from dfs.errors import (
+    AlreadyExists,
+    AuthenticationFailed,
+    Conflict,
+    ConnectionFailed,
+    DeadlineExceeded,
+    DfsError,
+    NoQuorum,
+    NotFound,
+)
 from dfs.http.messages import Response
+from dfs.net.messages import DeletedVersion
+from dfs.net.stamps import (
+    NULL_ID,
+)
 from dfs.s3.context import Context
+from dfs.s3.handlers.lookups import (
+    VERSION_ID,
+    head_version,
+    marker_headers,
+)
 from dfs.s3.protocol.conditions import matches, precondition_failed
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document
 from dfs.s3.protocol.errors import S3Error, from_dfs, not_implemented
@@ -23,44 +41,63 @@ KEYS_MAX: Final = 1000  # per request
 _CLUSTER_ERRORS: Final = (AuthenticationFailed, ConnectionFailed, DeadlineExceeded, NoQuorum)
 
 
+class _Target(NamedTuple):
+    key: str
+    version_id: str
+
+
+_Outcome: TypeAlias = S3Error | str  # an error, or else the ID of the delete marker that was added or deleted, or ""
+
+
 def delete_object(context: Context) -> Response:
-    key, headers = context.request.key, context.request.headers
-    if FORCE_DELETE in headers and is_true(headers[FORCE_DELETE]):
-        _refuse_prefix(context, key.removesuffix("/") + "/")
-    version = _expected_version(context, key, headers.get("if-match"))
-    if error := _delete(context, {} if version is None else {key: version}).get(key):
-        raise error
-    return Response(204)
+    request = context.request
+    if is_true(request.headers.get(FORCE_DELETE, "")):
+        _refuse_prefix(context, request.key.removesuffix("/") + "/")
+        if context.versioning().state:
+            raise not_implemented(f"deleting all versions with {FORCE_DELETE}; use `mc rm --versions --force`")
+    target, entry = _Target(request.key, request.version_id), _entry(context, request.headers.get("if-match"))
+    outcome = _delete(context, {} if entry is None else {target: entry}).get(target)
+    if isinstance(outcome, S3Error):
+        raise outcome
+    if outcome:
+        return Response(204, marker_headers(outcome))
+    return Response(204, {} if target.version_id in ("", NULL_ID) else {VERSION_ID: target.version_id})
 
 
 def delete_objects(context: Context) -> Response:
-    """Delete up to 1,000 keys with one command. Each key succeeds or fails by itself."""
+    """Delete up to 1,000 keys and versions with one command. Each succeeds or fails by itself."""
     request = parse_document(context.payload.read(DOCUMENT_SIZE_MAX), "Delete")
     objects = request.findall("Object")
     if not 1 <= len(objects) <= KEYS_MAX or not all(entry.findtext("Key") for entry in objects):
         raise malformed(f"it must name 1 to {KEYS_MAX} keys")
-    keys = {normalized_key(entry.findtext("Key", "")): entry for entry in objects}
-    versions: dict[str, int] = {}
-    failures: dict[str, S3Error] = {}
-    for key, entry in keys.items():
+    targets = {_Target(normalized_key(it.findtext("Key", "")), it.findtext("VersionId", "")): it for it in objects}
+    entries: dict[_Target, DeletedVersion] = {}
+    outcomes: dict[_Target, _Outcome] = dict.fromkeys(targets, "")
+    for target, given in targets.items():
         try:
-            if context.is_anonymous and not context.public.may_delete(context.request.bucket, key):
+            if context.is_anonymous and not context.public.may_delete(context.request.bucket, target.key):
                 raise anonymous_denied()
-            _check_entry(key, entry)
-            if (version := _expected_version(context, key, entry.findtext("ETag"))) is not None:
-                versions[key] = version
+            _check_entry(target.key, given)
+            if entry := _entry(context.for_object(context.request.bucket, *target), given.findtext("ETag")):
+                entries[target] = entry
         except S3Error as error:
-            failures[key] = error
+            outcomes[target] = error
         except _CLUSTER_ERRORS:
             raise
         except DfsError as error:
-            failures[key] = from_dfs(error, is_anonymous=context.is_anonymous)
-    failures |= _delete(context, versions)
-    results = [element("Error", fields(Key=key, Code=it.code, Message=it.message)) for key, it in failures.items()]
+            outcomes[target] = from_dfs(error, is_anonymous=context.is_anonymous)
+    outcomes |= _delete(context, entries)
+    results = [_result(target, it) for target, it in outcomes.items() if isinstance(it, S3Error)]
     if request.findtext("Quiet", "").strip().lower() != "true":
-        deleted = ((key, entry.findtext("VersionId")) for key, entry in keys.items() if key not in failures)
-        results += [element("Deleted", fields(Key=key, VersionId=version_id)) for key, version_id in deleted]
+        results += [_result(target, it) for target, it in outcomes.items() if isinstance(it, str)]
     return document("DeleteResult", *results)
+
+
+def _result(target: _Target, outcome: _Outcome) -> str:
+    named = fields(Key=target.key, VersionId=target.version_id or None)
+    if isinstance(outcome, S3Error):
+        return element("Error", named + fields(Code=outcome.code, Message=outcome.message))
+    return element("Deleted", named + (outcome and fields(DeleteMarker=True, DeleteMarkerVersionId=outcome)))
 
 
 def _refuse_prefix(context: Context, prefix: str) -> None:
@@ -81,26 +118,50 @@ def _check_entry(key: str, entry: Element) -> None:
             raise not_implemented(f"the condition {condition.tag}")
 
 
-def _expected_version(context: Context, key: str, condition: str | None) -> int | None:
-    """Return the version that an ETag condition selects: 0 without a condition, None if the key does not exist."""
-    if condition is None:
-        return 0
-    try:
-        status = context.bucket.head(key)
-    except NotFound:
-        return None
-    if not matches(condition, etag_of(status, metadata_of(status))):
-        raise precondition_failed()
-    return status.version
+def _entry(context: Context, condition: str | None) -> DeletedVersion | None:
+    """Return what to delete for the context's object, or None if it has an ETag condition and does not exist."""
+    key, version_id, expected = context.request.key, context.request.version_id, 0
+    if context.is_anonymous:
+        if context.names_version:
+            raise anonymous_denied()
+        version_id = ""  # versioning may be enabled before the command runs
+    if version_id not in ("", NULL_ID):
+        context.require_versions()
+    if condition is not None:
+        try:
+            status = head_version(context)
+        except NotFound:
+            return None
+        if not matches(condition, etag_of(status, metadata_of(status))):
+            raise precondition_failed()
+        expected = status.version
+    return DeletedVersion(context.bucket.path_of(key), expected, key.endswith("/"), version_id)
 
 
-def _delete(context: Context, versions: dict[str, int]) -> dict[str, S3Error]:
-    """Delete keys and return the errors. As in S3, deleting a key that does not exist succeeds."""
-    if not versions:
+def _delete(context: Context, entries: dict[_Target, DeletedVersion]) -> dict[_Target, _Outcome]:
+    if not entries:
         context.require_bucket()
-    failures = context.bucket.delete_many(versions, skip_trash=context.settings.skip_trash)
-    return {key: _translated(context, error) for key, error in failures.items() if not isinstance(error, NotFound)}
+        return {}
+    if context.has_versions:
+        results = _delete_versions(context, entries)
+        # A delete marker stays if the version below it cannot return, but this request may have deleted that too.
+        if blocked := {it: entries[it] for it in reversed(results) if isinstance(results[it], AlreadyExists)}:
+            results |= _delete_versions(context, blocked)
+    else:
+        expected = {target.key: entry.version for target, entry in entries.items()}
+        failures = context.bucket.delete_many(expected, skip_trash=context.settings.skip_trash)
+        results = {target: failures.get(target.key, "") for target in entries}
+    return {target: it if isinstance(it, str) else _translated(context, it) for target, it in results.items()}
 
 
-def _translated(context: Context, error: DfsError) -> S3Error:
+def _delete_versions(context: Context, entries: dict[_Target, DeletedVersion]) -> dict[_Target, DfsError | str]:
+    results = context.bucket.delete_versions(
+        list(entries.values()), skip_trash=context.settings.skip_trash, bypass=context.bypasses_governance
+    )
+    return dict(zip(entries, results, strict=True))
+
+
+def _translated(context: Context, error: DfsError) -> _Outcome:
+    if isinstance(error, NotFound):  # as in S3, deleting what does not exist succeeds
+        return ""
     return precondition_failed() if isinstance(error, Conflict) else from_dfs(error, is_anonymous=context.is_anonymous)

@@ -9,6 +9,9 @@ from dfs import paths
 from dfs.errors import DfsError
 from dfs.http.messages import Response
 from dfs.net.parts import TIME_MS_MAX, FileStatus
+from dfs.net.stamps import (
+    split_version,
+)
 from dfs.s3.context import Context
 from dfs.s3.protocol.conditions import http_date
 from dfs.s3.protocol.documents import document
@@ -37,7 +40,7 @@ def expiration_header(context: Context, status: FileStatus) -> dict[str, str]:
     key = context.request.key
     with suppress(DfsError, S3Error):
         setting = context.buckets.cached(context.request.bucket).get("lifecycle")
-        if setting is None or paths.SNAPSHOTS in key.split("/"):
+        if setting is None or paths.SNAPSHOTS in key.split("/") or split_version(status.path):
             return {}
         if expiry := expiry_of(enabled_rules(setting.content), key, status):
             date = http_date(min(expiry[0], TIME_MS_MAX) // 1000)

@@ -1,4 +1,4 @@
-"""ListObjects, ListObjectsV2 and ListObjectVersions: three encodings of one listing."""
+"""ListObjects, ListObjectsV2 and ListObjectVersions."""
 
 from __future__ import annotations
 
@@ -11,11 +11,16 @@ from urllib.parse import quote, urlencode
 
 from dfs.client.object_metadata.record import USER_PREFIX, Metadata, metadata_of
 from dfs.client.object_metadata.stored_tags import tags_of
-from dfs.client.objects import KeyPage
+from dfs.client.objects import KeyPage, KeyVersion, VersionPage
 from dfs.http.messages import Response
 from dfs.net.parts import FileStatus
+from dfs.net.stamps import (
+    NULL_ID,
+    stamp_of,
+    stored_stamp,
+)
 from dfs.s3.context import Context
-from dfs.s3.protocol.documents import document, element, escaped, fields, timestamp
+from dfs.s3.protocol.documents import document, element, escaped, exact_timestamp, fields, timestamp
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.metadata import etag_of, stored_headers
 from dfs.s3.protocol.request import S3Request, check_version_id
@@ -30,8 +35,8 @@ def list_objects(context: Context) -> Response:
     listing = _list(context, marker)
     page = fields(Marker=listing.encode(marker), NextMarker=listing.encode(listing.last) if listing.last else None)
     # SDKs decode the prefix of the other two listings only.
-    head = listing.head(context.request, encodes_prefix=False)
-    return document("ListBucketResult", head, page, listing.entries("Contents", context.owner()))
+    head = _head(context.request, is_truncated=bool(listing.last), encodes_prefix=False)
+    return document("ListBucketResult", head, page, listing.entries(context.owner()))
 
 
 def list_objects_v2(context: Context) -> Response:
@@ -47,22 +52,72 @@ def list_objects_v2(context: Context) -> Response:
         StartAfter=listing.encode(start_after) if start_after else None,
     )
     owner = context.owner() if query.get("fetch-owner") == "true" else ""
-    entries = listing.entries("Contents", owner, context if query.get("metadata") == "true" else None)
-    return document("ListBucketResult", listing.head(context.request), page, entries)
+    entries = listing.entries(owner, context if query.get("metadata") == "true" else None)
+    return document("ListBucketResult", _head(context.request, is_truncated=bool(listing.last)), page, entries)
 
 
 def list_object_versions(context: Context) -> Response:
-    """List each object as the single version "null", as S3 does for a bucket that was never versioned."""
-    query = context.request.query
+    """List versions and delete markers in one sequence. An unversioned object is the single version `null`."""
+    query, encode, owner = context.request.query, key_encoder(context.request), context.owner()
     marker, version_marker = query.get("key-marker", ""), query.get("version-id-marker", "")
     check_version_id(version_marker or None)
-    listing = _list(context, marker)
-    page = fields(KeyMarker=listing.encode(marker), VersionIdMarker=version_marker)
-    if listing.last:
-        page += fields(NextKeyMarker=listing.encode(listing.last), NextVersionIdMarker="null")
-    version = fields(VersionId="null", IsLatest=True) + context.owner()
-    entries = listing.entries("Version", version, context if query.get("metadata") == "true" else None)
-    return document("ListVersionsResult", listing.head(context.request), page, entries)
+    page = _list_versions(context, marker, version_marker if marker else "")
+    last_key, last_id = page.last if page.has_more else ("", "")
+    head = _head(context.request, is_truncated=bool(last_key))
+    head += fields(KeyMarker=encode(marker), VersionIdMarker=version_marker)
+    if last_key:
+        head += fields(NextKeyMarker=encode(last_key), NextVersionIdMarker=last_id or NULL_ID)
+    entries = (_version_element(context, it, escaped(encode(it.key)), owner) for it in page.versions)
+    return document("ListVersionsResult", head, *entries, _common_prefixes(page.prefixes, encode))
+
+
+def _list_versions(context: Context, key: str, version_id: str) -> VersionPage:
+    if not context.has_versions:
+        page = _list(context, key).page
+        versions = [KeyVersion(name, status, stamp_of(status), True) for name, status in page.objects]
+        return VersionPage(versions, page.prefixes, page.has_more)
+    prefix, delimiter, limit = _selection(context.request)
+    return context.bucket.list_versions(
+        prefix, after=(key, version_id), delimiter=delimiter, limit=limit, hidden=UPLOADS
+    )
+
+
+def _version_element(context: Context, version: KeyVersion, key_markup: str, owner: str) -> str:
+    """Point-in-time tools need the exact time at which a version became current, which an mtime need not be."""
+    key, status, stamp, is_latest = version
+    modified = exact_timestamp(stamp.time_us // 1000) if stored_stamp(status.xattrs) else timestamp(status.mtime_ms)
+    head = f"<Key>{key_markup}</Key><LastModified>{modified}</LastModified>"
+    tail = f"<VersionId>{stamp.version_id}</VersionId><IsLatest>{'true' if is_latest else 'false'}</IsLatest>{owner}"
+    if stamp.is_marker:
+        return element("DeleteMarker", head + tail)
+    metadata = metadata_of(status)
+    described = _described(context, key, status, metadata) if context.request.query.get("metadata") == "true" else ""
+    return (
+        f"<Version>{head}<ETag>{etag_of(status, metadata)}</ETag><Size>{metadata.size}</Size>"
+        f"<StorageClass>STANDARD</StorageClass>{tail}{described}</Version>"
+    )
+
+
+def _selection(request: S3Request) -> tuple[str, str, int]:
+    """Return the prefix, the delimiter and the size of the page."""
+    limit = min(request.number("max-keys", KEYS_MAX), KEYS_MAX)
+    return request.query.get("prefix", ""), request.query.get("delimiter", ""), limit
+
+
+def _head(request: S3Request, *, is_truncated: bool, encodes_prefix: bool = True) -> str:
+    (prefix, delimiter, limit), encode = _selection(request), key_encoder(request)
+    return fields(
+        Name=request.bucket,
+        Prefix=encode(prefix) if encodes_prefix else prefix,
+        Delimiter=encode(delimiter) or None,
+        MaxKeys=limit,
+        EncodingType=request.query.get("encoding-type"),
+        IsTruncated=is_truncated,
+    )
+
+
+def _common_prefixes(prefixes: list[str], encode: Callable[[str], str]) -> str:
+    return "".join([element("CommonPrefixes", fields(Prefix=encode(prefix))) for prefix in prefixes])
 
 
 def key_encoder(request: S3Request) -> Callable[[str], str]:
@@ -76,7 +131,6 @@ def key_encoder(request: S3Request) -> Callable[[str], str]:
 @dataclass(frozen=True, slots=True)
 class _Listing:
     page: KeyPage
-    limit: int
     encode: Callable[[str], str]
 
     @property
@@ -84,19 +138,8 @@ class _Listing:
         """The key or prefix after which the next page starts; empty on the last page."""
         return self.page.last if self.page.has_more else ""
 
-    def head(self, request: S3Request, *, encodes_prefix: bool = True) -> str:
-        prefix = request.query.get("prefix", "")
-        return fields(
-            Name=request.bucket,
-            Prefix=self.encode(prefix) if encodes_prefix else prefix,
-            Delimiter=self.encode(request.query.get("delimiter", "")) or None,
-            MaxKeys=self.limit,
-            EncodingType=request.query.get("encoding-type"),
-            IsTruncated=bool(self.last),
-        )
-
-    def entries(self, name: str, common: str, reader: Context | None = None) -> str:
-        """Return the objects as elements `name`, each with the markup `common`, followed by the common prefixes.
+    def entries(self, common: str, reader: Context | None = None) -> str:
+        """Return the objects, each with the markup `common`, followed by the common prefixes.
 
         With a `reader`, each object also has the metadata that this request may see.
         """
@@ -110,12 +153,11 @@ class _Listing:
                 time_s, modified = status.mtime_ms // 1000, timestamp(status.mtime_ms)
             described = _described(reader, raw_key, status, metadata) if reader else ""
             parts.append(
-                f"<{name}><Key>{key}</Key><LastModified>{modified}</LastModified>"
+                f"<Contents><Key>{key}</Key><LastModified>{modified}</LastModified>"
                 f"<ETag>{etag_of(status, metadata)}</ETag><Size>{metadata.size}</Size>"
-                f"<StorageClass>STANDARD</StorageClass>{common}{described}</{name}>"
+                f"<StorageClass>STANDARD</StorageClass>{common}{described}</Contents>"
             )
-        parts += [element("CommonPrefixes", fields(Prefix=encode(prefix))) for prefix in self.page.prefixes]
-        return "".join(parts)
+        return "".join(parts) + _common_prefixes(self.page.prefixes, encode)
 
 
 def _described(context: Context, key: str, status: FileStatus, metadata: Metadata) -> str:
@@ -136,11 +178,9 @@ def _described(context: Context, key: str, status: FileStatus, metadata: Metadat
 
 
 def _list(context: Context, after: str) -> _Listing:
-    request = context.request
-    limit, encode = min(request.number("max-keys", KEYS_MAX), KEYS_MAX), key_encoder(request)
-    prefix, delimiter = request.query.get("prefix", ""), request.query.get("delimiter", "")
+    (prefix, delimiter, limit), encode = _selection(context.request), key_encoder(context.request)
     page = context.bucket.list_keys(prefix, after=after, delimiter=delimiter, limit=limit, hidden=UPLOADS)
-    return _Listing(page, limit, encode)
+    return _Listing(page, encode)
 
 
 def _parse_token(token: str) -> str:

@@ -21,8 +21,8 @@ from dfs.http.messages import Response
 from dfs.net.messages import ErrorReply
 from dfs.net.parts import FileStatus
 from dfs.s3.context import Context
-from dfs.s3.handlers.lifecycle import expiration_header
 from dfs.s3.handlers.listings import key_encoder
+from dfs.s3.handlers.locks import requested_lock
 from dfs.s3.handlers.writes import (
     ATTEMPTS_MAX,
     Source,
@@ -32,6 +32,7 @@ from dfs.s3.handlers.writes import (
     store,
     with_source,
     write_condition,
+    written_headers,
 )
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import copied_range
@@ -76,14 +77,18 @@ def create_multipart_upload(context: Context) -> Response:
     if kind != "COMPOSITE" and not (kind == "FULL_OBJECT" and digests.is_combinable(algorithm)):
         raise S3Error("InvalidRequest", "The checksum type must be COMPOSITE, or FULL_OBJECT with a CRC.")
     is_composite, tags = bool(algorithm) and kind == "COMPOSITE", tags_to_store(request.headers)
-    upload = Upload(request.key, headers_to_store(request.headers), algorithm, is_composite, tags)
+    upload = Upload(
+        request.key, headers_to_store(request.headers), algorithm, is_composite, tags, requested_lock(context)
+    )
+    if upload.lock_at(now_ms := int(time.time() * 1000)) != upload.lock:
+        raise S3Error("InvalidArgument", "The end of a retention must be in the future.")
     with write_condition(context) as version:
         if request.key.endswith("/"):
             context.require_bucket()
         else:
             check_put(context, context.bucket, request.key, 0, version)
     owner = context.account.record.key_id if judges_effects(context) else b""
-    upload_id = new_upload_id(int(time.time() * 1000), owner)
+    upload_id = new_upload_id(now_ms, owner)
     context.client.objects(_base(context)).put(
         f"{UPLOADS}/{upload_name(request.key, upload_id)}/", b"", attributes=upload.attributes(), version=ABSENT
     )
@@ -114,7 +119,7 @@ def upload_part_copy(context: Context) -> Response:
             ranges, version = source.ranges(selected), _part_version(context)
             status = parts.compose(name, ranges, attributes=metadata.attributes(), version=version)
         result = fields(ETag=etag_of(status, metadata), LastModified=timestamp(status.mtime_ms))
-        return document("CopyPartResult", result, fields(**checksums.response_fields(metadata)))
+        return document("CopyPartResult", result, fields(**checksums.response_fields(metadata)), headers=source.headers)
 
     return with_source(context, copy)
 
@@ -155,7 +160,7 @@ def complete_multipart_upload(context: Context) -> Response:
         ChecksumType=checksums.checksum_type(metadata) if metadata.algorithm else None,
     )
     result += fields(**checksums.response_fields(metadata))
-    return document("CompleteMultipartUploadResult", result, headers=expiration_header(context, status))
+    return document("CompleteMultipartUploadResult", result, headers=written_headers(context, status))
 
 
 def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:
@@ -177,6 +182,7 @@ def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:
                     attributes=attributes,
                     version=version,
                     removed=directory.path if _may_change(context) else "",
+                    lock=upload.lock_at(int(time.time() * 1000)),
                 )
         except (Conflict, NotFound):  # a part was replaced, or another request has ended the upload
             continue

@@ -7,8 +7,14 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from dfs.http.messages import Response
+from dfs.net.stamps import (
+    stamp_of,
+)
 from dfs.s3.context import Context
-from dfs.s3.handlers.reads import no_such_key
+from dfs.s3.handlers.lookups import (
+    require_object,
+    version_header,
+)
 from dfs.s3.protocol.bucket_policy import POLICY_SIZE_MAX, parse_policy
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document
 from dfs.s3.protocol.errors import S3Error, not_implemented
@@ -51,25 +57,32 @@ def get_bucket_policy_status(context: Context) -> Response:
 
 def get_acl(context: Context) -> Response:
     """Report the canned ACL `private` or `public-read`, with the access key of the request as the owner."""
-    _require_target(context)
+    headers = _require_target(context)
     owner = context.owner("Grantee").replace("<Grantee>", _GRANTEE.format("CanonicalUser"), 1)
     grants = [element("Grant", owner + fields(Permission="FULL_CONTROL"))]
-    if context.public.for_connection(is_tls=True).is_readable(context.request.bucket, context.request.key):
+    if _is_public(context):
         everyone = f"{_GRANTEE.format('Group')}{fields(URI=_ALL_USERS)}</Grantee>"
         grants.append(element("Grant", everyone + fields(Permission="READ")))
-    return document("AccessControlPolicy", context.owner(), element("AccessControlList", grants))
+    return document("AccessControlPolicy", context.owner(), element("AccessControlList", grants), headers=headers)
+
+
+def _is_public(context: Context) -> bool:
+    request = context.request
+    if request.version_id and not ((current := context.find()) and stamp_of(current).version_id == request.version_id):
+        return False
+    return context.public.for_connection(is_tls=True).is_readable(request.bucket, request.key)
 
 
 def put_acl(context: Context) -> Response:
     """Accept the ACL `private` or `public-read`, and ignore it, as MinIO does. The ACL headers have been checked."""
-    _require_target(context)
+    headers = _require_target(context)
     content = context.payload.read(DOCUMENT_SIZE_MAX)
     if content or not context.request.headers.get("x-amz-acl"):
         acl = parse_document(content, "AccessControlPolicy")
         owner, grants = acl.findtext("Owner/ID", ""), acl.findall("AccessControlList/Grant")
         if not grants or not all(_is_for_owner(grant, owner) or _is_public_read(grant) for grant in grants):
             raise not_implemented("ACLs other than private and public-read")
-    return Response()
+    return Response(headers=headers)
 
 
 def _is_for_owner(grant: Element, owner: str) -> bool:
@@ -84,9 +97,9 @@ def _is_public_read(grant: Element) -> bool:
     return grant.findtext("Permission") == "READ" and grant.findtext("Grantee/URI") == _ALL_USERS
 
 
-def _require_target(context: Context) -> None:
+def _require_target(context: Context) -> dict[str, str]:
+    """Check that the bucket or the version exists, and return the header that names the version."""
     if context.request.key:
-        with no_such_key(context):
-            context.bucket.head(context.request.key)
-    else:
-        context.require_bucket()
+        return version_header(require_object(context))
+    context.require_bucket()
+    return {}

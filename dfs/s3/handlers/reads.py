@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from functools import partial
-from typing import Final, NoReturn
+from typing import Final
 from urllib.parse import urlencode
 
 from dfs import paths
@@ -19,14 +18,27 @@ from dfs.errors import NotFound
 from dfs.http.messages import Continuation, Response
 from dfs.http.pieces import PIECE_SIZE_MIN, Pieces
 from dfs.net.parts import FileStatus
+from dfs.net.stamps import (
+    stored_stamp,
+)
 from dfs.s3.accounts import Account
 from dfs.s3.context import Context
 from dfs.s3.handlers.lifecycle import expiration_header
+from dfs.s3.handlers.lookups import (
+    direct_key,
+    modified_s,
+    no_such_key,
+    open_version,
+    report_missing,
+    require_object,
+    version_header,
+)
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import http_date, is_modified, part_range, requested_range
 from dfs.s3.protocol.documents import document, element, fields
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.metadata import etag_of, stored_headers
+from dfs.s3.protocol.object_lock import lock_headers
 from dfs.s3.protocol.request import S3Request, parse_number
 
 REOPEN_SIZE: Final = 512 * 1024  # from this many bytes on, the data is read with the cluster secret
@@ -38,18 +50,17 @@ OVERRIDES: Final = {f"response-{name}": name for name in STANDARD_HEADERS}
 
 def head_object(context: Context) -> Response:
     _check_part_number(context.request)
-    with no_such_key(context):
-        return _response(context, context.bucket.head(context.request.key))[0]
+    return _response(context, require_object(context))[0]
 
 
 async def begin_head_object(context: Context) -> Response | Continuation:
     """`head_object` for the event loop."""
-    request = context.request
-    _check_part_number(request)
+    _check_part_number(context.request)
+    key = direct_key(context)
     try:
-        status = await try_stat(context.client, _bucket_path(context), request.key)
-    except NotFound:
-        return partial(_report_missing, context)
+        status = await try_stat(context.client, _bucket_path(context), key) if key else None
+    except NotFound as error:
+        return partial(report_missing, context, error)
     return partial(head_object, context) if status is None else _response(context, status)[0]
 
 
@@ -59,18 +70,18 @@ def get_object(context: Context) -> Response:
         return head_object(context)
     _check_part_number(context.request)
     with no_such_key(context):
-        file = context.bucket.open(context.request.key)
+        file = open_version(context)
     return _download(context.account, file, *_response(context, file.status))
 
 
 async def begin_get_object(context: Context) -> Response | Continuation:
     """`get_object` for the event loop. Only content that is on chunk servers needs a thread."""
-    request = context.request
-    _check_part_number(request)
+    _check_part_number(context.request)
+    key = direct_key(context)
     try:
-        file = await try_open(context.client, _bucket_path(context), request.key)
-    except NotFound:
-        return partial(_report_missing, context)
+        file = await try_open(context.client, _bucket_path(context), key) if key else None
+    except NotFound as error:
+        return partial(report_missing, context, error)
     if file is None:
         return partial(get_object, context)
     response, selected = _response(context, file.status)
@@ -104,10 +115,9 @@ def get_object_attributes(context: Context) -> Response:
     wanted = {name.strip() for name in headers.get("x-amz-object-attributes", "").split(",")}
     if not wanted.issubset(ATTRIBUTES):
         raise S3Error("InvalidArgument", f"x-amz-object-attributes must list some of {', '.join(ATTRIBUTES)}.")
-    with no_such_key(context):
-        status = context.bucket.head(context.request.key)
+    status = require_object(context)
     metadata = metadata_of(status)
-    etag, mtime_s = etag_of(status, metadata), status.mtime_ms // 1000
+    etag, mtime_s = etag_of(status, metadata), modified_s(context, status)
     if not is_modified(headers, etag, mtime_s):
         return Response(304, {"ETag": etag, "Last-Modified": http_date(mtime_s)})
     # Unlike in a header, a composite checksum has no "-PARTS" suffix here.
@@ -120,7 +130,8 @@ def get_object_attributes(context: Context) -> Response:
         "ObjectSize": str(metadata.size),
     }
     children = [element(name, values[name]) for name in ATTRIBUTES if name in wanted and values[name]]
-    return document("GetObjectAttributesResponse", *children, headers={"Last-Modified": http_date(mtime_s)})
+    described = {"Last-Modified": http_date(mtime_s), **version_header(status)}
+    return document("GetObjectAttributesResponse", *children, headers=described)
 
 
 def _object_parts(headers: Mapping[str, str], metadata: Metadata) -> str:
@@ -143,20 +154,6 @@ def _object_parts(headers: Mapping[str, str], metadata: Metadata) -> str:
     return page + "".join(element("Part", fields(PartNumber=number, Size=size)) for number, size in parts)
 
 
-@contextmanager
-def no_such_key(context: Context) -> Iterator[None]:
-    """Translate `NotFound` to the error for a missing key or a missing bucket."""
-    try:
-        yield
-    except NotFound:
-        _report_missing(context)
-
-
-def _report_missing(context: Context) -> NoReturn:
-    context.require_bucket()
-    raise S3Error("NoSuchKey", "The key does not exist.") from None
-
-
 def _check_part_number(request: S3Request) -> None:
     if request.number("partNumber", 1) < 1:
         raise S3Error("InvalidArgument", "partNumber must be at least 1.")
@@ -167,12 +164,14 @@ def _check_part_number(request: S3Request) -> None:
 def _response(context: Context, status: FileStatus) -> tuple[Response, range]:
     """Return the response without its body, and the bytes of the object that belong in it."""
     request, metadata = context.request, metadata_of(status)
-    etag, mtime_s, size = etag_of(status, metadata), status.mtime_ms // 1000, metadata.size
-    headers = {"ETag": etag, "Last-Modified": http_date(mtime_s), "Accept-Ranges": "bytes"}
+    etag, mtime_s, size = etag_of(status, metadata), modified_s(context, status), metadata.size
+    headers = {"ETag": etag, "Last-Modified": http_date(mtime_s), "Accept-Ranges": "bytes", **version_header(status)}
     described = stored_headers(request.key, metadata) | _overrides(request)
     if not is_modified(request.headers, etag, mtime_s):
         return Response(304, headers | {name: described[name] for name in CACHE_HEADERS if name in described}), range(0)
     headers |= described | expiration_header(context, status)
+    if (stamp := stored_stamp(status.xattrs)) and not context.is_anonymous:
+        headers |= lock_headers(stamp.lock)
     if (tags := tags_of(status)) and not context.is_anonymous:
         headers["x-amz-tagging-count"] = str(len(tags))
         if request.headers.get("x-amz-tagging-directive") == "ACCESS":  # MinIO's extension; `mc mirror -a` needs it

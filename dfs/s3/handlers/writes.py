@@ -22,9 +22,17 @@ from dfs.http.messages import Response
 from dfs.http.pieces import PIECE_SIZE
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
+from dfs.net.stamps import (
+    VersionLock,
+)
 from dfs.s3.context import Context
 from dfs.s3.handlers.lifecycle import expiration_header
-from dfs.s3.handlers.reads import no_such_key
+from dfs.s3.handlers.locks import requested_lock
+from dfs.s3.handlers.lookups import (
+    modified_s,
+    require_object,
+    version_header,
+)
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import check_write, is_modified, precondition_failed
 from dfs.s3.protocol.documents import document, fields, timestamp
@@ -42,11 +50,15 @@ ATTEMPTS_MAX: Final = 5  # of a copy whose source keeps changing
 
 def put_object(context: Context) -> Response:
     request = context.request
-    headers, tags = headers_to_store(request.headers), tags_to_store(request.headers)
+    headers, tags, lock = headers_to_store(request.headers), tags_to_store(request.headers), requested_lock(context)
     with write_condition(context) as version:
-        status, metadata = store(context, context.bucket, request.key, version, headers, tags=tags)
-    described = checksums.response_headers(metadata) | expiration_header(context, status)
+        status, metadata = store(context, context.bucket, request.key, version, headers, tags=tags, lock=lock)
+    described = checksums.response_headers(metadata) | written_headers(context, status)
     return Response(headers={"ETag": etag_of(status, metadata), **described})
+
+
+def written_headers(context: Context, status: FileStatus) -> dict[str, str]:
+    return version_header(status) | expiration_header(context, status)
 
 
 def store(
@@ -58,6 +70,7 @@ def store(
     algorithm: str = "",
     *,
     tags: Tags = (),
+    lock: VersionLock | None = None,
 ) -> tuple[FileStatus, Metadata]:
     """Store a request body under a key. The commit follows the verification of the whole body.
 
@@ -74,10 +87,10 @@ def store(
         return tree.put(key, b"", attributes=received().attributes(tags), version=version), received()
     if payload.declared_size is not None and payload.declared_size <= SMALL_SIZE:
         content = payload.read(SMALL_SIZE, algorithm=algorithm)
-        return tree.put(key, content, attributes=received().attributes(tags), version=version), received()
+        return tree.put(key, content, attributes=received().attributes(tags), version=version, lock=lock), received()
     if (size := payload.declared_size or 0) <= BODY_SIZE_MAX:  # else `pieces` refuses it
         check_put(context, tree, key, size, version)
-    writer = tree.create(key, version=version, buffer_size=BUFFER_SIZE)
+    writer = tree.create(key, version=version, buffer_size=BUFFER_SIZE, lock=lock)
     try:
         for piece in payload.pieces(BODY_SIZE_MAX, algorithm=algorithm):
             writer.write(piece)
@@ -149,19 +162,21 @@ class Source:
     status: FileStatus
     metadata: Metadata
 
+    @property
+    def headers(self) -> dict[str, str]:
+        return version_header(self.status, "x-amz-copy-source-version-id")
+
     def ranges(self, selected: range) -> list[FileRange]:
         return [FileRange(self.status.path, self.status.version, selected.start, len(selected))] if selected else []
 
 
 def with_source(context: Context, copy: Callable[[Source], T]) -> T:
     """Call `copy` with the request's source object, again if the source changes before the commit."""
-    bucket, key = parse_copy_source(context.request)
-    source_context = dataclasses.replace(context, request=dataclasses.replace(context.request, bucket=bucket, key=key))
+    source_context = context.for_object(*parse_copy_source(context.request))
     for _ in range(ATTEMPTS_MAX):
-        with no_such_key(source_context):
-            status = source_context.bucket.head(key)
+        status = _source_status(source_context)
         metadata = metadata_of(status)
-        etag, mtime_s = etag_of(status, metadata), status.mtime_ms // 1000
+        etag, mtime_s = etag_of(status, metadata), modified_s(source_context, status)
         if not is_modified(context.request.headers, etag, mtime_s, "x-amz-copy-source-"):
             raise precondition_failed()
         try:
@@ -169,6 +184,19 @@ def with_source(context: Context, copy: Callable[[Source], T]) -> T:
         except Conflict:
             continue
     raise S3Error("SlowDown", "The source object keeps changing; try again.")
+
+
+def _source_status(source_context: Context) -> FileStatus:
+    try:
+        return require_object(source_context)
+    except S3Error as error:  # its status and headers would seem to describe the target
+        raise S3Error("InvalidRequest" if error.status == 405 else error.code, error.message) from None
+
+
+def _copies_onto_itself(context: Context) -> bool:
+    """Copying a version onto its key restores it, and does not count."""
+    source = parse_copy_source(request := context.request)
+    return source[:2] == (request.bucket, request.key) and not context.for_object(*source).names_version
 
 
 def digests_of(context: Context, source: Source, selected: range, algorithm: str) -> tuple[bytes, bytes]:
@@ -185,10 +213,10 @@ def digests_of(context: Context, source: Source, selected: range, algorithm: str
 
 def copy_object(context: Context) -> Response:
     """Copy an object without moving data: the copy shares the chunks of the source."""
-    request = context.request
+    request, lock = context.request, requested_lock(context)
     replaces_headers = _is_replace(request.headers, "x-amz-metadata-directive")
     replaces_tags = _is_replace(request.headers, "x-amz-tagging-directive")
-    if not replaces_headers and parse_copy_source(request) == (request.bucket, request.key):
+    if not replaces_headers and _copies_onto_itself(context):
         context.require_bucket()
         raise S3Error("InvalidRequest", "An object can be copied onto itself only to replace its metadata.")
 
@@ -210,12 +238,12 @@ def copy_object(context: Context) -> Response:
         with write_condition(context) as version:
             if metadata.size:
                 ranges = source.ranges(range(metadata.size))
-                status = context.bucket.compose(request.key, ranges, attributes=attributes, version=version)
+                status = context.bucket.compose(request.key, ranges, attributes=attributes, version=version, lock=lock)
             else:
-                status = context.bucket.put(request.key, b"", attributes=attributes, version=version)
+                status = context.bucket.put(request.key, b"", attributes=attributes, version=version, lock=lock)
         result = fields(ETag=etag_of(status, metadata), LastModified=timestamp(status.mtime_ms))
         result += fields(**checksums.response_fields(metadata))
-        return document("CopyObjectResult", result, headers=expiration_header(context, status))
+        return document("CopyObjectResult", result, headers=written_headers(context, status) | source.headers)
 
     return with_source(context, copy)
 

@@ -14,6 +14,9 @@ from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from dfs import paths
+from dfs.net.stamps import (
+    HISTORY_MARK,
+)
 from dfs.s3.protocol.documents import unique_members
 from dfs.s3.protocol.errors import S3Error
 from dfs.upload_names import UPLOADS
@@ -82,6 +85,7 @@ class Policy:
             _selects(self.grants, action, name)
             and not self.denies(action, name, is_tls=is_tls)
             and _NEVER_PUBLIC.isdisjoint(name.split("/"))
+            and HISTORY_MARK not in name
         )
 
     def denies(self, action: str, name: str, *, is_tls: bool = False) -> bool:

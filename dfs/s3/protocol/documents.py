@@ -49,6 +49,20 @@ def parse_document(content: bytes, root: str) -> Element:
     return document
 
 
+def parse_fields(content: bytes, root: str, *names: str) -> list[str]:
+    """Return the texts of the elements with these paths, or "" for an absent one. Any other element is refused."""
+    found, pending = dict[str, str](), [("", parse_document(content, root))]
+    while pending:
+        above, parent = pending.pop()
+        for child in parent:
+            path = above + child.tag
+            if path in found or not any(f"{name}/".startswith(f"{path}/") for name in names):
+                raise malformed(f"the element {child.tag[:40]} is unknown or repeated")
+            found[path] = (child.text or "").strip()
+            pending.append((f"{path}/", child))
+    return [found.get(name, "") for name in names]
+
+
 def unique_members(pairs: list[tuple[str, object]]) -> dict[str, object]:
     """An `object_pairs_hook` for JSON policies, in which a repeated name could hide a restriction."""
     if len(members := dict(pairs)) < len(pairs):
@@ -91,6 +105,10 @@ def error_document(error: S3Error, request_id: str) -> Response:
 def timestamp(time_ms: int) -> str:
     """Format a time in whole seconds, so that a listing agrees with the Last-Modified header."""
     return _timestamp(time_ms // 1000)
+
+
+def exact_timestamp(time_ms: int) -> str:
+    return f"{timestamp(time_ms).removesuffix('000Z')}{time_ms % 1000:03}Z"
 
 
 @lru_cache(maxsize=4096)

@@ -9,15 +9,18 @@ from dfs import errors
 _CODES: Final = {
     400: """AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest BadRequest EntityTooLarge
         EntityTooSmall IncompleteBody IncorrectNumberOfFilesInPostRequest InvalidArgument InvalidBucketName
-        InvalidDigest InvalidPart InvalidPartOrder InvalidPolicyDocument InvalidRequest InvalidTag InvalidURI
-        KeyTooLongError MalformedPolicy MalformedPOSTRequest MalformedTrailerError MalformedXML
+        InvalidDigest InvalidPart InvalidPartOrder InvalidPolicyDocument InvalidRequest InvalidRetentionPeriod
+        InvalidTag InvalidURI KeyTooLongError MalformedPolicy MalformedPOSTRequest MalformedTrailerError MalformedXML
         MaxPostPreDataLengthExceededError MetadataTooLarge RequestTimeout XAmzContentSHA256Mismatch""",
     403: "AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch",
     404: """NoSuchBucket NoSuchBucketPolicy NoSuchConfiguration NoSuchCORSConfiguration NoSuchKey
-        NoSuchLifecycleConfiguration NoSuchPublicAccessBlockConfiguration NoSuchTagSet NoSuchUpload
-        NoSuchWebsiteConfiguration ObjectLockConfigurationNotFoundError OwnershipControlsNotFoundError
-        ReplicationConfigurationNotFoundError ServerSideEncryptionConfigurationNotFoundError""",
-    409: "BucketAlreadyExists BucketNotEmpty ConditionalRequestConflict OperationAborted PathConflict",
+        NoSuchLifecycleConfiguration NoSuchObjectLockConfiguration NoSuchPublicAccessBlockConfiguration NoSuchTagSet
+        NoSuchUpload NoSuchVersion NoSuchWebsiteConfiguration ObjectLockConfigurationNotFoundError
+        OwnershipControlsNotFoundError ReplicationConfigurationNotFoundError
+        ServerSideEncryptionConfigurationNotFoundError""",
+    405: "MethodNotAllowed",
+    409: """BucketAlreadyExists BucketAlreadyOwnedByYou BucketNotEmpty ConditionalRequestConflict InvalidBucketState
+        OperationAborted PathConflict""",
     411: "MissingContentLength",
     412: "PreconditionFailed",
     416: "InvalidRange",

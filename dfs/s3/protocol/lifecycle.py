@@ -52,7 +52,7 @@ _DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}(T.*)?")
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """An enabled rule. `days` and `upload_days` are 0 if it does not expire objects or uploads."""
+    """An enabled rule. A number of days is 0 if it does not expire objects, uploads or old versions, respectively."""
 
     id: str
     prefix: str = ""
@@ -62,6 +62,9 @@ class Rule:
     days: int = 0  # 1 for a rule with a date, so that it spares new objects
     date_ms: int = 0
     upload_days: int = 0
+    noncurrent_days: int = 0
+    noncurrent_count: int = 0  # the newest old versions of each key that stay, whatever their age
+    expires_markers: bool = False  # the delete markers that hide nothing
 
     @property
     def has_size_filter(self) -> bool:
@@ -82,7 +85,11 @@ def due_ms(status: FileStatus, days: int, day_ms: int = DAY_MS) -> int:
 
     The mtime alone would not do: `rsync -a`, a rename and a restore all bring an old mtime, but a new ctime.
     """
-    return (max(status.mtime_ms, status.ctime_us // 1000) // day_ms + days + 1) * day_ms
+    return midnight_after(max(status.mtime_ms, status.ctime_us // 1000), days, day_ms)
+
+
+def midnight_after(time_ms: int, days: int, day_ms: int) -> int:
+    return (time_ms // day_ms + days + 1) * day_ms
 
 
 def expiry_of(rules: Iterable[Rule], key: str, status: FileStatus, day_ms: int = DAY_MS) -> tuple[int, Rule] | None:
@@ -158,7 +165,6 @@ def _rule(source: Element) -> Rule:
     actions = [child for child in source if child.tag in _ACTIONS]
     if not actions or not all(len(action) for action in actions):
         raise malformed("a rule must have an action, and an action must not be empty")
-    _check_actions_on_versions(source)
     days, date = _days(source, "Expiration/Days"), _text(source, "Expiration/Date")
     if days and date is not None:
         raise malformed("an Expiration must not have both Days and Date")
@@ -172,6 +178,7 @@ def _rule(source: Element) -> Rule:
         days if date is None else 1,
         0 if date is None else _date_ms(date),
         _days(source, "AbortIncompleteMultipartUpload/DaysAfterInitiation"),
+        *_actions_on_versions(source),
     )
     if rule.size_below is not None and rule.size_below <= rule.size_above:
         raise S3Error("InvalidArgument", "ObjectSizeLessThan must be greater than ObjectSizeGreaterThan.")
@@ -180,13 +187,19 @@ def _rule(source: Element) -> Rule:
     return rule
 
 
-def _check_actions_on_versions(source: Element) -> None:
-    """Validate the actions that have nothing to act on, because buckets are not versioned."""
-    for name in _CHILDREN["NoncurrentVersionExpiration"]:
-        if (text := _text(source, f"NoncurrentVersionExpiration/{name}")) is not None:
-            parse_number(text, name)
-    if _text(source, "Expiration/ExpiredObjectDeleteMarker") not in (None, "true", "false"):
+def _actions_on_versions(source: Element) -> tuple[int, int, bool]:
+    """Return the last three fields of a `Rule`.
+
+    S3 refuses absent or zero NoncurrentDays, but stored rules can have them. With a count they mean one day, and
+    without one nothing expires.
+    """
+    days, count = (
+        parse_number(source.findtext(f"NoncurrentVersionExpiration/{name}", "0").strip(), name)
+        for name in _CHILDREN["NoncurrentVersionExpiration"]
+    )
+    if (markers := _text(source, "Expiration/ExpiredObjectDeleteMarker")) not in (None, "true", "false"):
         raise malformed("ExpiredObjectDeleteMarker must be true or false")
+    return days or min(count, 1), count, markers == "true"
 
 
 def _text(source: Element, path: str) -> str | None:

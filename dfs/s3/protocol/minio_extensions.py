@@ -95,7 +95,7 @@ EXTENSIONS: Final = (  # the first match applies
         "header",
         FORCE_DELETE,
         "deleting a prefix or a bucket with its objects",
-        "Deletes one object or an empty bucket; 501 for a prefix with objects, 409 for such a bucket",
+        "Deletes one object or an empty bucket; 501 if versioned or for a prefix with objects, 409 for such a bucket",
         None,
     ),
     Extension("header", "x-minio-extract", "reading inside a ZIP file", "501 below `NAME.zip/`", _reads_in_archive),

@@ -11,6 +11,9 @@ from urllib.parse import quote, unquote
 from dfs import paths
 from dfs.errors import InvalidName
 from dfs.http.messages import Request
+from dfs.net.stamps import (
+    is_version_id,
+)
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.host_names import NO_NAMES, HostNames
@@ -47,6 +50,10 @@ class S3Request:
     headers: dict[str, str]
     body: Iterator[bytes]
     is_virtual_hosted: bool = False  # the bucket is in the Host header, and the path is the key
+
+    @property
+    def version_id(self) -> str:
+        return self.query.get("versionId", "")
 
     def object_path(self, key: str) -> str:
         """Return the percent-encoded path of an object of the bucket, for a URL with the host of this request."""
@@ -148,16 +155,15 @@ def check_key(key: str, *, is_read: bool = False) -> None:
 
 
 def check_version_id(version_id: str | None) -> None:
-    if version_id not in (None, "null"):
-        raise S3Error("InvalidArgument", "Invalid version ID: buckets are not versioned.")
+    if version_id is not None and not is_version_id(version_id):
+        raise S3Error("InvalidArgument", "Invalid version ID: it must be null or 16 hexadecimal digits.")
 
 
-def parse_copy_source(request: S3Request) -> tuple[str, str]:
-    """Return the bucket and key in the x-amz-copy-source header. As in S3, `+` is a space, and `%2B` a plus sign."""
+def parse_copy_source(request: S3Request) -> tuple[str, str, str]:
+    """Return the bucket, key and version ID or "" in x-amz-copy-source. As in S3, `+` is a space."""
     path, has_query, query = request.headers["x-amz-copy-source"].partition("?")
-    if has_query:
-        name, _, version_id = query.partition("=")
-        check_version_id(version_id if name == "versionId" else query)
+    version_id = query.removeprefix("versionId=")
+    check_version_id(version_id if has_query else None)
     bucket, _, key = decoded(path.replace("+", " ")).removeprefix("/").partition("/")
     if not key:
         raise S3Error("InvalidArgument", "x-amz-copy-source must have the form BUCKET/KEY.")
@@ -165,4 +171,4 @@ def parse_copy_source(request: S3Request) -> tuple[str, str]:
         raise not_implemented("access points")
     check_bucket(bucket)
     check_key(key := normalized_key(key), is_read=True)
-    return bucket, key
+    return bucket, key, version_id

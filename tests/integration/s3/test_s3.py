@@ -312,7 +312,7 @@ def test_an_interrupted_put_keeps_the_old_object(gateway, credentials, s3, bucke
         ("GET", "/link/secret", "NoSuchKey"),
         ("PUT", "/file?tagging", "MalformedXML"),
         ("PUT", "/file?acl", "MalformedXML"),
-        ("PUT", "/file?retention", "NotImplemented"),
+        ("PUT", "/file?retention", "InvalidRequest"),
         ("PUT", "/file?subresource-of-the-future", "NotImplemented"),
         ("PUT", "/file?uploadId=1", "InvalidArgument"),
         ("DELETE", "/file?tagging", ""),
@@ -363,12 +363,11 @@ def test_configurations_stay_in_their_initial_state(s3, bucket):
     s3.put_object_acl(**target, AccessControlPolicy=acl)
     s3.put_object_acl(**target, ACL="private")
     s3.put_object_tagging(**target, Tagging={"TagSet": []})
-    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Suspended"})
     acl["Grants"].append({"Grantee": {"Type": "Group", "URI": "AllUsers"}, "Permission": "FULL_CONTROL"})
     assert {
         error_code(s3.put_object_acl, **target, AccessControlPolicy=acl),
         error_code(s3.put_bucket_acl, Bucket=bucket, ACL="public-read-write"),
-        error_code(s3.put_bucket_versioning, Bucket=bucket, VersioningConfiguration={"Status": "Enabled"}),
+        error_code(s3.put_bucket_versioning, Bucket=bucket, VersioningConfiguration={"MFADelete": "Enabled"}),
     } == {"NotImplemented"}
     assert read(s3, bucket, "k") == b"data"
 

@@ -95,7 +95,7 @@ def test_gateways_that_start_together_create_one_key(node):
     with ThreadPoolExecutor(4) as threads:
         [(credential,)] = set(threads.map(from_environment, [node] * 4))
     [key] = node.keys.list()
-    assert (key.key_id, key.name, key.root, key.rights) == (credential.key_id, "s3-admin", "/s3", 15)
+    assert (key.key_id, key.name, key.root, key.rights) == (credential.key_id, "s3-admin", "/s3", 31)
     assert SECRET not in repr(credential)
 
 
@@ -224,7 +224,7 @@ def test_a_section_with_rights_creates_its_key_once(node, lines, root, rights):
     ("lines", "cause"),
     [
         ("path = /s3/a", "rights must be"),
-        (f"rights = {SECRET}", "rights must be a list of read, list, append and write$"),
+        (f"rights = {SECRET}", "rights must be a list of read, list, append, write and govern$"),
         ("rights = read\npath = a", "absolute"),
         ("rights = read\npath = /other", "outside"),
     ],

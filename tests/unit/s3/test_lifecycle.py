@@ -47,8 +47,14 @@ def file(mtime_ms=0, ctime_ms=0, size=7, tags=()):
             {"prefix": "a/", "tags": (("k", "v"),), "days": 2},
         ),
         (on("1970-01-03T00:00:00.000Z"), {"days": 1, "date_ms": 2 * DAY_MS}),
-        ("<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>", {}),
-        ("<NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>", {}),
+        (
+            "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>",
+            {"expires_markers": True},
+        ),
+        (
+            "<NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>",
+            {"noncurrent_days": 1},
+        ),
     ],
 )
 def test_a_rule_has_all_of_its_conditions_and_only_its_own_actions(markup, expected):

@@ -52,7 +52,7 @@ def test_no_operation_of_s3_is_taken_for_another():
         ("PUT", "/b/k", {"if-unmodified-since": "Tue, 14 Nov 2023 22:13:20 GMT"}, "NotImplemented"),
         ("PUT", "/b/k", {"x-amz-tagging": "a=b"}, "PutObject"),
         ("PUT", "/b/k", {"x-amz-grant-read": "id=1"}, "NotImplemented"),
-        ("PUT", "/b/k", {"x-amz-object-lock-mode": "COMPLIANCE"}, "NotImplemented"),
+        ("PUT", "/b/k", {"x-amz-object-lock-unknown": "ON"}, "NotImplemented"),
         ("PUT", "/b/k", {"x-amz-checksum-xxhash64": "AA=="}, "NotImplemented"),
         ("PUT", "/b/k", {"content-range": "bytes 0-9/10"}, "PutObject"),
         ("PUT", "/b/k", {"content-range": "bytes 5-9/10"}, "NotImplemented"),

@@ -1,0 +1,81 @@
+"""The versioning and the object lock configuration of buckets. The masters store and enforce both."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dfs.errors import Conflict
+from dfs.http.messages import Response
+from dfs.net.messages import DefaultRetention, VersioningState
+from dfs.s3.bucket_settings import may_configure
+from dfs.s3.context import Context
+from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, fields, malformed, parse_document
+from dfs.s3.protocol.errors import S3Error, not_implemented
+from dfs.s3.protocol.object_lock import CONFIGURATION, configuration_elements, parse_configuration
+
+_ROOT: Final = "VersioningConfiguration"
+_STATES: Final = {"Enabled": VersioningState.ENABLED, "Suspended": VersioningState.SUSPENDED}
+_DEFAULTS: Final = {("MfaDelete", "Disabled"), ("ExcludeFolders", "false")}
+
+
+def get_bucket_versioning(context: Context) -> Response:
+    context.require_bucket()
+    state = context.versioning().state
+    return document(_ROOT, fields(Status=state.name.capitalize() if state else None))
+
+
+def put_bucket_versioning(context: Context) -> Response:
+    inode = context.require_bucket().inode
+    requested, old = _requested_state(context.payload.read(DOCUMENT_SIZE_MAX)), context.versioning().state
+    new = requested or old
+    can_change = context.has_versions and may_configure(context.account.record, context.bucket.root)
+    # Any access key, at any feature level, may ask an unversioned bucket to keep no versions.
+    if new is not old and (can_change or old or new is VersioningState.ENABLED):
+        set_versioning(context, inode, new)
+    return Response()
+
+
+def _requested_state(content: bytes) -> VersioningState | None:
+    state = None
+    for child in parse_document(content, _ROOT):
+        text = (child.text or "").strip()
+        if child.tag == "Status":
+            if (state := _STATES.get(text)) is None:
+                raise malformed("the Status must be Enabled or Suspended")
+        elif (child.tag, text) not in _DEFAULTS:
+            raise not_implemented(f"the versioning option {child.tag[:40]}")
+    return state
+
+
+def get_object_lock_configuration(context: Context) -> Response:
+    context.require_bucket()
+    if not (settings := context.versioning()).has_locks:
+        raise S3Error("ObjectLockConfigurationNotFoundError", "The bucket has no object-lock configuration.")
+    return document(CONFIGURATION, configuration_elements(settings.retention))
+
+
+def put_object_lock_configuration(context: Context) -> Response:
+    inode = context.require_bucket().inode
+    retention, old = parse_configuration(context.payload.read(DOCUMENT_SIZE_MAX)), context.versioning()
+    if not old.has_locks or retention != old.retention:  # a bucket may inherit these from a directory above it
+        set_versioning(context, inode, enable_locks=True, retention=retention)
+    return Response()
+
+
+def set_versioning(
+    context: Context,
+    inode: int,
+    state: VersioningState | None = None,
+    *,
+    enable_locks: bool = False,
+    retention: DefaultRetention | None = None,
+) -> None:
+    """Change the settings of the bucket. S3 has no bypass header for this, so the govern right suffices."""
+    context.require_versions()
+    bypass = retention is not None and context.account.may_govern
+    try:
+        context.client.versioning.set(
+            context.bucket.root, state, enable_locks=enable_locks, retention=retention, bypass=bypass, inode=inode
+        )
+    except Conflict as error:
+        raise S3Error("InvalidBucketState", error.message) from None
