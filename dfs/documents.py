@@ -20,6 +20,7 @@ if TYPE_CHECKING:
         KeyRecord,
         MirrorStatus,
         ScheduleStatus,
+        VersioningStatus,
     )
     from dfs.net.parts import FileStatus, QuotaStatus, SnapshotStatus, TrashEntry
     from dfs.net.security.access_key import AccessKey
@@ -73,6 +74,19 @@ def trash_entry_json(entry: TrashEntry) -> Json:
         **fields(entry, "trash_id path size deleted_ms expires_ms"),
         "type": entry.kind.name.lower(),
         **times,
+    }
+
+
+def versioning_json(root: VersioningStatus) -> Json:
+    settings, retention = root.settings, root.settings.retention
+    return {
+        **fields(root, "path is_mirrored version_count names size stored_size"),
+        "state": settings.state.name.lower(),
+        "keep_s": settings.keep_s or None,
+        "keep_count": settings.keep_count or None,
+        "has_locks": settings.has_locks,
+        "lock": retention.mode.name.lower() if retention.mode else None,
+        "retain_s": retention.duration_ms // 1000 or None,
     }
 
 

@@ -142,9 +142,9 @@ def size_column(size: int, *, human: bool) -> str:
     return human_size(size) if human else str(size)
 
 
-def local_time(time_ms: int) -> str:
-    """Format a timestamp in the local time zone, to the minute."""
-    return time.strftime("%Y-%m-%d %H:%M", calendar_time(time_ms / 1000, is_local=True))
+def local_time(time_ms: int, *, with_seconds: bool = False) -> str:
+    """Format a timestamp in the local time zone, by default to the minute."""
+    return time.strftime("%Y-%m-%d %H:%M" + ":%S" * with_seconds, calendar_time(time_ms / 1000, is_local=True))
 
 
 def terminal_width(stream: TextIO) -> int | None:

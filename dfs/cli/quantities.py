@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, Final
 
 import click
@@ -13,6 +14,24 @@ from dfs.errors import ConfigError
 from dfs.quantities import SIZE_PATTERN, SIZE_UNITS, parse_size
 
 COUNT_MAX: Final = (1 << 63) - 1  # the largest integer in a wire message
+_EPOCH: Final = re.compile(r"@(-?\d{1,11})(?:\.(\d{1,3}))?")
+
+
+def parse_time(text: str) -> int:
+    """Parse the time of an option into milliseconds since the epoch."""
+    from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN  # keeps the startup of the command line short
+
+    if match := _EPOCH.fullmatch(text):
+        time_ms = int(match[1] + (match[2] or "").ljust(3, "0"))
+    else:
+        try:
+            time_ms = round(datetime.fromisoformat(text).astimezone().timestamp() * 1000)
+        except (ValueError, OverflowError, OSError):
+            ways = "use 2025-01-31, 2025-01-31T12:30, or @1738326600"
+            raise click.BadParameter(f"{text!r} is not a valid time; {ways}") from None
+    if not TIME_MS_MIN <= time_ms <= TIME_MS_MAX:
+        raise click.BadParameter(f"the time {text!r} is not between the years 1000 and 9999")
+    return time_ms
 
 
 class Count(click.IntRange):

@@ -78,6 +78,7 @@ COMMANDS: Final[dict[str, Entry]] = {
         ("undelete", "files.trash", "Restore files or directories from the trash."),
         ("trash", "files.trash", "List or empty the trash."),
         ("expunge", "files.trash", "Empty the trash permanently."),
+        ("versions", "files.versioning", "Keep, list and restore earlier versions of files."),
     ),
     **_section(
         "Cluster",
@@ -119,7 +120,7 @@ GROUPS: Final = {
     "Read and write": ["put", "get", "sync", "append", "cat", "head", "tail", "lock"],
     "Manage files": ["mkdir", "rmdir", "rm", "cp", "mv", "ln", "truncate", "concat"],
     "Attributes": ["touch", "chmod", "chown", "chgrp", "getfattr", "setfattr"],
-    "Snapshots and trash": ["snapshot", "undelete", "trash", "expunge"],
+    "Snapshots and trash": ["versions", "snapshot", "undelete", "trash", "expunge"],
     "Space": ["df", "du", "count", "quota", "setrep", "erasure", "compact"],
     "Mount, S3 and dashboard": ["mount", "umount", "s3", "s3-check", "web"],
     "Run a cluster": ["up", "down", "serve", "init", "install", "admin", "master", "chunk"],
@@ -183,9 +184,7 @@ NEVER_SUGGESTED: Final = frozenset(
 _ACLS: Final = "`dfs chmod` sets permissions; a mount keeps ACLs, which `dfs getfattr` lists"
 _LINKS: Final = "`dfs ln -s TARGET LINK` creates a symbolic link"
 _NOT_SUGGESTED: Final = "commands that stop or delete something are never suggested"
-_DELETED: Final = (
-    "`dfs undelete PATH` restores a deleted path, and `dfs snapshot ls --versions PATH` lists earlier versions"
-)
+_DELETED: Final = "`dfs undelete PATH` restores a deleted path, and `dfs versions ls PATH` lists earlier versions"
 _HEALTH: Final = "`dfs status` shows the cluster's health, and `dfs doctor` diagnoses problems"
 _NAMES: Final = "`dfs find / -name 'PART*'` searches by name"
 _PROGRAMS: Final = "`dfs cat FILE` prints a file; after `dfs mount MOUNTPOINT`, any program can open it"

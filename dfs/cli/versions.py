@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from dfs import paths
 from dfs.cli import output
 from dfs.client.calls.undelete import entries_below
-from dfs.documents import Json, snapshot_json, trash_entry_json
+from dfs.client.versioning.documents import saved_version_json
+from dfs.client.versioning.lookup import is_same_file
 from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.formatting import shell_quote
 from dfs.net.parts import Kind
@@ -18,9 +19,12 @@ from dfs.net.parts import Kind
 if TYPE_CHECKING:
     from dfs.client import DfsClient
     from dfs.client.calls.versions import Version
-    from dfs.net.parts import FileStatus, SnapshotStatus
+    from dfs.net.messages import VersioningStatus
+    from dfs.net.parts import SnapshotStatus
 
 KEY_LIMIT = "an access key cannot see snapshots above its own directory, so ask the administrator"
+
+version_json = saved_version_json  # of `dfs snapshot ls --versions`
 
 
 def without_current(client: DfsClient, path: str, found: Iterable[Version]) -> list[Version]:
@@ -28,13 +32,7 @@ def without_current(client: DfsClient, path: str, found: Iterable[Version]) -> l
     current = None
     with suppress(NotFound, NotADirectory, LinkLoop):
         current = client.stat(path)
-    return [it for it in found if not (it.snapshot and _is_same_file(it.status, current))]
-
-
-def _is_same_file(one: FileStatus | None, other: FileStatus | None) -> bool:
-    if one is None or other is None or output.type_name(one) == "directory":
-        return False
-    return (one.inode, one.version) == (other.inode, other.version)
+    return [it for it in found if not (it.snapshot and is_same_file(it.status, current))]
 
 
 def first_readable(client: DfsClient, found: Sequence[Version]) -> Version | None:
@@ -177,14 +175,11 @@ def _is_free(client: DfsClient, path: str) -> bool:
     return False
 
 
-def version_json(version: Version) -> Json:
-    return {
-        **output.fields(version, "path time_ms"),
-        "time": output.utc_time(version.time_ms),
-        "entry": version.status and output.file_json(version.status, version.status.path),
-        "snapshot": version.snapshot and snapshot_json(version.snapshot),
-        "trash_entry": version.trash_entry and trash_entry_json(version.trash_entry),
-    }
+def share_text(roots: Sequence[VersioningStatus]) -> str:
+    """Return a clause about the space that the old versions of these directories take."""
+    count = output.count_text(sum(it.version_count for it in roots), "old version")
+    size, stored_size = sum(it.size for it in roots), sum(it.stored_size for it in roots)
+    return f"{output.size_text(size)} in {count} ({output.size_text(stored_size)} with replicas)"
 
 
 def version_table(versions: Iterable[Version], *, human: bool) -> Iterator[str]:

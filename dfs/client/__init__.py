@@ -11,29 +11,50 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from dfs.client.appender import Appender
+    from dfs.client.calls.versions import Version
     from dfs.client.filesystem import DfsClient, FileChecksum
     from dfs.client.objects import ObjectTree
     from dfs.client.read.open_file import DfsFile
     from dfs.client.rpc.connections import ClusterAccess, ReadRules
+    from dfs.client.versioning.report import VersionsReport
     from dfs.client.writer import DfsWriter
+    from dfs.net.messages import DefaultRetention, VersioningSettings, VersioningState, VersioningStatus
     from dfs.net.parts import FileStatus, Kind, NewAttributes
+    from dfs.net.stamps import LockMode, Stamp, VersionLock
 
 __all__ = [
     "Appender",
     "ClusterAccess",
+    "DefaultRetention",
     "DfsClient",
     "DfsFile",
     "DfsWriter",
     "FileChecksum",
     "FileStatus",
     "Kind",
+    "LockMode",
     "NewAttributes",
     "ObjectTree",
     "ReadRules",
+    "Stamp",
+    "Version",
+    "VersionLock",
+    "VersioningSettings",
+    "VersioningState",
+    "VersioningStatus",
+    "VersionsReport",
 ]
+_MODULES = {  # of the names that dfs.client.filesystem does not have
+    "Version": "dfs.client.calls.versions",
+    "VersionsReport": "dfs.client.versioning.report",
+    **dict.fromkeys(
+        ("DefaultRetention", "VersioningSettings", "VersioningState", "VersioningStatus"), "dfs.net.messages"
+    ),
+    **dict.fromkeys(("LockMode", "Stamp", "VersionLock"), "dfs.net.stamps"),
+}
 
 
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.filesystem"), name)
+    return getattr(importlib.import_module(_MODULES.get(name, f"{__name__}.filesystem")), name)

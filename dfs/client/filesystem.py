@@ -21,7 +21,6 @@ from dfs.client.appender import Appender
 from dfs.client.batch_reads import ManyFetcher, ManyReader
 from dfs.client.calls.attributes import attributes_of, creator
 from dfs.client.calls.erasure import Erasure
-from dfs.client.calls.versioning import Versioning
 from dfs.client.core import PARALLEL, PARALLEL_MAX, STALE_MAX_S, Core, check_replication  # noqa: F401 - released names
 from dfs.client.core import transfers as _transfers  # noqa: F401 - now, since an upgrade may replace the files later
 from dfs.client.inspection import Inspection
@@ -45,6 +44,7 @@ from dfs.client.settings import Settings, settings_path
 from dfs.client.snapshots import Snapshots
 from dfs.client.transactions import Transaction
 from dfs.client.unpacking import Unpacker, UnpackEvents, UnpackItem
+from dfs.client.versioning.api import Versioning
 from dfs.client.write.sources import Source, Target, named, opened
 from dfs.client.write.upload import NO_CALL
 from dfs.client.writer import DfsWriter, TextWriter, checked_mode
@@ -451,8 +451,8 @@ class DfsClient(NamespaceCalls):
 
     @property
     def versioning(self) -> Versioning:
-        """The operations on versioned directories."""
-        return Versioning(self._masters, self._calls, self._timeout_s)
+        """The operations on versioned directories and earlier versions."""
+        return Versioning(self)
 
     @property
     def quotas(self) -> Quotas:

@@ -245,15 +245,27 @@ class NamespaceCalls(LockCalls, TreeCalls):
         path, new = paths.normalise(path), creator()
         return self._change(lambda call: m.Touch(call, path, mtime_ms, no_create, new), m.StatReply).status
 
-    def versions(self, path: AnyPath, *, with_trash: bool = True, with_absent: bool = False) -> Iterator[Version]:
+    def versions(
+        self, path: AnyPath, *, with_trash: bool = True, with_absent: bool = False, with_history: bool = False
+    ) -> Iterator[Version]:
         """Yield the versions of a path in the trash and in the snapshots of it and of its ancestors, newest first.
 
         The path need not exist. Symbolic links are followed, but renames are not. A file that has not changed has a
         version in each snapshot. `with_absent` adds the snapshots that lack the path, without a status. An access key
         needs the list right, and gets nothing from the snapshots above its directory.
+
+        `with_history` adds the file versions and delete markers of a versioned directory, including the current file,
+        and omits the trash entries that duplicate them. A symbolic link in the last component is then not followed.
         """
         root = self._ask(m.GetKey(), m.KeyReply).key.root if self._core.access.uses_key else paths.ROOT
-        yield from find_versions(self._ask, paths.normalise(path), root, with_trash=with_trash, with_absent=with_absent)
+        yield from find_versions(
+            self._ask,
+            paths.normalise(path),
+            root,
+            with_trash=with_trash,
+            with_absent=with_absent,
+            with_history=with_history,
+        )
 
     # --- trash --------------------------------------------------------------------------------------------
 

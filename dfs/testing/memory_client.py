@@ -34,7 +34,14 @@ from dfs.errors import (
     NotFound,
     Unsupported,
 )
-from dfs.net.messages import DeleteReply, EmptyTrashReply, GetClusterStatusReply, ListDirectoriesReply, ScheduleStatus
+from dfs.net.messages import (
+    DeleteReply,
+    EmptyTrashReply,
+    GetClusterStatusReply,
+    ListDirectoriesReply,
+    ScheduleStatus,
+    VersioningStatus,
+)
 from dfs.net.parts import (
     FileStatus,
     Kind,
@@ -109,6 +116,21 @@ class MemorySnapshots:
         yield from ()
 
 
+class MemoryVersioning:
+    """A fake of `DfsClient.versioning` that reports no versioned directories."""
+
+    def effective(self, path: str) -> VersioningStatus | None:
+        return next(self.list(path), None)
+
+    def list(self, path: str = "/") -> Iterator[VersioningStatus]:
+        paths.normalise(path)
+        yield from ()
+
+    def history(self, path: str, *, recursive: bool = False, after: str = "") -> Iterator[Version]:  # noqa: ARG002
+        paths.normalise(path)
+        yield from ()
+
+
 class MemoryClient(MemoryPacking):
     """An in-memory fake of `DfsClient`.
 
@@ -127,6 +149,7 @@ class MemoryClient(MemoryPacking):
         self.status_reply: GetClusterStatusReply | None = None
         self.quotas = MemoryQuotas()
         self.snapshots = MemorySnapshots()
+        self.versioning = MemoryVersioning()
         self.access = ClusterAccess("test", ("m1:7400", "m2:7400", "m3:7400"), Path("cluster.secret"))
         self.calls: list[str] = []
         self.inspection = MemoryInspection(self._files, self._servers, self._check)
@@ -450,7 +473,14 @@ class MemoryClient(MemoryPacking):
         self._check("list_trash", "")
         yield from [item.entry for item in self._trash]
 
-    def versions(self, path: str, *, with_trash: bool = True, with_absent: bool = False) -> Iterator[Version]:  # noqa: ARG002 - snapshots are not supported
+    def versions(
+        self,
+        path: str,
+        *,
+        with_trash: bool = True,
+        with_absent: bool = False,  # noqa: ARG002 - snapshots are not supported
+        with_history: bool = False,  # noqa: ARG002 - nor are file versions
+    ) -> Iterator[Version]:
         path = paths.normalise(path)
         with self._lock:
             self._check("versions", path)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime
 from functools import partial
 from typing import Any, Final
 
@@ -16,12 +14,12 @@ from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, operands
+from dfs.cli.quantities import parse_time
 from dfs.errors import DfsError, NotFound
 from dfs.net.messages import REPLICATION_MAX
-from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN, Kind
+from dfs.net.parts import Kind
 from dfs.paths import ROOT, split_snapshot
 
-_EPOCH: Final = re.compile(r"@(-?\d{1,11})(?:\.(\d{1,3}))?")
 WAIT_PAUSE_S: Final = 1.0  # polling interval of `setrep --wait`
 
 
@@ -38,7 +36,7 @@ WAIT_PAUSE_S: Final = 1.0  # polling interval of `setrep --wait`
 @pass_cli
 def touch_command(cli: Cli, paths: tuple[str, ...], no_create: bool, date: str | None) -> None:
     """Set the modification time of PATHS, creating empty files if they do not exist."""
-    mtime_ms = _parse_time(date) if date is not None else 0
+    mtime_ms = parse_time(date) if date is not None else 0
     failures = cli.failures()
     for typed in paths:
         with failures.catch():
@@ -51,21 +49,6 @@ def touch_command(cli: Cli, paths: tuple[str, ...], no_create: bool, date: str |
                 if not no_create:
                     raise
     failures.finish()
-
-
-def _parse_time(text: str) -> int:
-    """Parse a --date value into milliseconds since the epoch."""
-    if match := _EPOCH.fullmatch(text):
-        time_ms = int(match[1] + (match[2] or "").ljust(3, "0"))
-    else:
-        try:
-            time_ms = round(datetime.fromisoformat(text).astimezone().timestamp() * 1000)
-        except (ValueError, OverflowError, OSError):
-            ways = "use 2025-01-31, 2025-01-31T12:30, or @1738326600"
-            raise click.BadParameter(f"{text!r} is not a valid time; {ways}") from None
-    if not TIME_MS_MIN <= time_ms <= TIME_MS_MAX:
-        raise click.BadParameter(f"the time {text!r} is not between the years 1000 and 9999")
-    return time_ms
 
 
 @command("setrep")

@@ -109,6 +109,19 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
     "quota set": {"Allow 100 GiB of files with three replicas": "dfs quota set /projects --bytes 300G"},
     "quota clear": {"Remove only the limit on bytes": "dfs quota clear /projects --bytes"},
     "quota ls": {"Show all quotas and their usage": "dfs quota ls -h"},
+    "versions set": {
+        "Keep replaced and deleted files for 30 days": "dfs versions set /projects --keep 30d",
+        "Protect backups from their own key": "dfs versions set /backups --keep 30d --lock governance --retain 90d",
+    },
+    "versions ls": {
+        "List the versions of a file": "dfs versions ls /projects/plan.txt",
+        "Find a deleted file": "dfs versions ls -r /projects",
+    },
+    "versions restore": {
+        "Undo the last change of a file": "dfs versions restore /projects/plan.txt",
+        "Roll a directory back": "dfs versions restore /projects --at 2027-01-31T12:00",
+    },
+    "versions rm": {"Permanently delete the old versions of a tree": "dfs versions rm --skip-trash /projects/build"},
     "undelete": {
         "Restore a deleted directory": "dfs undelete /photos/2024",
         "Restore entry 7 of `dfs trash ls`": "dfs undelete /notes.txt --id 7",
@@ -262,6 +275,7 @@ _MAIN_SUBCOMMANDS: Final = {
     "erasure": ("set", "ls"),
     "snapshot": ("create", "ls", "restore"),
     "snapshot schedule": ("set", "ls"),
+    "versions": ("set", "ls", "restore"),
     "quota": ("set", "ls"),
     "trash": ("ls", "empty"),
     "key": ("create", "ls"),
@@ -307,7 +321,7 @@ _COMMANDS_BY_TOPIC: Final = {
     ],
     "space": ["du", "df", "count", "compact", "setrep", "erasure", "snapshot du", "admin balance", "admin repack"],
     "mounting": ["lock", "mount", "umount"],
-    "undo": ["rm", "snapshot", "undelete", "trash", "expunge"],
+    "undo": ["rm", "versions", "snapshot", "undelete", "trash", "expunge"],
     "backup": ["snapshot pull", "snapshot mirrors", "admin", "admin backup", "admin export", "admin settings"],
     "users": ["quota", "key", "login", "logout"],
     "connect": ["login", "logout", "config"],

@@ -1,4 +1,4 @@
-"""Find the versions of a path in the trash and in the snapshots of its ancestors.
+"""Find the versions of a path in its history, in the trash and in the snapshots of its ancestors.
 
 The masters look the path up in a whole page of snapshots or trash entries at once. Those of release 0.4 only list them,
 so the client asks for the path in each snapshot, and cannot tell what a deleted directory contains.
@@ -8,19 +8,22 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import zip_longest
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from dfs import paths
 from dfs.client.calls.attributes import normalized_status
-from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFound
+from dfs.client.calls.versioning import Ask, list_roots
+from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, SnapshotStatus, TrashEntry
-
-Ask: TypeAlias = Callable[[m.Message, type[Any]], Any]
+from dfs.net.stamps import Stamp, split_version, stamp_of, stored_stamp, version_path
+from dfs.upload_names import UPLOADS
 
 ROUTES_MAX: Final = 41  # a path, and one more for each of the 40 symbolic links that the masters follow
 _UNREACHABLE: Final = (NotFound, NotADirectory, LinkLoop, InvalidName, AccessDenied)
@@ -28,17 +31,33 @@ _UNREACHABLE: Final = (NotFound, NotADirectory, LinkLoop, InvalidName, AccessDen
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A file or directory as it is kept in `snapshot` or in `trash_entry`; the other one is None.
+    """A file or directory as it is kept in `snapshot`, in `trash_entry` or as the file version `stamp`.
 
-    The trash entry may be a directory that contains it. Masters of release 0.4 give no `status` for the trash, and then
-    such a directory may also lack the path.
+    Only one of these is set. The trash entry may be a directory that contains it. Masters of release 0.4 give no
+    `status` for the trash, and then such a directory may also lack the path. A delete marker has no `status`.
     """
 
     path: str  # the path that it had, which differs from the requested one if that leads through a symbolic link
-    time_ms: int  # when the snapshot was taken or the entry was deleted
-    status: FileStatus | None  # in a snapshot, `status.path` is where it can be read, unless that path is too long
+    time_ms: int  # when the snapshot was taken, the entry was deleted or the file version was written
+    status: FileStatus | None  # outside the trash, `status.path` is where it can be read, unless that is too long
     snapshot: SnapshotStatus | None = None
     trash_entry: TrashEntry | None = None
+    stamp: Stamp | None = None
+    is_latest: bool = False  # the current file, or the delete marker that hides all versions
+
+    @property
+    def version_id(self) -> str:
+        """The ID of the file version as in S3, or `trash:NUMBER`, or `DIRECTORY@SNAPSHOT`."""
+        if self.snapshot is not None:
+            return f"{self.snapshot.directory}@{self.snapshot.name}"
+        if self.trash_entry is not None:
+            return f"trash:{self.trash_entry.trash_id}"
+        return self.stamp.version_id if self.stamp else ""
+
+    @property
+    def is_marker(self) -> bool:
+        """Whether this is a delete marker: the file did not exist from this time on."""
+        return self.stamp is not None and self.stamp.is_marker
 
 
 class _Route(NamedTuple):
@@ -56,16 +75,69 @@ class _Candidate(NamedTuple):
     is_settled: bool
 
 
-def find_versions(ask: Ask, path: str, root: str, *, with_trash: bool, with_absent: bool) -> Iterator[Version]:
+def find_versions(
+    ask: Ask, path: str, root: str, *, with_trash: bool, with_absent: bool, with_history: bool
+) -> Iterator[Version]:
     """Return the versions of `path`, newest first. `root` is the directory of the access key, or `/`."""
-    routes = _routes(ask, _live(path), root)
+    routes = _routes(ask, _live(path), root, follows_last=not with_history)
     trashed = {entry.trash_id: it for route in routes if with_trash for entry, it in _in_trash(ask, route.path)}
     saved = (it for it in _in_snapshots(ask, routes) if with_absent or it.status is not None)
-    return heapq.merge([trashed[it] for it in sorted(trashed, reverse=True)], saved, key=lambda it: -it.time_ms)
+    names = _versioned_names(ask, path, routes, root) if with_history else []
+    histories = [versions_of_name(ask, name) for name in names]
+    deleted = [trashed[it] for it in sorted(trashed, reverse=True)]
+    found = heapq.merge(*histories, deleted, saved, key=lambda it: -it.time_ms)
+    return (it for it in found if not (it.trash_entry and it.path in names and is_in_history(ask, it)))
+
+
+def _versioned_names(ask: Ask, path: str, routes: list[_Route], root: str) -> list[str]:
+    """Return the spellings of a path that can have a history. A snapshot has its own copy of the history."""
+    if paths.split_snapshot(path) and not split_version(path):
+        newest = next(versions_of_name(ask, path), None)
+        return [path] if newest and (newest.status is None or stored_stamp(newest.status.xattrs)) else []
+    inner = [it for it in routes if it.path != root and it.directories]
+    return [it.path for it in inner if any(list_roots(ask, it.directories[-1], is_effective=True))]
+
+
+def is_in_history(ask: Ask, version: Version) -> bool:
+    """Whether a file in the trash is also kept as a file version."""
+    if (status := version.status) is None or status.kind is Kind.DIRECTORY:
+        return False
+    try:
+        return _stat(ask, version_path(version.path, stamp_of(status).version_id)).version == status.version
+    except _UNREACHABLE:
+        return False
+
+
+def versions_of_name(ask: Ask, path: str, after_id: str = "") -> Iterator[Version]:
+    """Yield the file versions and delete markers of a path, newest first. No symbolic link is followed."""
+    name = paths.basename(path)
+    return _listed(ask, m.ListVersions(paths.parent(path), 0, name, name, after_id=after_id, is_exact=True))
+
+
+def versions_below(ask: Ask, directory: str) -> Iterator[Version]:
+    """Like `versions_of_name`, for each path below a directory, in order."""
+    return _listed(ask, m.ListVersions(directory, 0, hidden=UPLOADS))
+
+
+def _listed(ask: Ask, request: m.ListVersions) -> Iterator[Version]:
+    while True:
+        try:
+            reply: m.ListVersionsReply = ask(request, m.ListVersionsReply)
+        except Unsupported:  # masters of an earlier release have none
+            return
+        for entry, is_latest in zip(reply.entries, reply.latest, strict=True):
+            if entry.kind is Kind.FILE:
+                path, stamp = paths.join(request.path, entry.path), stamp_of(entry)
+                status = None if stamp.is_marker else replace(entry, path=version_path(path, stamp.version_id))
+                yield Version(path, stamp.time_us // 1000, status, stamp=stamp, is_latest=is_latest)
+        if reply.next is None:
+            return
+        request = replace(request, start=reply.next, after_id=reply.after_id)
 
 
 def _live(path: str) -> str:
-    """Return the live path that corresponds to a path in a snapshot."""
+    """Return the live path that corresponds to a path in a snapshot, or to that of a file version."""
+    path, _ = split_version(path) or (path, "")
     directory, names = paths.split_snapshot(path) or (path, ())
     return paths.normalise("/".join((directory, *names[1:])))
 
@@ -76,7 +148,7 @@ def _stat(ask: Ask, path: str, *, is_itself: bool = True) -> FileStatus:
     return normalized_status(status, status.path)
 
 
-def _routes(ask: Ask, path: str, root: str) -> list[_Route]:
+def _routes(ask: Ask, path: str, root: str, *, follows_last: bool) -> list[_Route]:
     """Return `path`, and what it becomes as each symbolic link is resolved. Links may dangle, and the path may be gone.
 
     Every spelling can have versions: a directory that was moved and replaced by a link is in the older snapshots under
@@ -90,7 +162,7 @@ def _routes(ask: Ask, path: str, root: str) -> list[_Route]:
         with suppress(NotFound, NotADirectory, InvalidName):
             for above in paths.ancestry(path)[len(paths.split(root)) :]:
                 status = _stat(ask, above)
-                if status.link:
+                if status.link and (follows_last or above != path):
                     path = _live(paths.normalise(_target(ask, status) + path.removeprefix(above)))
                 if status.kind is not Kind.DIRECTORY:
                     break

@@ -8,7 +8,19 @@ import re
 import textwrap
 from pathlib import Path
 
-from dfs.client import ClusterAccess, DfsClient, FileChecksum, ReadRules, filesystem
+from dfs.client import (
+    ClusterAccess,
+    DefaultRetention,
+    DfsClient,
+    FileChecksum,
+    ReadRules,
+    Stamp,
+    VersioningSettings,
+    VersioningStatus,
+    VersionLock,
+    VersionsReport,
+    filesystem,
+)
 from dfs.client.admin import ClusterAdmin, HandOver, MasterAnswer
 from dfs.client.appender import Appender
 from dfs.client.calls.attributes import AttributeCalls
@@ -18,7 +30,7 @@ from dfs.client.calls.versions import Version
 from dfs.client.inspection import Inspection, NodeAnswer
 from dfs.client.keys import Keys
 from dfs.client.namespace import NamespaceCalls
-from dfs.client.objects import FileRange, KeyPage, ObjectTree
+from dfs.client.objects import FileRange, KeyPage, KeyVersion, ObjectTree, VersionPage
 from dfs.client.open_file import DfsFile
 from dfs.client.packs import PackEvents, PackItem
 from dfs.client.quotas import Quotas
@@ -28,6 +40,7 @@ from dfs.client.servers import ServerAdmin
 from dfs.client.snapshots import Change, Snapshots
 from dfs.client.transactions import Transaction
 from dfs.client.unpacking import UnpackEvents, UnpackItem
+from dfs.client.versioning.api import Versioning
 from dfs.client.writer import DfsWriter
 from dfs.errors import ERRORS, DfsError
 from dfs.mirror import Promotion, PullEvents, PullResult, Retention, promote, pull
@@ -45,6 +58,10 @@ CLASSES = {
         *(FileStatus, FileChecksum, TrashEntry, SnapshotStatus, Change, QuotaStatus, ReadCounts, RepackReport),
         *(ChangedRange, ScheduleStatus, Version, SnapshotSpace, SnapshotUsage, KeyPage, FileRange),
         *(PackItem, PackEvents, UnpackItem, UnpackEvents),
+    ),
+    "File versions": (
+        *(Versioning, VersionsReport, VersioningStatus, VersioningSettings, DefaultRetention),
+        *(Stamp, VersionLock, VersionPage, KeyVersion),
     ),
     "Mirrors": (pull, promote, Retention, PullEvents, PullResult, Promotion, MirrorStatus),
     "For administrators": (

@@ -1,0 +1,306 @@
+"""The command `versions`."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from itertools import chain, islice
+from typing import Final
+
+import click
+
+from dfs.cli import output
+from dfs.cli.context import Cli
+from dfs.cli.exit_codes import Failures
+from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
+from dfs.cli.operands import REMOTE, REMOTE_DIRECTORY
+from dfs.cli.output import count_text, display
+from dfs.cli.quantities import Count, Duration, parse_time
+from dfs.cli.versions import deleted_below_text, no_snapshot_text, share_text
+from dfs.client.calls.versions import Version
+from dfs.client.versioning.documents import version_json
+from dfs.client.versioning.lookup import entry_at
+from dfs.client.versioning.report import VersionsReport
+from dfs.documents import versioning_json
+from dfs.errors import NotFound, NotPermitted
+from dfs.formatting import shell_quote
+from dfs.net.messages import DAY_MS, DefaultRetention, VersioningState, VersioningStatus
+from dfs.net.parts import Kind
+from dfs.net.stamps import LockMode
+
+ALIGNED_ROWS_MAX: Final = 1000  # a longer listing is printed in parts
+ERRORS_SHOWN_MAX: Final = 10  # a locked directory has one for each version
+
+_bypass_option = click.option(
+    "--bypass-governance", "bypass", is_flag=True, help="Override governance mode; a key needs the govern right."
+)
+
+
+@click.group("versions", cls=SubcommandGroup, default="ls")
+def versions_command() -> None:
+    """Keep, list, restore and delete the earlier versions of files.
+
+    A versioned directory keeps each file that is replaced or deleted, through any interface. `ls` and `restore` also
+    find a path in the trash and in snapshots.
+    """
+
+
+@versions_command.command("set", cls=Command)
+@click.argument("directory", type=REMOTE_DIRECTORY)
+@click.option("--keep", type=Duration(), help="Keep a version this long after it is replaced, such as 30d; 0d unsets.")
+@click.option("--keep-count", type=Count(0), metavar="N", help="Keep the newest N old versions of a file; 0 unsets.")
+@click.option("--suspend", is_flag=True, help="Make no new versions, but keep the old ones.")
+@click.option("--off", is_flag=True, help="End versioning. The old versions must be deleted first.")
+@click.option(
+    "--lock", type=click.Choice(["governance", "compliance", "none"]), help="Lock each new version in this mode."
+)
+@click.option("--retain", type=Duration(), metavar="DAYS", help="How long --lock protects a version, such as 30d.")
+@_bypass_option
+@json_option
+@pass_cli
+def versions_set(
+    cli: Cli,
+    directory: str,
+    keep: float | None,
+    keep_count: int | None,
+    suspend: bool,
+    off: bool,
+    lock: str | None,
+    retain: float | None,
+    bypass: bool,
+    as_json: bool,
+) -> None:
+    """Enable versioning for DIRECTORY, or change its settings.
+
+    Old versions stay until you delete them, unless --keep or --keep-count is set. With both, a version expires once
+    neither keeps it.
+
+    After --lock, versioning can no longer be suspended or turned off. In compliance mode, not even the administrator
+    can delete a locked version. Shortening or removing the default lock needs --bypass-governance.
+    """
+    if off and (suspend or keep or keep_count or lock):
+        raise click.UsageError("--off cannot be combined with other settings")
+    state = VersioningState.OFF if off else VersioningState.SUSPENDED if suspend else VersioningState.ENABLED
+    keep_s, retention = None if keep is None else math.ceil(keep), _retention(lock, retain)
+    try:
+        root = cli.client.versioning.set(
+            cli.resolve(directory), state, keep_s=keep_s, keep_count=keep_count, retention=retention, bypass=bypass
+        )
+    except NotPermitted as error:
+        raise NotPermitted(f"{error}{'' if bypass else '; add --bypass-governance'}") from error
+    if as_json:
+        output.print_json(versioning_json(root))
+    else:
+        output.message(_settings_text(root))
+
+
+def _retention(lock: str | None, retain_s: float | None) -> DefaultRetention | None:
+    if (lock in (None, "none")) != (retain_s is None):
+        raise click.UsageError("use --retain together with --lock governance or --lock compliance")
+    days, rest = divmod(round((retain_s or 0) * 1000), DAY_MS)
+    if rest or (retain_s is not None and not days):
+        raise click.UsageError("--retain takes whole days, such as 30d")
+    return None if lock is None else DefaultRetention(LockMode[lock.upper()], days)
+
+
+def _settings_text(root: VersioningStatus) -> str:
+    settings, retention = root.settings, root.settings.retention
+    clauses = [f"versioning is {settings.state.name.lower()}{' at the source of this mirror' * root.is_mirrored}"]
+    days, rest = divmod(settings.keep_s * 1000, DAY_MS)
+    age = output.duration_text(settings.keep_s) if rest else count_text(days, "day")
+    newest = f"the newest {settings.keep_count} of each file"
+    if settings.keep_s:
+        clauses.append(f"old versions expire after {age}{f', except {newest}' * bool(settings.keep_count)}")
+    elif settings.state is not VersioningState.OFF:
+        clauses.append(f"old versions expire, except {newest}" if settings.keep_count else "no expiry is set")
+    if retention.mode:
+        period = count_text(retention.days, "day") if retention.days else count_text(retention.years, "year")
+        clauses.append(f"new versions are locked for {period} in {retention.mode.name.lower()} mode")
+    elif settings.has_locks:
+        clauses.append("object lock is enabled, without a default retention")
+    if root.version_count:
+        clauses.append(share_text([root]))
+    return f"{display(root.path)}: {'; '.join(clauses)}"
+
+
+@versions_command.command("ls", cls=Command)
+@click.argument("typed", required=False, type=REMOTE, metavar="[PATH]")
+@click.option("-r", "-R", "--recursive", is_flag=True, help="List the file versions below PATH, also of deleted files.")
+@human_option
+@json_option
+@pass_cli
+def versions_ls(cli: Cli, typed: str | None, recursive: bool, human: bool, as_json: bool) -> None:
+    """List the versions of PATH, including those in the trash and in snapshots, newest first.
+
+    PATH (default: /) need not exist. For a directory, also show the settings and the space of the versioned directory
+    that contains it, or of those below it.
+
+    TIME is when a file version was written, a trash entry was deleted, or a snapshot was taken.
+    """
+    client, path = cli.client, cli.root if typed is None else cli.resolve(typed)
+    entry, roots = entry_at(client, path), []
+    if entry is not None and entry.kind is Kind.DIRECTORY:
+        roots = [above] if (above := client.versioning.effective(path)) else [*client.versioning.list(path)]
+    found = client.versioning.history(path, recursive=True) if recursive else client.versions(path, with_history=True)
+    first = list(islice(found, 1))
+    if entry is None and not first:
+        raise NotFound(f"{path!r} does not exist, and has no versions; {_elsewhere_text(cli, path)}")
+    if entry is not None and entry.link:
+        cli.warn_once(f"{display(path)} is a symbolic link; the versions of its target are not listed")
+    if as_json:
+        sys.stdout.write(f'{{"directories": {output.json_text([*map(versioning_json, roots)])}, "versions": ')
+        try:
+            output.print_json_array(map(version_json, chain(first, found)))
+        finally:
+            output.line("}")
+        return
+    output.messages(map(_settings_text, roots))
+    if first:
+        _print_table(chain(first, found), human=human, with_paths=recursive)
+    elif not roots:
+        output.message(f"{display(path)} has no versions; `dfs versions set DIRECTORY` keeps them from now on")
+
+
+def _elsewhere_text(cli: Cli, path: str) -> str:
+    if next(cli.client.versioning.history(path, recursive=True), None):
+        return "add -r for the files that were below it"
+    if next(cli.client.versions(path), None):
+        return "omit -r for the trash and snapshots"
+    return deleted_below_text(cli.client, path) or no_snapshot_text(cli.client)
+
+
+def _print_table(versions: Iterable[Version], *, human: bool, with_paths: bool) -> None:
+    rows = chain([("ID", "TIME", "SIZE", "STATE", "PATH")], (_row(it, human) for it in versions))
+    while part := [row if with_paths else row[:-1] for row in islice(rows, ALIGNED_ROWS_MAX)]:
+        output.lines(output.table(part, right=(2,)))
+
+
+def _row(version: Version, human: bool) -> tuple[str, ...]:
+    size = "-" if version.status is None else output.size_column(version.status.size, human=human)
+    when = output.local_time(version.time_ms, with_seconds=True)
+    return display(version.version_id), when, size, _state_text(version), display(version.path)
+
+
+def _state_text(version: Version) -> str:
+    if version.stamp is None:
+        return "in a snapshot" if version.snapshot else "in the trash"
+    lock = version.stamp.lock
+    state = "deleted" if version.is_marker else "current" if version.is_latest else "old"
+    until = f", locked until {output.local_time(lock.until_ms)}" if lock.mode else ""
+    return f"{state}{until}{', legal hold' * lock.is_held}"
+
+
+@versions_command.command("restore", cls=Command)
+@click.argument("typed", type=REMOTE, metavar="PATH")
+@click.argument("version_id", required=False, metavar="[ID]")
+@click.option("--at", metavar="TIME", help="Restore the state at TIME: ISO 8601 (local time by default) or @SECONDS.")
+@click.option("--to", type=REMOTE, help="Restore to this path, and leave the original unchanged.")
+@click.option("-f", "--force", is_flag=True, help="Also replace files and links that are not kept as a version.")
+@json_option
+@pass_cli
+def versions_restore(
+    cli: Cli, typed: str, version_id: str | None, at: str | None, to: str | None, force: bool, as_json: bool
+) -> None:
+    """Restore the version ID of PATH, by default its previous content.
+
+    `dfs versions ls` shows the IDs. In a versioned directory, the replaced content becomes a version too.
+
+    With --at, PATH may be a versioned directory or one inside it. Its files get the content that they had at TIME.
+    Files that were added since are deleted, if that keeps them as versions. Repeat the command after an interruption.
+    A path without file versions from that time is restored from the last snapshot up to TIME.
+    """
+    if version_id is not None and at is not None:
+        raise click.UsageError("specify either an ID or --at")
+    at_ms, path = None if at is None else parse_time(at), cli.resolve(typed)
+    versioning, target = cli.client.versioning, None if to is None else cli.resolve(to)
+    with _listing_hint(path):
+        if at_ms is not None:
+            report = versioning.restore_at(path, at_ms, target=target, force=force)
+            _print_restored(cli, target or path, at_ms, report, as_json)
+            return
+        if version_id is None:
+            _require_single(cli, path)
+        version = versioning.find(path, version_id)
+    status = versioning.restore(version, target=target, force=force)
+    if as_json:
+        output.print_json({"entry": output.file_json(status, status.path), "version": version_json(version)})
+    else:
+        when = output.local_time(version.time_ms, with_seconds=True)
+        output.message(f"restored {display(status.path)} from {display(version.version_id)} ({when})")
+
+
+def _require_single(cli: Cli, path: str) -> None:
+    """Refuse to guess the previous state of an existing versioned directory."""
+    entry = entry_at(cli.client, path)
+    if entry is not None and entry.kind is Kind.DIRECTORY and cli.client.versioning.effective(path):
+        raise click.UsageError(f"{path!r} is a directory; add --at TIME to restore its files")
+
+
+@contextmanager
+def _listing_hint(path: str) -> Iterator[None]:
+    try:
+        yield
+    except NotFound as error:
+        raise NotFound(f"{error}; see `dfs versions ls {shell_quote(path)}`") from error
+
+
+def _print_restored(cli: Cli, path: str, at_ms: int, report: VersionsReport, as_json: bool) -> None:
+    failures = _failures(cli, report)
+    if as_json:
+        counts = output.fields(report, "restored_count unchanged_count removed_count directory_count skipped")
+        output.print_json({"path": path, **counts, "failure_count": failures.count, "failures": failures.kept})
+    else:
+        when = output.local_time(report.snapshot.created_ms if report.snapshot else at_ms, with_seconds=True)
+        source = f" (snapshot {display(report.snapshot.name)})" if report.snapshot else ""
+        output.message(
+            f"{display(path)} as of {when}{source}: {count_text(report.restored_count, 'file')} restored, "
+            f"{report.removed_count} deleted, {report.unchanged_count} unchanged{_failed_text(failures)}"
+        )
+    if report.directory_count:
+        created = count_text(report.directory_count, "missing directory", "missing directories")
+        cli.warn_once(f"created {created} with the default permissions")
+    if report.skipped:
+        entries = count_text(len(report.skipped), "newer entry", "newer entries")
+        cli.warn_once(f"left {entries} that versioning does not cover (first: {display(report.skipped[0])})")
+    failures.finish()
+
+
+@versions_command.command("rm", cls=Command)
+@click.argument("typed", type=REMOTE, metavar="PATH")
+@click.argument("version_id", required=False, metavar="[ID]")
+@click.option("--skip-trash", is_flag=True, help="Delete permanently, instead of moving the versions to the trash.")
+@_bypass_option
+@click.option("-r", "-R", "--recursive", is_flag=True, expose_value=False, hidden=True, help="Ignored.")
+@json_option
+@pass_cli
+def versions_rm(cli: Cli, typed: str, version_id: str | None, skip_trash: bool, bypass: bool, as_json: bool) -> None:
+    """Delete the version ID of PATH, or all old versions at and below PATH.
+
+    Without ID, the current files stay, but deleted files lose their last version. If ID is the newest version or
+    delete marker, the one before it becomes current. Locked versions stay, and the exit code is then 1.
+    """
+    path = cli.resolve(typed)
+    with _listing_hint(path):
+        report = cli.client.versioning.remove(path, version_id, skip_trash=skip_trash, bypass=bypass)
+    failures = _failures(cli, report)
+    if as_json:
+        counts = output.fields(report, "removed_count removed_size")
+        output.print_json({"path": path, **counts, "failure_count": failures.count, "failures": failures.kept})
+    else:
+        removed = f"{count_text(report.removed_count, 'version')} ({output.size_text(report.removed_size)})"
+        output.message(f"{display(path)}: removed {removed}{_failed_text(failures)}")
+    failures.finish()
+
+
+def _failures(cli: Cli, report: VersionsReport) -> Failures:
+    """Print the first errors of a report."""
+    failures: Failures = cli.failures(lambda text: output.notice(text) if failures.count < ERRORS_SHOWN_MAX else None)
+    for path, error in report.failures:
+        failures.add(error, path)
+    return failures
+
+
+def _failed_text(failures: Failures) -> str:
+    return f", {failures.count} failed" if failures.count else ""

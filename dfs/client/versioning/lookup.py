@@ -1,0 +1,120 @@
+"""Select one version of a path, or list the file versions of a tree. Paths are normalized.
+
+A symbolic link in the last component is never followed: it may have taken the name of the file that is wanted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+
+from dfs import paths
+from dfs.client.calls.versioning import list_roots
+from dfs.client.calls.versions import Version, versions_below, versions_of_name
+from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.errors import AccessDenied, InvalidArgument, LinkLoop, NotADirectory, NotFound
+from dfs.formatting import utc_time
+from dfs.net import messages as m
+from dfs.net.parts import FileStatus, Kind
+from dfs.net.stamps import NULL_ID, is_version_id, stored_stamp
+from dfs.paths import shown
+
+
+def entry_at(client: NamespaceCalls, path: str) -> FileStatus | None:
+    try:
+        return client.lstat(path)
+    except (NotFound, NotADirectory, LinkLoop):
+        return None
+
+
+def resolved(client: NamespaceCalls, path: str) -> str:
+    """Resolve the symbolic links in the existing ancestors of a path."""
+    for above in reversed(paths.ancestry(path)[:-1]):
+        try:
+            return paths.normalise(f"{client.realpath(above)}/{path.removeprefix(above)}")
+        except (NotFound, NotADirectory, LinkLoop):
+            continue
+        except AccessDenied:  # the parent of an access key's directory
+            break
+    return path
+
+
+def root_of(client: NamespaceCalls, path: str) -> m.VersioningStatus | None:
+    """Return the versioned directory at or above the name `path`."""
+    entry = entry_at(client, path)
+    place = paths.parent(path) if entry is not None and entry.link else path
+    return next(list_roots(core_of(client).ask, place, is_effective=True), None)
+
+
+def history(client: NamespaceCalls, path: str, *, recursive: bool, after: str = "") -> Iterator[Version]:
+    """Yield the file versions of a resolved path, and with `recursive` also those below it."""
+    ask, root = core_of(client).ask, root_of(client, path)
+    if root is None and paths.split_snapshot(path) is None:
+        is_tree = recursive and (entry := entry_at(client, path)) is not None and entry.kind is Kind.DIRECTORY
+        for below in list_roots(ask, path, is_effective=False) if is_tree else ():
+            yield from versions_below(ask, below.path)
+        return
+    if root is None or root.path != path:
+        yield from versions_of_name(ask, path, after)
+    if recursive:
+        yield from versions_below(ask, path)
+
+
+def by_name(versions: Iterable[Version]) -> Iterator[Iterator[Version]]:
+    return (group for _, group in groupby(versions, lambda it: it.path))
+
+
+def with_id(client: NamespaceCalls, path: str, version_id: str) -> Version:
+    """Return the version that has an ID. The name of a snapshot suffices if only one snapshot has it."""
+    if is_version_id(version_id):
+        newer = "" if version_id in (NULL_ID, "f" * 16) else f"{int(version_id, 16) + 1:016x}"
+        first = next(history(client, path, recursive=False, after=newer), None)
+        if first is not None and first.version_id == version_id:
+            return first  # without reading the newer versions
+    named = []
+    for version in client.versions(path, with_history=True):
+        if version.version_id == version_id:
+            return version
+        if version.snapshot is not None and version.snapshot.name == version_id:
+            named.append(version)
+    if len(named) > 1:
+        raise InvalidArgument(f"several snapshots have that name; use an ID such as {named[0].version_id!r}")
+    if not named:
+        raise NotFound(f"{shown(path)} has no version {shown(version_id)}")
+    return named[0]
+
+
+def previous(client: NamespaceCalls, path: str) -> Version:
+    """Return the content that a path had before its current one, or before it was deleted."""
+    current, candidates = entry_at(client, path), []
+    for version in client.versions(path, with_history=True):
+        if not version.is_latest and not version.is_marker and not is_same_file(version.status, current):
+            candidates.append(version)
+            if version.stamp is not None:
+                break  # all others are older
+    if not candidates:
+        raise NotFound(f"{shown(path)} has no earlier version")
+    return max(candidates, key=lambda it: (_written_us(it), it.stamp is not None))
+
+
+def _written_us(version: Version) -> int:
+    """An old version that has just been deleted is the newest entry of the trash, but not the previous content."""
+    stamp = version.status and stored_stamp(version.status.xattrs)
+    return stamp.time_us if stamp else version.time_ms * 1000
+
+
+def is_same_file(one: FileStatus | None, other: FileStatus | None) -> bool:
+    if one is None or other is None or one.kind is Kind.DIRECTORY:
+        return False
+    return (one.inode, one.version) == (other.inode, other.version)
+
+
+def at_time(client: NamespaceCalls, path: str, at_ms: int) -> Version:
+    """Return the file version that was current at a time, or else the last snapshot up to that time."""
+    found = client.versions(path, with_trash=False, with_absent=True, with_history=True)
+    version = next((it for it in found if it.time_ms <= at_ms), None)
+    if version is None:
+        raise NotFound(f"{shown(path)} has no version from {utc_time(at_ms)} or earlier")
+    if version.status is None:
+        raise NotFound(f"{shown(path)} did not exist at {utc_time(at_ms if version.is_marker else version.time_ms)}")
+    return version

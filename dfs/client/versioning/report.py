@@ -1,0 +1,40 @@
+"""The result of restoring or deleting many versions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+from dfs import errors
+from dfs.errors import DfsError
+from dfs.net.parts import SnapshotStatus
+
+# These concern one path. Any other error, such as an outage or a missing right, would repeat for every file.
+_OF_ONE_PATH: Final = (
+    *(errors.AlreadyExists, errors.Conflict, errors.HasSnapshots, errors.InvalidName, errors.IsADirectory),
+    *(errors.LimitExceeded, errors.NotADirectory, errors.NotFound),
+)
+
+
+@dataclass(slots=True)
+class VersionsReport:
+    """What `Versioning.restore_at` or `Versioning.remove` has done. The call is complete if `failures` is empty."""
+
+    restored_count: int = 0
+    unchanged_count: int = 0  # files that already had the wanted content
+    removed_count: int = 0  # files that a restore deleted, or deleted versions and delete markers
+    removed_size: int = 0
+    directory_count: int = 0  # missing directories that were created with the default mode and owner
+    snapshot: SnapshotStatus | None = None  # the source of a restore that found no file versions
+    skipped: list[str] = field(default_factory=list)  # newer entries that stay, because deleting them could lose data
+    failures: list[tuple[str, DfsError]] = field(default_factory=list)  # with their paths
+
+
+@contextmanager
+def recording_failure(report: VersionsReport, path: str) -> Iterator[None]:
+    try:
+        yield
+    except _OF_ONE_PATH as error:
+        report.failures.append((path, error))
