@@ -41,7 +41,7 @@ def joined(*contents: Content) -> Content:
         if found and found[-1].write == piece.write and (found[-1].stop == piece.start or piece.write == ZEROS):
             found[-1] = found[-1]._replace(stop=found[-1].stop + piece.stop - piece.start)
         else:
-            found.append(piece)
+            found.append(Piece(ZEROS, 0, piece.stop - piece.start) if piece.write == ZEROS else piece)
     return tuple(found)
 
 

@@ -36,6 +36,7 @@ LAYOUTS = (*((*it, "") for it in TOPOLOGIES), *SHARED_MACHINES)
 EVENTS = Events(clients.EVENTS | administration.EVENTS | server_faults.EVENTS | master_faults.EVENTS)
 CHECK_EVERY_S = 20  # between two checks of the invariants of the state
 VERSIONED_FIRST = 1_000_000  # seeds from this one on have versioned directories
+VERSIONED_LAYOUTS = [it for it in LAYOUTS if len(it[0]) <= 4]  # more servers cost time, and do not affect versions
 STEP_LIMITS = {  # of which those seeds choose one each
     "dfs.master.state.versions.sweeps.STEP_MAX": (1, 1, 2, 200),
     "dfs.master.state.tree.restore.STEP_MAX": (4, 16, 4000),
@@ -47,8 +48,9 @@ class History:
     """The history of one seed. Events overlap, and faults end by themselves."""
 
     def __init__(self, seed: int) -> None:
-        racks, codes, machines = LAYOUTS[seed % len(LAYOUTS)]
         self._is_versioned = seed >= VERSIONED_FIRST
+        layouts = VERSIONED_LAYOUTS if self._is_versioned else LAYOUTS
+        racks, codes, machines = layouts[seed % len(layouts)]
         level = LEVEL_FIRST if seed % 20 == 19 and not self._is_versioned else LEVEL
         self.cluster = SimCluster(racks, seed, machines=machines, level=level, balance=bool(seed % 2))
         self._seed, self._run = seed, Run(self.cluster, racks, codes, EVENTS)

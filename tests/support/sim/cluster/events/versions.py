@@ -27,7 +27,7 @@ async def prepare(run: Run) -> None:
             await run.cluster.change(m.SetVersioning, root, enables_locks=True, retention=_default_retention(run))
     for name in NAMES:
         await run.cluster.put(f"{TREES[0]}/{name}", [SIZE], 2)
-    if run.rng.random() < 0.5:
+    if run.rng.random() < 0.8:
         await run.cluster.change(m.CreateSnapshot, "/cold", SNAPSHOTS[0])
 
 
@@ -108,7 +108,7 @@ async def change_tree(run: Run) -> None:
     requests = [
         *[(m.Rename, source, target)] * 3,
         (m.Copy, source, target),
-        (m.RestoreSnapshot, "/cold", SNAPSHOTS[0], run.rng.choice(("", "a"))),
+        *((m.RestoreSnapshot, "/cold", SNAPSHOTS[0], inner) for inner in ("", "a")),
         *((m.Undelete, entry.path, trash_id) for trash_id, entry in list(cluster.parts.trash.items())[-1:]),
     ]
     with contextlib.suppress(DfsError):
