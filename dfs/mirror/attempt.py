@@ -20,6 +20,7 @@ from dfs.mirror.reuse import Matcher
 from dfs.mirror.site import Site
 from dfs.mirror.transfer import SLICES_PER_BATCH, Transfer
 from dfs.mirror.verification import known_damage
+from dfs.mirror.versions import VersionSharing
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 
@@ -60,12 +61,14 @@ class Attempt:
                 raise summary(omitted, "repair", "the next pull verifies the mirror again")
             self.has_marked = True
         if self.base is None or not self._apply_changes(transfer, self.base):
-            transfer.apply(self._counted(self._planner(transfer, "", "").steps()))
+            self._apply_plan(transfer, self._planner(transfer, "", ""))
         if (removals := [*self._clear_staging(transfer.divider.drafts)]) or omitted:
             transfer.apply([*removals, plan.put_directory("", root)])
         if not self.has_snapshots():
             raise Conflict("a snapshot was removed during the pull")
-        if not omitted and _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
+        # The source cannot deduct a history from the totals of a snapshot if its directory has moved since.
+        is_whole = not omitted and (self.source.with_versions or not self.source.has_versions)
+        if is_whole and _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
             raise Conflict(f"the copy of {paths.shown(root.path)} has other totals than its original; report this bug")
         self.omissions.inherit(self.wanted.notes)
         may_be_equal = self.damaged is None and (bool(omitted) or self.history.is_suspect)
@@ -121,7 +124,14 @@ class Attempt:
         directory, serial = target.directory, 0 if known is None else known.serial
 
         def begin(expected: str) -> int:
-            fields = directory, serial, expected, origin, self.position if target.takes_notes else None
+            fields = (
+                directory,
+                serial,
+                expected,
+                origin,
+                self.position if target.takes_notes else None,
+                target.has_versions,
+            )
             return target.core.change(lambda call: m.BeginPull(call, *fields), m.PullReply).serial
 
         unchanged = [
@@ -179,8 +189,12 @@ class Attempt:
         moves = plan.move_directories(planner.renames, planner.base_name, planner.staging, transfer.serial)
         transfer.apply(moves, are_optional=True)
         self.change_count += sum(old.entry.status.kind is Kind.DIRECTORY for old in planner.renames.values())
-        transfer.apply(self._counted(planner.steps()))
+        self._apply_plan(transfer, planner)
         return not planner.may_lack_links
+
+    def _apply_plan(self, transfer: Transfer, planner: plan.Planner) -> None:
+        for steps in VersionSharing(planner, self.omissions).rounds():
+            transfer.apply(self._counted(steps))
 
     def _planner(self, transfer: Transfer, source_base: str, target_base: str) -> plan.Planner:
         return plan.Planner(

@@ -24,6 +24,13 @@ def check_sites(source: Site, target: Site) -> None:
         )
 
 
+def check_versioned(target: Site) -> None:
+    """The masters check this too, but only after the pull has created the directory or kept a lost state."""
+    above = target.versioned_above()
+    for status in target.versioned_below() if above is None else [above]:
+        m.check_pull_target(target.directory, status, is_above=above is not None)
+
+
 def check_not_nested(target: Site) -> None:
     """Check a directory that is not a mirror yet. Nested mirrors would revert each other's changes."""
     for other in target.client.snapshots.mirrors():

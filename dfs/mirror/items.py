@@ -128,7 +128,8 @@ class Divider:
         if write.donor and earlier is None:
             found = ()
         elif earlier is not None and status.size > WHOLE_SIZE_MAX:
-            old_path, old_version = paths.join(self.base_path, earlier.path), earlier.entry.status.version
+            snapshot = self.base_path if write.is_in_base else self.snapshot_path
+            old_path, old_version = paths.join(snapshot, earlier.path), earlier.entry.status.version
             found = changed_ranges(self.source.core.ask, m.DiffFile(old_path, path, old_version, status.version, start))
         elif status.hole_size:
             found = changed_ranges(self.source.core.ask, m.DiffFile(path, path, 0, status.version, start))

@@ -38,8 +38,10 @@ class Omissions:
         """Record the failure of an entry. Raise it if it concerns the whole pull."""
         if path in self:
             return
+        if (public := m.reported_path(path)) != path:
+            error = type(error)(error.message.replace(repr(path)[1:-1], repr(public)[1:-1]), **error.details)
         if not isinstance(error, ENTRY_ERRORS) or not (self._are_allowed and path):
-            raise type(error)(f"cannot pull {shown(path or '.')}: {error.message}", **error.details)
+            raise type(error)(f"cannot pull {shown(public or '.')}: {error.message}", **error.details)
         self.errors[path] = error
 
     def inherit(self, notes: m.PullNotes) -> None:
@@ -70,4 +72,5 @@ def summary(failures: Mapping[str, errors.DfsError], verb: str, outcome: str) ->
     """Return the first error, with the number of the others."""
     (path, error), *others = failures.items()
     more = f" and {count_text(len(others), 'other entry', 'other entries')}" if others else ""
-    return type(error)(f"cannot {verb} {shown(path)}{more}; {outcome}: {error.message}", **error.details)
+    entries = f"{shown(m.reported_path(path))}{more}"
+    return type(error)(f"cannot {verb} {entries}; {outcome}: {error.message}", **error.details)

@@ -17,13 +17,14 @@ from typing import NamedTuple
 from dfs.client.diff.trees import Differ, Located, child, entries_below, is_directory, with_renames
 from dfs.net import messages as m
 from dfs.net.parts import KEPT_NUMBER, TRUSTED_XATTRS, FileStatus, NewAttributes, NewExtent, split_time
+from dfs.net.stamps import HISTORY
 
 Action = m.PullAction
 Links = tuple[tuple[int, int], ...]  # (file, number of names) of the files with hard links that a step changes
 
 
 class Write(NamedTuple):
-    """Store the source's file `entry` at `path`. `earlier` is another version of it in the source's base."""
+    """Store the source's file `entry` at `path`. `earlier` is another version of it at the source."""
 
     path: str
     entry: m.DiffEntry
@@ -31,6 +32,11 @@ class Write(NamedTuple):
     donor: str = ""  # a file of the target with the content of `earlier`, or else of `entry`; relative to `.snapshot`
     earlier: Located | None = None
     present: m.DiffEntry | None = None  # an intact file at `path` that may have some of the bytes that `donor` lacks
+    is_in_base: bool = True  # otherwise `earlier` is in the wanted snapshot
+
+    @property
+    def needs_data(self) -> bool:
+        return self.entry.status.extent_count > 0 and (not self.donor or self.earlier is not None)
 
 
 class Edit(NamedTuple):
@@ -84,7 +90,7 @@ def remove(target: Differ, path: str, status: FileStatus) -> Iterator[Step]:
 
     Hard links go one by one. In a removed tree they would count until it is freed, which changes the other names.
     """
-    below = entries_below(target, path) if status.file_count else ()
+    below = entries_below(target, path) if status.file_count and HISTORY not in path else ()
     linked = [(links, inner) for inner, entry in below if (links := _links(entry.status))]
     yield from (Edit(m.PulledChange(Action.REMOVE, inner), links) for links, inner in sorted(linked))
     yield Edit(m.PulledChange(Action.REMOVE, path), _links(status))

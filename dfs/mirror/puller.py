@@ -14,6 +14,7 @@ from msgspec.structs import asdict, replace
 from dfs import errors
 from dfs.client import DfsClient
 from dfs.client.snapshots import name_for_now
+from dfs.feature_level import LEVEL_VERSIONS
 from dfs.formatting import shell_quote
 from dfs.log import get_logger
 from dfs.mirror import guards
@@ -78,6 +79,7 @@ class PullResult:
     kept: tuple[str, ...] = ()  # new snapshots with a state that the source has lost
     newer: str = ""  # a pulled snapshot that is newer than `snapshot`, and that the source no longer has
     notices_losses: bool = True  # False if a cluster's release or feature level is too old for `kept`
+    omitted_versions: str = ""  # why the mirror lacks the old file versions of the source, or ""
 
 
 def pull(
@@ -99,8 +101,9 @@ def pull(
     `rate` limits file data, in bytes per second. `retention` and `max_age_s` stay in effect for later pulls; a mapping
     such as `{"weekly": 52}` changes only its periods, whereas a `Retention` sets all four, by default to 0. `force`
     allows a target that was promoted, has another source or has unrelated files. Raise `NotFound` if the source has no
-    snapshots, and `Fenced` if `force` is needed or another pull takes over. If some entries cannot be pulled or
-    verified, finish the others, and then raise the first error.
+    snapshots, and `Fenced` if `force` is needed, another pull takes over, or the target has object lock or is inside a
+    versioned directory. If some entries cannot be pulled or verified, finish the others, and then raise the first
+    error.
     """
     counts = dict(asdict(retention) if isinstance(retention, m.Retention) else retention or {})
     if unknown := counts.keys() - asdict(RETENTION).keys():
@@ -119,6 +122,14 @@ def pull(
 def _concerns_snapshot(error: errors.DfsError) -> bool:
     """Whether a newer snapshot may avoid an error, such as an exceeded quota or an unreadable chunk."""
     return "handle" in error.details or not (isinstance(error, _GENERAL) or m.MODIFIED_LOCALLY in error.details)
+
+
+def _why_versions_are_omitted(source: Site, target: Site) -> str:
+    if source.versioned_above():
+        return "the source is a subdirectory of a versioned directory; mirror that directory to include them"
+    if not target.has_versions and source.versioned_below():
+        return f"the target cluster needs feature level {LEVEL_VERSIONS} for them"
+    return ""
 
 
 def _keep_request(directory: str, name: str, new_name: str, call: CallId) -> m.KeepPulled:
@@ -146,7 +157,7 @@ class _Damage:
     unverified: frozenset[str]
 
     def __contains__(self, path: object) -> bool:
-        return path in self.differing or not self.unverified.isdisjoint(prefixes(str(path)))
+        return m.reported_path(str(path)) in self.differing or not self.unverified.isdisjoint(prefixes(str(path)))
 
 
 class _Puller:
@@ -163,10 +174,14 @@ class _Puller:
         """Refuse what cannot work before anything changes, then create the target."""
         source, target = self._source, self._target
         guards.check_sites(source, target)
+        source.with_versions = target.has_versions
         newest = self._source_history().complete()[-1]
+        self._result.omitted_versions = _why_versions_are_omitted(source, target)
         known = None
         with suppress(errors.NotFound):
             known = target.history().origin
+        if known is None or known.is_promoted:
+            guards.check_versioned(target)
         if known is None:
             guards.check_not_nested(target)
             target.client.make_directory(target.directory, parents=True, attributes=NewAttributes(drops_xattrs=True))
@@ -188,8 +203,9 @@ class _Puller:
             raise
         self._apply_settings(source)
         for path, error in self._omissions.errors.items():
-            self._events.omitted(path, error.message)
-        copied = sum(path not in self._omissions for path in result.differences)
+            self._events.omitted(m.reported_path(path), error.message)
+        failed = set(map(m.reported_path, self._omissions.errors))
+        copied = sum(failed.isdisjoint(prefixes(path)) for path in result.differences)
         repaired = f"; {copied} differed at the target, and were copied again" * bool(copied)
         if self._omissions.errors:
             raise summary(self._omissions.errors, "pull", f"snapshot {result.snapshot!r} has everything else{repaired}")
@@ -258,7 +274,7 @@ class _Puller:
             wanted = next((it for it in stages if it.snapshot_id not in staged), newest)
             result.source_snapshot = wanted.status.name
             self._omissions = Omissions(are_allowed=self._target.takes_notes)
-            if not damaged and wanted is newest and (copy := ours.current_copy(wanted, self._name)) is not None:
+            if not damaged and wanted is newest and (copy := self._current_copy(ours, wanted)) is not None:
                 result.snapshot = copy.status.name
                 self._omissions.inherit(wanted.notes)
                 break
@@ -293,6 +309,12 @@ class _Puller:
                 break
             staged.add(wanted.snapshot_id)
         return theirs
+
+    def _current_copy(self, ours: History, wanted: m.IdentifiedSnapshot) -> m.IdentifiedSnapshot | None:
+        """A copy from before an upgrade may lack the old versions, and is then pulled again."""
+        copy = ours.current_copy(wanted, self._name)
+        lacks_versions = copy is not None and copy.status.file_count < wanted.status.file_count
+        return None if lacks_versions and self._source.with_versions else copy
 
     def _keep_lost(self, theirs: History, ours: History) -> None:
         """Keep what the source has lost since it was pulled, before a pull deletes it and retention forgets it."""

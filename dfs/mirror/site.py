@@ -10,7 +10,7 @@ from dfs.client.diff.pages import MasterDiffer
 from dfs.client.diff.trees import by_path
 from dfs.client.namespace import core_of
 from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
-from dfs.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES
+from dfs.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES, LEVEL_VERSIONS
 from dfs.mirror.history import History
 from dfs.mirror.plan import is_equal
 from dfs.net import messages as m
@@ -18,10 +18,11 @@ from dfs.net.parts import FileStatus
 
 
 class Site:
-    """`role` is "source" or "target"."""
+    """`role` is "source" or "target". Comparisons include old file versions while `with_versions` is set."""
 
     def __init__(self, client: DfsClient, directory: paths.AnyPath, role: str) -> None:
         self.client, self.core, self.directory = client, core_of(client), paths.normalise(directory)
+        self.with_versions = True
         try:
             has_level = self.core.has_feature_level(LEVEL_MIRRORS)
         except DfsError as error:  # both clusters may have the same name
@@ -37,7 +38,7 @@ class Site:
 
     def differ(self, old: str, new: str) -> MasterDiffer:
         """Compare two snapshots. If `old` is "", only empty directories can be compared with `new`."""
-        return MasterDiffer(self.core.ask, self.path(old or new), self.path(new))
+        return MasterDiffer(self.core.ask, self.path(old or new), self.path(new), self.with_versions)
 
     def status(self, snapshot: str, relative: str) -> FileStatus | None:
         """Return the status of an entry of a snapshot, or None if the path leads nowhere."""
@@ -68,6 +69,19 @@ class Site:
     def takes_notes(self) -> bool:
         """Whether the cluster can record what a pull lacks, and the other facts of `LEVEL_PULL_NOTES`."""
         return self.core.has_feature_level(LEVEL_PULL_NOTES)
+
+    @cached_property
+    def has_versions(self) -> bool:
+        return self.core.has_feature_level(LEVEL_VERSIONS)
+
+    def versioned_below(self) -> list[m.VersioningStatus]:
+        """Return the versioned directories at and below this one."""
+        return [*self.client.versioning.list(self.directory)] if self.has_versions else []
+
+    def versioned_above(self) -> m.VersioningStatus | None:
+        """Return the versioned directory above this one. A key sees it under the path of its own directory."""
+        found = self.client.versioning.effective(self.directory) if self.has_versions else None
+        return None if found is None or self.versioned_below() else found
 
     def differs(self, old: str, new: str) -> bool:
         """Return whether two snapshots differ in anything that a pull reverts."""

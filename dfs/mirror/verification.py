@@ -20,7 +20,7 @@ from dfs.mirror.omissions import LOST_DATA, Omissions
 from dfs.mirror.plan import attributes_of
 from dfs.mirror.reader import SourceReader, grouped, without_replicas
 from dfs.mirror.site import Site
-from dfs.net.messages import LOCATE_FILES_MAX, LocateFiles, LocateManyReply
+from dfs.net.messages import LOCATE_FILES_MAX, LocateFiles, LocateManyReply, reported_path
 from dfs.net.parts import CRC_HIDDEN, FileStatus, Kind
 from dfs.protection import UNKNOWN_LAYOUT
 from dfs.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
@@ -37,7 +37,7 @@ class Verification:
     ) -> None:
         self._source, self._target, self._reader, self._on_damage = source, target, reader, on_damage
         self._original, self._copy = source.differ("", original), target.differ("", copy)
-        self._found: set[str] = set()
+        self._found: set[str] = set()  # in the form of `reported_path`, which surveys also use
         self._lost_chunks: set[str] = set()  # the handles of those that could not be read at the target
         self.unreadable: dict[str, DfsError] = {}  # the files that the source has lost, or that no path reaches
 
@@ -52,7 +52,7 @@ class Verification:
         ):
             lost = {path[len(self._copy.new) + 1 :] for path in self._without_replicas(dict(group))}
             self._record(*lost)
-            files = [(path, status) for path, status in group if path not in self._found]
+            files = [(path, status) for path, status in group if reported_path(path) not in self._found]
             self._compare_small({path: status for path, status in files if status.size <= size_max})
             for path, status in files:
                 if status.size > size_max and not self._has_checksum(path, status):
@@ -63,7 +63,7 @@ class Verification:
     def _record(self, *differing: str) -> None:
         if differing and not self._found:
             self._on_damage()
-        self._found.update(differing)
+        self._found.update(map(reported_path, differing))
 
     def _compare_entries(self, omitted: Omissions) -> Iterator[tuple[str, FileStatus]]:
         """Compare names, attributes and hard links; yield the files whose content remains to be compared."""

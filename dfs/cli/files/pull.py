@@ -100,6 +100,8 @@ def pull_command(
                 cli.warn_once(
                     "changes that the source loses are kept only once the upgrade of both clusters is finished"
                 )
+            if result.omitted_versions:
+                cli.warn_once(f"old file versions and locks are not mirrored: {result.omitted_versions}")
             if is_same_cluster(remote, cli.client):
                 cli.warn_once("the source is in this cluster, so the mirror does not protect against its loss")
         if result.is_new or verifies or not follow:

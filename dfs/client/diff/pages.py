@@ -25,6 +25,7 @@ class MasterDiffer:
     ask: Ask
     old: str
     new: str
+    with_versions: bool = False
 
     def __call__(self, pairs: Sequence[m.DirectoryPair]) -> Iterator[m.Difference]:
         start, after = 0, ""
@@ -37,7 +38,8 @@ class MasterDiffer:
         return self._page((), "").roots
 
     def _page(self, pairs: Sequence[m.DirectoryPair], after: str) -> m.DiffDirectoriesReply:
-        return self.ask(m.DiffDirectories(self.old, self.new, tuple(pairs), after), m.DiffDirectoriesReply)
+        request = m.DiffDirectories(self.old, self.new, tuple(pairs), after, self.with_versions)
+        return self.ask(request, m.DiffDirectoriesReply)
 
 
 def changed_ranges(ask: Ask, request: m.DiffFile) -> Iterator[m.ChangedRange]:

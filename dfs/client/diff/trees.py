@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, TypeGuard
 
 from dfs.net.messages import DiffEntry, Difference, DirectoryPair
 from dfs.net.parts import FileStatus, Kind
+from dfs.net.stamps import STAMP_XATTR
 
 SEARCHED_MAX = 250_000  # created and deleted entries in memory, beyond which no directory is searched for renames
 SMALL_TREE: Final = 100  # entries; listing such a tree needlessly costs less than another round trip
@@ -44,13 +45,17 @@ def is_directory(entry: DiffEntry | None) -> TypeGuard[DiffEntry]:
 
 
 def is_modified(old: DiffEntry, new: DiffEntry) -> bool:
-    """Whether the content or an attribute differs, other than the mtime of a directory."""
+    """Whether the content or an attribute differs, other than the mtime of a directory and a version stamp."""
     left, right = old.status, new.status
-    if (left.mode, left.uid, left.gid, left.xattrs) != (right.mode, right.uid, right.gid, right.xattrs):
+    if _attributes(left) != _attributes(right):
         return True
     # Unlike the inode number, the content ID survives a restore.
     has_other_content = old.content_id != new.content_id or new.is_open or left.replication != right.replication
     return has_other_content or (right.kind is Kind.FILE and left.mtime_ns != right.mtime_ns)
+
+
+def _attributes(status: FileStatus) -> object:
+    return status.mode, status.uid, status.gid, [it for it in status.xattrs if it[0] != STAMP_XATTR]
 
 
 def listing_differ(old: Listing, new: Listing) -> Differ:

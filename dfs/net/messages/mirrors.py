@@ -9,8 +9,12 @@ from __future__ import annotations
 import enum
 from typing import Final
 
+from dfs.errors import Fenced
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
+from dfs.net.messages.versions import VersioningStatus
+from dfs.net.stamps import HISTORY, public_path, split_version
+from dfs.paths import shown
 
 # --- comparison
 
@@ -41,13 +45,15 @@ class DiffDirectories(Message, frozen=True, array_like=True):
     """List the entries that differ in pairs of directories below `old` and `new`, sorted by pair and name.
 
     The first pair starts after the name `after`. Subdirectories are listed if their contents may differ, but are not
-    entered. No symbolic link below `old` or `new` is followed.
+    entered. No symbolic link below `old` or `new` is followed. Unless `with_versions` is set, the histories of
+    versioned directories are not listed; without `pairs`, the totals of `roots` then omit them too.
     """
 
     old: str
     new: str
     pairs: tuple[DirectoryPair, ...]
     after: str = ""
+    with_versions: bool = False
 
 
 @message(0x0C01)
@@ -137,6 +143,14 @@ class MissingEntry(p.Part, frozen=True, array_like=True):
     @property
     def size(self) -> int:
         return 8 + len(self.path.encode()) + len(self.reason.encode())
+
+
+def reported_path(path: str) -> str:
+    """Return a path as users see it. A directory of a history has no public path, so it gets a description."""
+    public = public_path(path)
+    if HISTORY not in path or split_version(public):
+        return public
+    return f"{public.removesuffix(HISTORY).rstrip('/') or '.'} (old versions)"
 
 
 class PullNotes(p.Part, frozen=True, array_like=True):
@@ -256,7 +270,7 @@ class BeginPull(Mutation, frozen=True, array_like=True):
     """Start or resume a pull, and fence any other. Reply: PullReply.
 
     The directory must be unchanged since the snapshot `expected`, or be empty if that is "". `serial` is the highest
-    among its pulled snapshots.
+    among its pulled snapshots. The versioned directories in it become mirrored, which needs `with_versions`.
     """
 
     path: str
@@ -264,6 +278,16 @@ class BeginPull(Mutation, frozen=True, array_like=True):
     expected: str
     origin: Origin
     position: Position | None = None
+    with_versions: bool = False  # the client copies histories
+
+
+def check_pull_target(path: str, versioned: VersioningStatus, *, is_above: bool) -> None:
+    """Raise `Fenced` if a versioned directory above, at or below `path` rules out a pull into it."""
+    refusal, root = f"cannot pull into {shown(path)}", shown(versioned.path)
+    if is_above:
+        raise Fenced(f"{refusal}, which is in the versioned directory {root}; pull into a new directory outside it")
+    if versioned.settings.has_locks and not versioned.is_mirrored:
+        raise Fenced(f"{refusal}, because {root} has object lock enabled; pull into a new directory")
 
 
 @message(0x0C09)

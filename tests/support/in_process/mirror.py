@@ -24,6 +24,7 @@ from dfs.mirror import pull
 from dfs.mirror.omissions import LOST_DATA
 from dfs.mirror.reader import SourceReader
 from dfs.net import messages as m
+from dfs.net.stamps import LockMode, version_path
 from tests.support.in_process.cluster import MemoryCluster
 
 NAMES = ("a", "b", "c", "d", "é\n")
@@ -172,6 +173,9 @@ class Sites:
         assert picture(self.target, self.target.snapshots.path(self.root, result.snapshot)) == expected
         assert not [*self.target.snapshots.changes(self.root, result.snapshot)]
         assert m.PULL_PROGRESS not in self.names()
+        if versioning_of(self.source, self.root):
+            original = self.source.snapshots.path(self.root, result.source_snapshot)
+            assert versions_in(self.target, self.root) == versions_in(self.source, original)
         return result
 
 
@@ -211,6 +215,63 @@ def picture(client, root):
         )
         for path, it in statuses.items()
     }
+
+
+def versioning_of(client, root):
+    return {it.path: (it.settings, it.version_count) for it in client.versioning.list(root)}
+
+
+def versions_in(client, root):
+    """Return the key, stamp and content of each version and delete marker below a directory."""
+    listed = [it for it in client.objects(root).list_versions().versions if not it.key.endswith("/")]
+    paths = [version_path(f"{root}/{it.key}", it.stamp.version_id) for it in listed]
+    contents = client.get_many([path for path, it in zip(paths, listed, strict=True) if not it.stamp.is_marker])
+    # The time of a file without a stamp depends on its ctime, which is not mirrored.
+    stamps = [it.stamp._replace(time_us=0) if it.stamp.is_null else it.stamp for it in listed]
+    return [(it.key, stamp, contents.get(path)) for it, stamp, path in zip(listed, stamps, paths, strict=True)]
+
+
+def change_versions_randomly(client, root, rng, count):
+    """Make random changes, between which versioning begins and ends, and versions are locked and deleted."""
+    for _ in range(count):
+        with contextlib.suppress(errors.NotPermitted, errors.DirectoryNotEmpty):
+            change_randomly(client, root, rng, 2)
+        with contextlib.suppress(errors.Conflict, errors.NotPermitted, errors.InvalidArgument, errors.NotFound):
+            rng.choice(_version_changes(client, root, rng))()
+
+
+def _version_changes(client, root, rng):
+    directory = rng.choice([root, *(path for path, it in client.walk(root) if it.kind is Kind.DIRECTORY)])
+    versioned, states = rng.choice([*versioning_of(client, root)] or [directory]), m.VersioningState
+    tree = client.objects(versioned)
+    listed = [it for it in tree.list_versions().versions if not it.key.endswith("/")]
+    some = rng.sample(listed, min(1, len(listed)))
+
+    def delete(versions):
+        entries = [m.DeletedVersion(tree.path_of(it.key), version_id=it.stamp.version_id) for it in versions]
+        return entries and tree.delete_versions(entries, bypass=True)
+
+    def move_versioning():
+        delete(it for it in listed[::-1] if it.stamp.is_marker or not it.is_latest)
+        client.versioning.set(versioned, states.OFF)
+        client.versioning.set(directory, states.ENABLED)
+
+    def overwrite():
+        with contextlib.suppress(errors.IsADirectory, errors.NotADirectory, errors.AlreadyExists):
+            tree.put(rng.choice([*(it.key for it in some), "f"]), rng.randbytes(rng.choice(SIZES)))
+
+    retention = m.DefaultRetention(LockMode.GOVERNANCE, 1) if rng.random() < 0.2 else None
+    return [
+        *[overwrite] * 5,
+        *[lambda: client.versioning.set(directory, states.ENABLED)] * 3,
+        *[lambda: delete(some)] * 2,
+        lambda: client.versioning.set(versioned, states.SUSPENDED),
+        lambda: client.versioning.set(
+            versioned, states.ENABLED, keep_count=rng.randrange(99, 999), retention=retention
+        ),
+        lambda: [tree.change_version(it.key, it.stamp.version_id, is_held=True) for it in some],
+        move_versioning,
+    ]
 
 
 def change_randomly(client, root, rng, count):

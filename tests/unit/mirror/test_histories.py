@@ -16,10 +16,20 @@ from dfs.client.diff import trees
 from dfs.client.snapshots import ChangeKind
 from dfs.master.state.queries import differences
 from dfs.master.state.tree import nodes
-from dfs.mirror import PullEvents, attempt, items, promote
+from dfs.mirror import PullEvents, attempt, items, promote, versions
 from dfs.net import messages as m
 from tests.differential.differences import seeds
-from tests.support.in_process.mirror import Killed, Sites, change_randomly, picture, refused_files, start_cluster
+from tests.support.in_process.mirror import (
+    Killed,
+    Sites,
+    change_randomly,
+    change_versions_randomly,
+    picture,
+    refused_files,
+    start_cluster,
+    versioning_of,
+    versions_in,
+)
 from tests.support.tiers import sampled
 
 SEEDS = sampled(seeds(4), seeds(1))
@@ -68,6 +78,35 @@ def test_each_pull_equals_its_source(sites, seed, monkeypatch, caplog):
         if local != before:
             assert picture(sites.target, f"{sites.root}/.snapshot/{result.saved[0]}") == local
     assert not [record for record in caplog.records if record.name.startswith("dfs.mirror")]  # no fallback hid a bug
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", SEEDS)
+def test_each_pull_and_a_failover_have_the_versions_of_the_source(sites, seed, monkeypatch, caplog):
+    rng, source, target, root = Random(seed), sites.source, sites.target, sites.root
+    lower_limits(monkeypatch, rng)
+    monkeypatch.setattr(versions, "DEFERRED_MAX", rng.choice([2, 1000]))
+    change_randomly(source, root, rng, 25)
+    for _ in range(5):
+        change_versions_randomly(source, root, rng, rng.choice([1, 4, 10]))
+        assert not sites.mirror(verify=rng.random() < 0.3).differences
+        pulled = versioning_of(source, root), versions_in(source, root)
+        assert versioning_of(target, root) == pulled[0]
+        with contextlib.suppress(errors.NotPermitted):
+            change_randomly(target, root, rng, local_count := rng.choice([0, 0, 0, 5]))
+        if rng.random() < 0.6:
+            change_versions_randomly(source, root, rng, 6)
+            sites.snapshot()
+            sites.requests.kill_at(rng.randrange(1, 6), m.ApplyPull | m.FinishPull)
+            with contextlib.suppress(Killed):
+                sites.pull()
+                pulled = versioning_of(source, root), versions_in(source, root)
+        for snapshot in [*source.snapshots.list(root)][rng.choice([0, -1, 99, 99]) :]:
+            source.snapshots.remove(root, snapshot.name)
+    promote(target, root)
+    assert local_count or (versioning_of(target, root), versions_in(target, root)) == pulled
+    assert not any(it.is_mirrored for it in target.versioning.list(root))
+    assert not [record for record in caplog.records if record.name.startswith("dfs.mirror")]
 
 
 @pytest.mark.long

@@ -9,10 +9,11 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.errors import Conflict, DfsError, Fenced, InvalidArgument, LimitExceeded, NotFound
-from dfs.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES
+from dfs.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES, LEVEL_VERSIONS
 from dfs.master.state.content.extents import Packable
 from dfs.master.state.handlers.content_commands import check_replication
 from dfs.master.state.handlers.mirror_editor import Editor
+from dfs.master.state.handlers.mirror_histories import owns_roots, roots_to_mirror
 from dfs.master.state.handlers.new_content import check_content
 from dfs.master.state.handlers.snapshot_commands import add_snapshot, check_new_snapshot, drop_snapshot, live_directory
 from dfs.master.state.operations.declarations import Change, Since, mutation
@@ -21,6 +22,7 @@ from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries.mirrors import is_suspect, mirror_status
+from dfs.master.state.tree.snapshots import SnapshotDirectory
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, FileFailure, NewExtent
 from dfs.paths import shown
@@ -28,7 +30,7 @@ from dfs.paths import shown
 
 @mutation(
     m.BeginPull,
-    since=Since(LEVEL_MIRRORS, drops={"position": LEVEL_PULL_NOTES}),
+    since=Since(LEVEL_MIRRORS, drops={"position": LEVEL_PULL_NOTES, "with_versions": LEVEL_VERSIONS}),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -46,6 +48,7 @@ def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
         raise InvalidArgument("the source's snapshot has an invalid time or ID")
     if command.serial != max((known.serial for known in origins.values()), default=0):
         raise _fenced(path)
+    roots = roots_to_mirror(parts, command)
     _require_unchanged(parts, path, command.expected)
     if (interrupted := origins.get(m.PULL_PROGRESS)) is None:
         check_new_snapshot(parts, path, m.PULL_PROGRESS, directory)
@@ -53,6 +56,7 @@ def begin_pull(parts: StateParts, command: m.BeginPull) -> m.PullReply:
     else:
         origin = replace(origin, began_ms=interrupted.began_ms, previous=interrupted.previous)
     notes = m.PullNotes(command.position, is_suspect=is_suspect(parts, path))
+    parts.versioned.update(dict.fromkeys(roots, True))
     return m.PullReply(_record(parts, path, m.PULL_PROGRESS, origin, notes))
 
 
@@ -207,13 +211,21 @@ def set_mirror(parts: StateParts, command: m.SetMirror) -> m.ListMirrorsReply:
         for name in snapshots.created_ms:  # after a failback, its own are bases too
             notes = parts.snapshots.notes(command.path, name)
             parts.snapshots.set_notes(command.path, name, replace(notes, is_suspect=True))
+    if command.promote and not _awaits_rollback(snapshots):
+        parts.activate_versioning(command.path)
     return m.ListMirrorsReply((mirror_status(parts, command.path, snapshots),), False)
+
+
+def _awaits_rollback(snapshots: SnapshotDirectory) -> bool:
+    """The restore that follows such a promotion must also roll back the histories. It activates them when it ends."""
+    unfinished = snapshots.origins.get(m.PULL_PROGRESS)
+    return unfinished is not None and (len(snapshots.origins) > 1 or unfinished.previous in snapshots.created_ms)
 
 
 def _running_pull(parts: StateParts, command: m.ApplyPull | m.FinishPull) -> m.Origin:
     """Return the origin of the pull that a command continues; raise unless nothing has happened since its last step."""
     origin = parts.snapshots.origins(command.path).get(m.PULL_PROGRESS)
-    if origin is None or origin.serial != command.serial:
+    if origin is None or origin.serial != command.serial or not owns_roots(parts, command.path):
         raise _fenced(command.path)
     _require_unchanged(parts, command.path, m.PULL_PROGRESS)
     return origin

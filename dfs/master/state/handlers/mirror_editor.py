@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from dfs.master.state import file_extents
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.content.extents import Packable
-from dfs.master.state.handlers import link_commands, tree_commands
+from dfs.master.state.handlers import link_commands, mirror_histories, tree_commands
 from dfs.master.state.handlers.attribute_commands import check_type
 from dfs.master.state.handlers.content_commands import require_extents
 from dfs.master.state.parts import StateParts
@@ -29,11 +29,13 @@ from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, stored_size_of
 from dfs.master.state.tree.path_bounds import check_names
 from dfs.net import messages as m
-from dfs.net.attributes import Attributes, changed, make_attributes
+from dfs.net.attributes import Attributes, changed, make_attributes, with_stamp
 from dfs.net.parts import KEPT_NUMBER, TRUSTED_XATTRS, NewAttributes
+from dfs.net.stamps import HISTORY, STAMP_XATTR, stored_stamp
 from dfs.paths import shown
 
 _SAVED_NAME: Final = f"{m.LOCAL_CHANGES}YYYYMMDD-HHMMSS.mmm"
+_IN_HISTORIES: Final = (m.PullAction.DIRECTORY, m.PullAction.FILE, m.PullAction.REMOVE)  # no links and no moves
 
 
 class Editor:
@@ -50,6 +52,10 @@ class Editor:
             self._links.finish()
 
     def apply(self, change: m.PulledChange, stored: Sequence[Packable]) -> None:
+        with self._namespace.histories_opened() if change.action in _IN_HISTORIES else nullcontext():
+            self._apply(change, stored)
+
+    def _apply(self, change: m.PulledChange, stored: Sequence[Packable]) -> None:
         if not change.path and change.action is not m.PullAction.DIRECTORY:
             raise InvalidArgument("a pull cannot replace or remove the directory of its mirror")
         if change.path and change.action is not m.PullAction.REMOVE:
@@ -100,12 +106,16 @@ class Editor:
         parts, node = self._parts, resolved.node
         attributes = _with_trusted(changed(make_attributes(stat.S_IFDIR | 0o700, 0, 0, 0), new), node)
         mtime = tree_commands.modification_us(parts, 0, new), tree_commands.rest_ns(new)
+        if self._namespace.has_versions:
+            mirror_histories.check_directory(parts, resolved.path, attributes)
         if not isinstance(node, Directory):
             parts.require_room(int(node is None), 0, resolved)
             if node is not None:
                 self._namespace.discard(resolved, parts.now_us)
             node = Directory(0, 0, 0, attributes)
             self._namespace.link(resolved, node, parts.now_us)
+            if self._namespace.has_versions and resolved.name == HISTORY:
+                mirror_histories.add_root(parts, paths.parent(resolved.path))
         node.attributes, node.ctime_us, (node.mtime_us, node.mtime_rest_ns) = attributes, parts.now_us, mtime
         self._namespace.changed(resolved)
 
@@ -147,6 +157,8 @@ class Editor:
         if isinstance(old, Directory):
             raise IsADirectory(f"{shown(resolved.path)} is a directory")
         file = self._empty_file(change, old)
+        if self._namespace.has_versions:
+            mirror_histories.check_file(resolved.path, file.attributes)
         draft = self._locate(change.source) if change.source else None
         start = file if draft is None else self._require_content(draft.node, change.content_id, change.source)
         pieces = [] if draft is None else file_extents.pieces_of(parts.chunks, start)
@@ -174,7 +186,7 @@ class Editor:
         kind = (new.mode or 0) & ~0o7777
         check_type(kind, change.link)
         blank = make_attributes(kind, 0, 0, self._replication, change.link, origin=change.content_id)
-        attributes = _with_trusted(changed(blank, new), old)
+        attributes = _with_trusted((_stamped if self._namespace.has_versions else changed)(blank, new), old)
         mtime_us = tree_commands.modification_us(self._parts, 0, new)
         return File(0, 0, mtime_us, self._parts.now_us, attributes, 0, extents.EMPTY, tree_commands.rest_ns(new))
 
@@ -195,6 +207,14 @@ class Editor:
         if not isinstance(node, File) or self._parts.lineage.content_id(node) != content_id:
             raise Conflict(f"{shown(path)} does not have the content that the pull expected")
         return node
+
+
+def _stamped(blank: Attributes, new: NewAttributes) -> Attributes:
+    """Like `changed`, but as at the source, a stamp does not count towards the limit of extended attributes."""
+    if not new.xattrs or (stamp := stored_stamp((name, value or b"") for name, value in new.xattrs)) is None:
+        return changed(blank, new)
+    others = tuple(it for it in new.xattrs if it[0] != STAMP_XATTR)
+    return with_stamp(changed(blank, replace(new, xattrs=others)), stamp)
 
 
 def _with_trusted(new: Attributes, old: Node | None) -> Attributes:

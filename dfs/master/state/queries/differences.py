@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import reduce
 from itertools import islice
 from typing import Final
+
+from msgspec.structs import replace
 
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import regular_file
 from dfs.master.state.queries.statuses import status_of
+from dfs.master.state.tree.detached import components
 from dfs.master.state.tree.namespace import descend
-from dfs.master.state.tree.nodes import BLOCK_MAX, Directory, EntryTable, File, Node
+from dfs.master.state.tree.nodes import BLOCK_MAX, Directory, EntryTable, File, Node, node_below
+from dfs.master.state.versions.roots import history_of
 from dfs.net import messages as m
 from dfs.net.attributes import xattrs_size
+from dfs.net.parts import FileStatus
+from dfs.net.stamps import HISTORY
 from dfs.paths import join, shown
 
 COMPARED_MAX = 20_000  # directory entries per page: about 15 ms
@@ -28,6 +35,9 @@ def diff_directories(parts: StateParts, query: m.DiffDirectories) -> m.DiffDirec
         raise LimitExceeded(f"request has {len(query.pairs)} pairs of directories, the limit is {m.DIFF_PAIRS_MAX}")
     old_root, new_root = (_directory(parts.find(path), path) for path in (query.old, query.new))
     roots = status_of(query.old, old_root, with_xattrs=True), status_of(query.new, new_root, with_xattrs=True)
+    hidden = HISTORY if parts.namespace.has_versions and not query.with_versions else None
+    if hidden and not query.pairs:
+        roots = _without_histories(parts, roots[0], old_root), _without_histories(parts, roots[1], new_root)
     found: list[m.Difference] = []
     work, room = COMPARED_MAX, PAGE_SIZE_MAX
     for index, (old_path, new_path) in enumerate(query.pairs):
@@ -37,7 +47,7 @@ def diff_directories(parts: StateParts, query: m.DiffDirectories) -> m.DiffDirec
         for name, old, new in _unshared_names(before, after, "" if index else query.after):
             work -= 1
             is_open = old is not new and _is_being_appended(parts, query.new, new_path, name)
-            if is_open or not _is_same(old, new):
+            if name != hidden and (is_open or not _is_same(old, new)):
                 found.append(
                     m.Difference(index, name, _entry(parts, name, old), _entry(parts, name, new, is_open=is_open))
                 )
@@ -46,6 +56,20 @@ def diff_directories(parts: StateParts, query: m.DiffDirectories) -> m.DiffDirec
                 return m.DiffDirectoriesReply(tuple(found), index, name, roots)
         work -= min(len(before), len(after)) // BLOCK_MAX
     return m.DiffDirectoriesReply(tuple(found), len(query.pairs), "", roots)
+
+
+def _without_histories(parts: StateParts, status: FileStatus, directory: Directory) -> FileStatus:
+    """A pull of release 0.5 checks its copy by these totals. Snapshots have no table of roots, so use the live one."""
+    above, inner = parts.namespace.split_snapshot(status.path) or (status.path, ())
+    live = reduce(join, inner[1:], above)
+    places = {(), *(tuple(components(root)[len(components(live)) :]) for root in parts.versioned.below(live))}
+    histories = [it for names in places if (it := history_of(node_below(directory, names))) is not None]
+    return replace(
+        status,
+        file_count=status.file_count - sum(it.file_count for it in histories),
+        directory_count=status.directory_count - sum(it.directory_count + 1 for it in histories),
+        size=status.size - sum(it.size for it in histories),
+    )
 
 
 def _directory(node: Node, path: str) -> Directory:

@@ -83,6 +83,6 @@ def mirror_status(parts: StateParts, path: str, snapshots: SnapshotDirectory) ->
         saved_count=sum(name.startswith(m.LOCAL_CHANGES) for name in snapshots.created_ms),
         kept_count=sum(name.startswith(m.LOST_AT_SOURCE) for name in snapshots.created_ms),
         missing_count=notes.missing_count,
-        missing=notes.missing,
+        missing=tuple(m.MissingEntry(m.reported_path(it.path), it.reason) for it in notes.missing),
         is_suspect=is_suspect(parts, path),
     )

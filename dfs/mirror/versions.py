@@ -1,0 +1,96 @@
+"""Let old file versions share the bytes that the target already has, as they do at the source. Pure.
+
+An old version has a new inode, so rename detection misses it, but it has the content ID of the file that it was. Its
+write waits until the current files have arrived, and then takes a donor from the entries that the pull has changed.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from dfs.client.diff.trees import Differ, Located, by_path
+from dfs.mirror.plan import Planner, Step, Write
+from dfs.net import messages as m
+from dfs.net.stamps import HISTORY, VERSION_INFIX, public_path
+
+DEFERRED_MAX = 100_000  # writes in memory, about 1 KiB each; each such group repeats the comparison
+
+_Content = tuple[int, int, int]  # the content ID, size and mtime
+_Found = tuple[Located, bool]  # a file, and whether it is in the base
+
+
+@dataclass(frozen=True, slots=True)
+class VersionSharing:
+    """Reorders the steps of `planner`. `omitted` has the paths whose steps have failed so far."""
+
+    planner: Planner
+    omitted: Container[str]
+
+    def rounds(self) -> Iterator[Iterable[Step]]:
+        """Yield the steps in groups. Each must be committed before the next is requested."""
+        steps = self.planner.steps()
+        while True:
+            deferred: list[Write] = []
+            yield _deferring(steps, deferred)
+            if deferred:
+                yield from self._shared(deferred)
+            if len(deferred) < DEFERRED_MAX:
+                return
+
+    def _shared(self, writes: Sequence[Write]) -> Iterator[Iterable[Step]]:
+        """Store each content once, and then the other versions that have it."""
+        relatives: defaultdict[str, list[_Found]] = defaultdict(list)  # the source's files at the original paths
+        originals = {_original(write) for write in writes}
+        for file, is_in_base in self._changed_files(self.planner.source):
+            if file.path in originals:
+                relatives[file.path].append((file, is_in_base))
+        firsts = {_content(write.entry): write for write in reversed(writes)}
+        wanted = {*firsts, *(_content(file.entry) for found in relatives.values() for file, _ in found)}
+        donors = self._donors(wanted, replaced={write.path for write in writes})
+        for is_first in True, False:
+            chosen = (write for write in writes if (firsts[_content(write.entry)] is write) == is_first)
+            yield (_with_donor(write, donors, relatives[_original(write)]) for write in chosen)
+            donors |= {key: f"{m.PULL_PROGRESS}/{it.path}" for key, it in firsts.items() if it.path not in self.omitted}
+
+    def _donors(self, wanted: Container[_Content], replaced: Container[str]) -> dict[_Content, str]:
+        planner = self.planner
+        return {
+            _content(entry): f"{planner.base_name if is_in_base else m.PULL_PROGRESS}/{path}"
+            for (path, entry), is_in_base in self._changed_files(planner.target)
+            if _content(entry) in wanted and (is_in_base or path not in replaced) and path not in planner.damaged
+        }
+
+    def _changed_files(self, differ: Differ) -> Iterator[_Found]:
+        for path, old, new in by_path(differ, ("" if self.planner.base_name else None, "")):
+            yield from ((Located(path, it), it is old) for it in (new, old) if it and it.status.extent_count)
+
+
+def _deferring(steps: Iterator[Step], deferred: list[Write]) -> Iterator[Step]:
+    """Yield steps, but collect the old versions that would need data, until there are `DEFERRED_MAX`."""
+    for step in steps:
+        if isinstance(step, Write) and HISTORY in step.path and step.needs_data:
+            deferred.append(step)
+            if len(deferred) >= DEFERRED_MAX:
+                return
+        else:
+            yield step
+
+
+def _with_donor(write: Write, donors: Mapping[_Content, str], relatives: Iterable[_Found]) -> Write:
+    """Prefer a file with the same content. Otherwise only the difference from a relative is sent."""
+    if donor := donors.get(_content(write.entry)):
+        return Write(write.path, write.entry, write.links, donor)
+    for file, is_in_base in sorted(relatives, key=lambda it: it[0].entry.content_id != write.entry.content_id):
+        if donor := donors.get(_content(file.entry)):
+            return write._replace(donor=donor, earlier=file, is_in_base=is_in_base)
+    return write
+
+
+def _content(entry: m.DiffEntry) -> _Content:
+    return entry.content_id, entry.status.size, entry.status.mtime_ns
+
+
+def _original(write: Write) -> str:
+    return public_path(write.path).partition(VERSION_INFIX)[0]
