@@ -46,6 +46,7 @@ CHUNK_SIZE_UNIT = 64 * KIB  # one checksum block
 CHUNK_SIZE_MAX = 256 * MIB  # the largest payload of a frame
 RATE_MAX = 1024 * GIB  # bytes per second; a higher value is a typo
 DURATION_MAX_S = 3650 * 86400.0  # ten years; a higher value is a typo
+COMPLIANCE_MAX_S = 36525 * 86400.0  # 100 years, as in S3
 SCRUB_RATE_MIN = 64 * KIB  # one block per second
 TYPO_LIKENESS = 0.8  # the difflib similarity above which a word counts as a typo of a known one
 ELECTION_TIMEOUT_MIN_S = 0.05  # a shorter timeout causes endless elections on a busy machine
@@ -260,12 +261,12 @@ def parse_size(text: str) -> int:
     return int(size)
 
 
-def parse_duration(text: str) -> float:
+def parse_duration(text: str, limit_s: float = DURATION_MAX_S) -> float:
     """Parse a duration such as `10 s` into seconds; raise `ConfigError`. The unit is required."""
     number, scale = _quantity(text, _DURATION_UNITS, "duration", "10 s")
     seconds = number * scale
-    if seconds > DURATION_MAX_S:
-        raise ConfigError(f"the duration {text!r} exceeds the limit of {DURATION_MAX_S / 86400:g} d")
+    if seconds > limit_s:
+        raise ConfigError(f"the duration {text!r} exceeds the limit of {limit_s / 86400:g} d")
     return seconds
 
 
@@ -417,7 +418,7 @@ _CLUSTER_VALUES: dict[str, tuple[str, Callable[[str], object]]] = {  # key in th
     "compaction_min_gain": ("compaction_min_gain", parse_size),
     "erasure_rate": ("erasure_rate", parse_rate),
     "trash_keep": ("trash_keep_s", parse_duration),
-    "compliance_max": ("compliance_max_s", parse_duration),
+    "compliance_max": ("compliance_max_s", lambda text: parse_duration(text, COMPLIANCE_MAX_S)),
     "garbage_grace": ("garbage_grace_s", parse_duration),
     "orphan_grace": ("orphan_grace_s", _positive_duration),
     "backup_interval": ("backup_interval_s", parse_duration),

@@ -64,6 +64,7 @@ from dfs.master.files.schedules import ScheduleTask
 from dfs.master.files.sealing.lost_tails import LostTails
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.files.version_expiry import VersionExpiryTask
+from dfs.master.files.version_sweeps import SweepDriver
 from dfs.master.files.writers import OpenWrites
 from dfs.master.first_proposals import FirstProposals
 from dfs.master.healing.component import healing_component
@@ -280,6 +281,7 @@ class Master:
             DelegationPolicy(state, leadership, self.recalls, self.locator).component(),
             self.delegates.component(),
             self.lock_queues.component(),
+            SweepDriver(state, leadership).component(),
             RecentRelocations().component(),
             reports.component(),
             self.compactor.component(),

@@ -168,6 +168,8 @@ class AuditLog:
             more["permanent"] = skips_trash or (isinstance(reply, m.DeleteReply) and not reply.trash_id)
         if isinstance(request, m.DeleteVersions) and any(entry.version_id for entry in request.entries):
             more["versions"] = [entry.version_id[:TEXT_MAX] for entry in request.entries]
+        elif isinstance(request, m.DeleteVersions):
+            record["request"] = m.DeleteMany.__name__  # the name by which filters know the deletion of S3 keys
         if getattr(request, "bypass", False):
             more["bypass"] = True
         if isinstance(reply, m.ErrorReply) and code in DENIALS:

@@ -69,7 +69,10 @@ class ChangeReplicas(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0802)
 class ExpireTrash(m.Message, frozen=True, array_like=True):
-    """Free up to `limit` trash entries that have expired by the replicated state's clock. Reply: EmptyTrashReply."""
+    """Free up to `limit` trash entries that have expired by the replicated state's clock. Reply: EmptyTrashReply.
+
+    It also does one step of an unfinished sweep (dfs.master.state.versions.sweeps).
+    """
 
     limit: int
 

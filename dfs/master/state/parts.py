@@ -397,10 +397,11 @@ class StateParts:
         return max(0, left - stored_size_of(resolved.node)), where
 
     def room_at(self, path: str) -> tuple[int, str]:
-        """Return the quota left for a file in bytes, counting replicas, and that quota's directory ("" if none)."""
+        """Return the quota left for a tail in bytes, counting replicas, and that quota's directory ("" if none)."""
         resolved = self.namespace.look(path, with_aliases=bool(self.quotas))
         rooms = self.quotas.room([resolved, *resolved.aliases]), self._former_room(resolved)
-        return min((room for room in rooms if room[1]), default=(0, ""))
+        left, where = min((room for room in rooms if room[1]), default=(0, ""))
+        return max(0, left - self.keeper.kept_by_records(resolved)), where
 
     def require_total(self, nodes: int, stored_size: int) -> None:
         """Raise `LimitExceeded` if this growth would exceed the file system's global limits."""
@@ -466,8 +467,8 @@ class StateParts:
     def step(self) -> EarlyExpiry | None:
         """Do one bounded step of each long-running job, and return the trash entries that expired early, if any.
 
-        The jobs are copy-on-write of large directories, snapshot restore, the inode index build, the sweeps of file
-        versions, the expiry of an access key's excess trash and freeing deleted files.
+        The jobs are copy-on-write of large directories, snapshot restore, the inode index build, the expiry of an
+        access key's excess trash and freeing deleted files.
         """
         if self.sharing.pending_copies:
             self.sharing.step()
@@ -475,8 +476,6 @@ class StateParts:
             self.continue_restore(self.restore)
         if self.index_build is not None and self.index_build.step():
             self.index_build = None
-        if self.sweeps:
-            self.sweeps.step(self.keeper)
         expired = expire_key_trash(self.namespace) if self.trash.of_keys.excesses else None
         if self._can_expire:
             expire_step(self.namespace, self.released, self.now_us)

@@ -43,7 +43,8 @@ class Master:
         self.sequence += 1
         command = kind(CallId(SESSION, self.sequence, self.sequence), *arguments, **keywords)
         while getattr(reply := self.apply(command), "code", "") == "overloaded":
-            pass
+            if self.state.parts.sweeps:
+                self.apply(ExpireTrash(0))
         return reply
 
     def do(self, kind, *arguments, **keywords):

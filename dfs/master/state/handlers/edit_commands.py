@@ -133,13 +133,9 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
 
 def _range_effects(parts: StateParts, _sent: m.Message, found: m.Truncate | m.WriteRange) -> Effects:
     """`is_same_content` is only the client's claim, so it makes no difference."""
-    size = 0 if (file := effects.find(parts, found.path)) is None else file.size
-    if isinstance(found, m.Truncate):
-        return {found.path: Effect.REWRITE if found.size < size else Effect.APPEND}
-    if found.offset >= size:
-        return {found.path: Effect.APPEND}
-    is_whole = not found.offset and sum(it.length for it in found.extents if it.chunk != KEPT_NUMBER) >= size
-    return {found.path: Effect.REWRITE if is_whole else Effect.OVERWRITE}
+    start, effect = (found.size, Effect.REWRITE) if isinstance(found, m.Truncate) else (found.offset, Effect.OVERWRITE)
+    file = effects.find(parts, found.path)
+    return {found.path: effect if file is not None and start < file.size else Effect.APPEND}
 
 
 @mutation(

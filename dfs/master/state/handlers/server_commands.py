@@ -163,6 +163,7 @@ def move_inline(parts: StateParts, command: commands.MoveInline) -> Done:
 )
 def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrashReply:
     """Release expired trash entries in O(entries). Their subtrees are freed in bounded steps after each command."""
+    parts.sweeps.step(parts.keeper)  # not after every command: a batch of them would stall the master
     due: list[int] = []
     for trash_id in parts.trash.oldest_ids(command.limit):
         entry = parts.trash.get(trash_id)

@@ -93,7 +93,7 @@ def _open_tail(parts: StateParts, command: BeginTail, *, is_lost: bool) -> Done:
     replication = parts.replication if file is None else file.replication
     new = NewAttributes(mode=REOPENED_MODE if is_lost else None, creator=command.creator)
     attributes = new_file(parts.namespace.inheritance_at(resolved), replication, new)
-    reserved = command.size_max * replication if command.reserves else 0
+    reserved = command.size_max * replication + parts.keeper.kept_by_records(resolved) if command.reserves else 0
     parts.require_room(len(resolved.missing) + (file is None), reserved or replication, resolved)
     parts.require_total(0, command.size_max * replication)
     parts.tails.require_memory()

@@ -12,7 +12,7 @@ from dfs.errors import DirectoryNotEmpty
 from dfs.master.state.content import extents
 from dfs.master.state.tree.detached import components
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
-from dfs.master.state.tree.nodes import Directory, File, Node, node_below
+from dfs.master.state.tree.nodes import Directory, File, Node, node_below, stored_size_of
 from dfs.master.state.versions import rule
 from dfs.master.state.versions.history import Name, as_regular, stamp_in
 from dfs.master.state.versions.roots import RootTable, history_of, settings_of
@@ -53,6 +53,13 @@ class Keeper(NamedTuple):
     def would_keep(self, path: str, file: File, effect: Effect) -> bool:
         root = self.roots.governing(path) if file.attributes.is_regular else None
         return bool(root) and rule.is_kept(effect, stamp_in(file), file.size, self.settings(root), self.now_us)
+
+    def kept_by_records(self, resolved: ResolvedPath) -> int:
+        """Return the stored bytes that sealing a new tail may keep. The file can have settled by then."""
+        if not self.roots or not isinstance(file := resolved.node, File):
+            return 0
+        later, names = self._replace(now_us=self.now_us + rule.SETTLE_US), (resolved, *resolved.aliases)
+        return stored_size_of(file) if any(later.would_keep(it.path, file, Effect.APPEND) for it in names) else 0
 
     def copy_to_keep(self, path: str, node: Node | None, effect: Effect) -> File | None:
         """Return a copy of a node that `path` loses, if the rule keeps it. The caller must `keep` or release it."""

@@ -1,6 +1,6 @@
 """Apply the rule to each file of a directory that a command has moved, copied or deleted as a whole.
 
-The command itself stays O(depth). A *sweep* then visits the files in bounded steps, one after each later command.
+The command itself stays O(depth). A *sweep* then visits the files in bounded steps, one with each `ExpireTrash`.
 Requests for its paths wait until it ends, so the command is atomic for a directory of any size.
 """
 
