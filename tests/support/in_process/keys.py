@@ -17,7 +17,7 @@ from dfs.net.parts import CallId, NewChunk, NewExtent
 from dfs.net.security.caller import NODE, Caller
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio, serve
 
-ALL = sum(m.KeyRights)
+ALL = sum(~m.KeyRights.GOVERN)  # the rights of every feature level
 EXTENTS = (NewExtent(0, 0, 4),)
 
 

@@ -192,7 +192,7 @@ class FeatureChooser:
     def key(self) -> Make:
         rng, name = self.rng, self.rng.choice(["alice", "bob"])
         path = rng.choice(["/", "/", self._directory(), self._fresh()])
-        rights = rng.choice([sum(m.KeyRights)] * 3 + [rng.randrange(16)])
+        rights = rng.choice([sum(~m.KeyRights.GOVERN)] * 3 + [rng.randrange(16)])
         key_id, owner = rng.randbytes(16), rng.choice([None, (5, 6)])
         if not self.state.parts.keys.has_name(name):
             return lambda call: m.CreateKey(call, key_id, name, path, rights, owner=owner)

@@ -44,7 +44,7 @@ RANGES = {
     0x0B: "Added at feature level 4: gateways and access keys",
     0x0C: "Added at feature level 4: snapshot diffs and mirrors",
     0x0D: "Added at feature level 4: erasure coding",
-    0x0E: "File versions",
+    0x0E: "Added at feature level 6: file versions",
 }
 
 

@@ -121,7 +121,7 @@ class Requests:
             "accepts_later": lambda: rng.choice([False, False, False, True]),
             "emptied_version": lambda: rng.choice([0, 0, 0, getattr(self._node(), "version", 0)]),
             "whiteout": lambda: (0, 0),
-            **dict.fromkeys(("target_version", "trash_id", "mtime_ns", "seen", "filled"), lambda: ...),
+            **dict.fromkeys(("target_version", "trash_id", "mtime_ns", "seen", "filled", "lock"), lambda: ...),
         }
         return makers.get(name, lambda: rng.random() < 0.6)()  # all other fields are flags
 
@@ -172,7 +172,7 @@ def test_no_sequence_of_requests_destroys_replaces_or_hides_anything() -> None:
                 assert list_trash(world.state.parts, 0, 9) == trash, (seed, request)
                 before = after
     never = {m.Rename, m.Exchange, m.Undelete, m.RemoveDirectory, m.SetReplication, m.SetReplicationStep}
-    never.add(m.ExpireObjects)
+    never |= {m.ExpireObjects, m.SetVersioning, m.DeleteVersions, m.ChangeVersion}
     assert set(kinds) - never - {m.Delete, m.DeleteMany} <= set(accepted) <= set(kinds) - never
 
 

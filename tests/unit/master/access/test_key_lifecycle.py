@@ -70,7 +70,7 @@ def test_create_resolves_and_makes_the_directory(world: World) -> None:
         ({"key_id": bytes(16)}, "invalid_argument"),
         ({"key_id": b"short"}, "invalid_argument"),
         ({"rights": 0}, "invalid_argument"),
-        ({"rights": 16}, "invalid_argument"),
+        ({"rights": 32}, "invalid_argument"),
         ({"expires_ms": 5}, "invalid_argument"),
         ({"secret_number": 256}, "invalid_argument"),
         ({"owner": (-1, 0)}, "invalid_argument"),

@@ -27,13 +27,14 @@ pytestmark = pytest.mark.guarantee("Access keys are denied by default")
 
 
 RULES = {kind: operation.rights.needs for kind, operation in OPERATIONS.items() if operation.rights}
-FLAGS = {"r": m.KeyRights.READ, "l": m.KeyRights.LIST, "a": m.KeyRights.APPEND, "w": m.KeyRights.WRITE}
-RIGHTS = ["r", "l", "a", "aw", "rl", "ra", "raw", "la", "law", "rla", "rlaw"]  # write always comes with append
+FLAGS = {right.name[0].lower(): right for right in m.KeyRights}
+RIGHTS = ["r", "l", "a", "aw", "rl", "ra", "raw", "la", "law", "rla", "rlaw", "g", "rlawg"]  # write implies append
 HOLDER, HANDLE = b"h" * 16, ChunkHandle(b"c" * 16)
 CHUNKS = content()[0]
 PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed", "old", "new"}
 # These follow no links.
 LITERAL = (m.LocateFiles, m.ListObjects, m.PutDirectory, m.ComposeFile, m.DeleteMany, m.ExpireObjects, m.CheckPut)
+LITERAL += (m.ListVersions, m.DeleteVersions, m.ChangeVersion)
 
 
 def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
@@ -77,6 +78,9 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("l", m.ListMirrors(d)),
         ("l", m.DiffDirectories(d, d, ((None, ""),))),
         ("r", m.DiffFile(f, f, 0, 1)),
+        ("l", m.ListVersions(d, 1)),
+        ("l", m.ListVersioning(d)),
+        ("", m.ListVersioning(d, is_effective=True)),
         ("l", m.ListQuotas(d)),
         ("", m.ListQuotas(d, is_effective=True)),
         ("l", m.SurveyFiles(d, "", 0, 10, takes_inline=True)),
@@ -143,6 +147,12 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("w", ask(m.Delete, f)),
         ("w", ask(m.Undelete, f)),
         ("w", ask(m.RemoveDirectory, f"{d}/directory")),
+        ("rlw", ask(m.SetVersioning, d, m.VersioningState.ENABLED, enables_locks=True)),
+        ("rlwg", ask(m.SetVersioning, d, bypass=True)),
+        ("w", ask(m.ChangeVersion, f, 1, is_held=True)),
+        ("wg", ask(m.ChangeVersion, f, 1, is_held=False, bypass=True)),
+        ("w", ask(m.DeleteVersions, (m.DeletedVersion(f),), 1)),
+        ("wg", ask(m.DeleteVersions, (m.DeletedVersion(f),), 1, bypass=True)),
     ]
 
 

@@ -31,6 +31,7 @@ FIELDS = [
     if field in PATH_FIELDS
 ]
 SHALLOW = {m.MakeDirectory, m.SetAttributes, m.CreateTemporary, m.AcquireDirectory, m.ListOrigins, m.ListMirrors}
+SHALLOW.add(m.ListVersioning)  # no delegation overlaps a versioned directory
 
 
 @pytest.fixture

@@ -8,12 +8,13 @@ from dfs.master.state import file_extents
 from dfs.master.state.content import extent_pages, extent_tree
 from dfs.master.state.legacy import index_build
 from dfs.master.state.tree import expiry, inodes, nodes, restore, sharing
+from dfs.master.state.versions import sweeps
 
 
 @pytest.fixture
 def tiny_steps(monkeypatch):
     """Make all incremental work take many steps."""
-    for module in (expiry, index_build, restore, sharing):
+    for module in (expiry, index_build, restore, sharing, sweeps):
         monkeypatch.setattr(module, "STEP_MAX", 1)
     monkeypatch.setattr(sharing, "IMMEDIATE_COPY_MAX", 2)
     monkeypatch.setattr(index_build, "_PAGE", 2)

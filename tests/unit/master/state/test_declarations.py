@@ -94,6 +94,7 @@ def test_inconsistent_declaration_is_refused(kind: type[m.Mutation], wrong: dict
         "changes": {},
         "shares": (),
         "new_chunks": None,
+        "versions": {},
     }
     with pytest.raises(TypeError, match=text):
         mutation(kind, **valid | wrong, is_user_change=True)(lambda _parts, _command: m.Done())

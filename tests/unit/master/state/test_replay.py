@@ -174,7 +174,7 @@ def _about_keys(calls: Iterator[CallId]) -> Iterator[m.Message]:
     """Yield commands that manage an access key, and commands of that key, some of which are denied."""
     caller, setuid = Caller(b"k" * 16, 1), parts.NewAttributes(mode=0o4755)
     own = (CallId(SessionId(b"t" * 16), number, number) for number in itertools.count(1))
-    yield m.CreateKey(next(calls), caller.key_id, "k", "/keyed", sum(m.KeyRights), owner=(5, 6))
+    yield m.CreateKey(next(calls), caller.key_id, "k", "/keyed", sum(~m.KeyRights.GOVERN), owner=(5, 6))
     yield m.CreateFile(next(calls), "/keyed/program", setuid)
     for command in (
         m.Copy(next(own), "/keyed/program", "/keyed/copy"),

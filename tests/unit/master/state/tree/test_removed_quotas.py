@@ -19,7 +19,7 @@ def prepared(level=4):
     """Return a master that is also reloaded from an export before each command, as after a failover or an import."""
     master = Master(level, reloads=True)
     master.key_sequence = 0
-    master.do(m.CreateKey, KEY.key_id, "team", "/team", sum(m.KeyRights))
+    master.do(m.CreateKey, KEY.key_id, "team", "/team", sum(~m.KeyRights.GOVERN))
     master.put(f"{LIMITED}/f")
     master.do(m.SetQuota, LIMITED, -1, 15)
     return master
