@@ -105,6 +105,11 @@ class BucketClient:
         query = _encoded({"list-type": "2", "max-keys": str(PAGE_KEYS), "prefix": prefix})
         return _KEY.findall(self._request("GET", query=query).read().decode())
 
+    def list_versions(self, prefix: str, limit: int) -> list[str]:
+        """Return the key of each version in the first page."""
+        query = _encoded({"max-keys": str(limit), "prefix": prefix, "versions": ""})
+        return _KEY.findall(self._request("GET", query=query).read().decode())
+
     def _delete(self, keys: Sequence[str]) -> None:
         objects = "".join(f"<Object><Key>{key}</Key></Object>" for key in keys)
         body = f"<Delete><Quiet>true</Quiet>{objects}</Delete>".encode()

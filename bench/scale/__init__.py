@@ -25,6 +25,7 @@ BENCHMARKS: Final = {
     "serve": "the start-up time and idle memory of `dfs serve`",
     "slow_downloads": "the latency and memory of a gateway with a thousand slow downloads",
     "state_scale": "a master's memory, checkpoints and restart with a million files",
+    "versions": "the speed and master memory of a versioned bucket",
 }
 
 

@@ -23,7 +23,7 @@ from bench.harness.network import is_permitted, network_namespaces
 from bench.harness.rounds import SETTINGS, TINY
 from bench.harness.targets import DfsTarget, Endpoint, clients_of
 from bench.report import page, s3_section
-from bench.scale import erasure
+from bench.scale import erasure, versions
 from bench.workloads.everyday import JOBS, runnable_jobs
 from bench.workloads.mount import is_mountable
 from dfs.config import MIB
@@ -258,6 +258,15 @@ def test_slow_downloads_benchmark_serves_more_downloads_than_a_key_has_slots() -
     output = subprocess.check_output(command, cwd=ROOT, text=True)
     assert "GET beside 140 downloads: median" in output
     assert "slowest download: 0 KiB/s" not in output
+
+
+def test_versions_benchmark_runs() -> None:
+    command = [sys.executable, "-m", "bench", "scale", "versions", "--count=5", "--versions=50"]
+    assert subprocess.check_output(command, cwd=ROOT, text=True).count("; rate ") == 5
+
+
+def test_a_version_takes_at_most_1400_bytes_of_master_memory() -> None:
+    assert max(versions.measure_memory(5000)) <= 1400
 
 
 def test_coded_chunk_takes_at_most_500_bytes_of_master_memory() -> None:

@@ -1,0 +1,146 @@
+"""Measure what file versions cost: the rate of small PUTs, requests for a key with many versions, and master memory.
+
+One client uses the S3 gateway of a local cluster with three masters. The cases of each comparison alternate.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import itertools
+import os
+import time
+import tracemalloc
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+from statistics import median
+from typing import Final
+
+from bench.demo import directory_with_space
+from bench.groups import cluster_in
+from bench.harness.machine import noise_checked
+from bench.harness.network import Network
+from bench.harness.s3_client import BucketClient
+from bench.harness.signals import exit_on_signals
+from bench.s3 import gateway_of
+from dfs.client import DfsClient
+from dfs.client.namespace import core_of
+from dfs.client.object_metadata.record import Metadata
+from dfs.config import GIB
+from dfs.feature_level import LEVEL
+from dfs.ids import SessionId
+from dfs.master.raft_state import MasterState
+from dfs.master.state.commands import RaiseLevel, encode_command
+from dfs.net import messages as m
+from dfs.net.parts import CallId
+from dfs.net.stamps import LockMode
+
+CONTENT: Final = memoryview(os.urandom(4096))
+FEW: Final = 10  # versions of a key, and entries of a page
+WRITERS: Final = 16  # that create the many versions
+
+
+def compare(title: str, count: int, cases: Mapping[str, Callable[[int], object]]) -> None:
+    """Print the median time of two cases, and the second one's rate relative to the first."""
+    times: dict[str, list[float]] = {name: [] for name in cases}
+    for number in range(count):
+        for name in sorted(cases, reverse=bool(number % 2)):
+            began_s = time.perf_counter()
+            cases[name](number)
+            times[name].append(1000 * (time.perf_counter() - began_s))
+    first, second = map(median, times.values())
+    print(f"{title}: {', '.join(f'{it} {median(times[it]):.2f} ms' for it in cases)}; rate {first / second:.2f}")
+
+
+def measure_puts(client: DfsClient, plain: BucketClient, kept: BucketClient, count: int) -> None:
+    def put(bucket: BucketClient, number: int) -> None:
+        bucket.put(f"few/{number}", CONTENT)
+
+    def log_index() -> int:
+        return core_of(client).ask(m.GetMasterStatus(), m.GetMasterStatusReply).master.commit
+
+    for title in "PUT of a new key", "PUT over a key":
+        compare(title, count, {"unversioned": partial(put, plain), "versioned": partial(put, kept)})
+    first = log_index()
+    for number in range((FEW - 2) * count):
+        put(kept, number % count)
+    print(f"Raft entries per versioned PUT, with background work: {(log_index() - first) / (FEW - 2) / count:.2f}")
+
+
+def measure_depth(client: DfsClient, kept: BucketClient, count: int, versions: int) -> None:
+    tree = client.objects("/kept")
+    with ThreadPoolExecutor(WRITERS) as pool:
+        list(pool.map(lambda _: tree.put("many/0", b"").size, range(versions)))
+    requests: dict[str, Callable[[str], object]] = {
+        "PUT": lambda key: kept.put(key, CONTENT),
+        "GET": lambda key: list(kept.get(key)),
+        f"page of {FEW} versions": lambda key: kept.list_versions(key, FEW),
+    }
+
+    def send(request: Callable[[str], object], pattern: str, number: int) -> None:
+        request(pattern.format(number))
+
+    for title, request in requests.items():
+        patterns = {f"{FEW} versions": "few/{}", f"{versions} versions": "many/0"}
+        compare(title, count, {name: partial(send, request, pattern) for name, pattern in patterns.items()})
+
+
+def measure_memory(count: int) -> tuple[float, float]:
+    """Return the bytes of a key's first and second old version: locked, with S3 metadata, without a chunk."""
+    state, sequence = MasterState(), itertools.count()
+
+    def apply(build: Callable[[CallId], m.Message]) -> None:
+        number = next(sequence)
+        command = build(CallId(SessionId(bytes(range(16))), number, number))
+        reply = state.apply_encoded(encode_command(1_800_000_000_000 + number, command))
+        assert not isinstance(reply, m.ErrorReply), reply
+
+    def put(number: int, call: CallId) -> m.Message:
+        new = Metadata(0, os.urandom(16), (("content-type", "image/jpeg"),)).attributes()
+        return m.CommitFile(call, f"/b/{number % 100}/object-{number:08}", (), (), 3, True, True, 0, new, 0, 1)
+
+    retention = m.DefaultRetention(LockMode.GOVERNANCE, days=30)
+    apply(lambda _: RaiseLevel(LEVEL))
+    apply(lambda call: m.MakeDirectory(call, "/b"))
+    apply(lambda call: m.SetVersioning(call, "/b", m.VersioningState.ENABLED, retention=retention))
+    tracemalloc.start()
+    sizes = []
+    for _ in range(3):
+        for number in range(count):
+            apply(partial(put, number))
+        gc.collect()
+        sizes.append(tracemalloc.get_traced_memory()[0] / count)
+    tracemalloc.stop()
+    return sizes[1] - sizes[0], sizes[2] - sizes[1]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench scale versions", description=__doc__)
+    parser.add_argument("--count", type=int, default=1000, help="requests of each case (default: 1000)")
+    parser.add_argument("--versions", type=int, default=100_000, help="of one key (default: 100000)")
+    given = parser.parse_args()
+    if min(given.count, given.versions) <= 0:
+        parser.error("all values must be positive")
+    exit_on_signals()
+    with (
+        cluster_in(directory_with_space(GIB), Network(), fsync="yes") as cluster,
+        gateway_of(cluster) as gateway,
+        cluster.client() as client,
+        closing(BucketClient(gateway, "plain")) as plain,
+        closing(BucketClient(gateway, "kept")) as kept,
+    ):
+        plain.create_bucket()
+        kept.create_bucket()
+        client.versioning.set("/kept", m.VersioningState.ENABLED)
+        measure_puts(client, plain, kept, given.count)
+        kept.close()  # the gateway would close the idle connection
+        measure_depth(client, kept, given.count, given.versions)
+    first, further = measure_memory(20 * given.count)
+    print(f"master memory: {first:.0f} bytes for a key's first old version, {further:.0f} for each further one")
+
+
+if __name__ == "__main__":
+    with noise_checked("versions"):
+        main()
