@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.support.sim.cluster.history import LAYOUTS, History
+from tests.support.sim.cluster.history import LAYOUTS, VERSIONED_FIRST, History
 from tests.support.sim.cluster.regressions import REGRESSIONS
 from tests.support.tiers import sampled
 
@@ -21,6 +21,11 @@ CI_SEEDS = range(0, SEEDS, 1 if "SEEDS" in os.environ else 2)
 @pytest.mark.parametrize("seed", sampled(range(SEEDS), CI_SEEDS))
 def test_no_deletion_loses_data_and_the_cluster_heals(seed):
     assert History(seed).run().events["replica deleted"]
+
+
+@pytest.mark.parametrize("number", sampled(range(SEEDS), range(SEEDS if "SEEDS" in os.environ else 2)))
+def test_file_versions_keep_their_bytes_and_locks(number):
+    assert History(VERSIONED_FIRST + number).run().events["version ID returned"]
 
 
 @pytest.mark.parametrize("first", sampled(range(1, 50, 5), [1]))
