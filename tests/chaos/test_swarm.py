@@ -15,7 +15,8 @@ from tests.support.swarm.patches import EAGER_WRITE_BACK
 from tests.support.tiers import sampled
 
 WRITE_BACK_SEED = 9
-SEEDS = (4, WRITE_BACK_SEED, 126)
+VERSIONED_SEED = 205
+SEEDS = (4, WRITE_BACK_SEED, 126, VERSIONED_SEED)
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -23,7 +24,8 @@ pytestmark = pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", sampled(SEEDS, [WRITE_BACK_SEED]))
 def test_features_work_together(seed: int, tmp_path: Path) -> None:
     """Without root or FUSE, the seed runs without its mounts. test_coordination.py has the rounds."""
-    configuration = replace(draw(seed, can_mount=mounts.is_permitted()), rounds=())
+    drawn = draw(seed, can_mount=mounts.is_permitted(), forces_versioning=seed == VERSIONED_SEED)
+    configuration = replace(drawn, rounds=())
     result = seeds.run(configuration, tmp_path / "kept")
     if result.failures:
         pytest.fail(seeds.describe_failure(configuration, result, tmp_path / "kept"), pytrace=False)
@@ -31,6 +33,7 @@ def test_features_work_together(seed: int, tmp_path: Path) -> None:
     assert {f"{EVENT} {event}" for event in configuration.events} <= set(result.done)
     assert ("admin await expiry" in result.done) == ("expiry" in configuration.features)
     assert ("mirror pull" in result.done) == ("mirror" in configuration.features)
+    assert ("admin read version" in result.done) == (seed == VERSIONED_SEED)
     assert bool(result.trimmed_groups) == ("erasure" in configuration.features)
     if seed == WRITE_BACK_SEED and configuration.mounts:
         assert all(result.write_back[name] for name in ("changes written back", "recalls", "revocations"))

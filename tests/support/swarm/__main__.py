@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.support.chaos import mounts
 from tests.support.swarm import seeds
-from tests.support.swarm.configuration import FEATURES, S3_FEATURES, draw
+from tests.support.swarm.configuration import FEATURES, S3_FEATURES, VERSIONING, draw
 from tests.support.swarm.report import Result
 
 KEPT = Path("build")  # receives the operations and logs of failed runs
@@ -30,7 +30,10 @@ def main() -> int:
     )
     parser.add_argument("--minutes", type=float, default=0.0, help="keep starting further seeds for this long")
     parser.add_argument("--jobs", type=int, default=1, help="how many seeds run at the same time")
-    parser.add_argument("--feature", choices=(*FEATURES, *S3_FEATURES), help="skip the seeds without this feature")
+    parser.add_argument(
+        "--feature", choices=(*FEATURES, *S3_FEATURES, VERSIONING), help="skip the seeds without this feature"
+    )
+    parser.add_argument("--versioning", action="store_true", help="add this feature to every seed")
     given = parser.parse_args()
     if not (can_mount := mounts.is_permitted()):
         print(f"skipping the mounts, which require {mounts.REQUIREMENTS}")
@@ -40,12 +43,14 @@ def main() -> int:
     def work() -> None:
         while not stop.is_set():
             seed, begun_s = next(numbers), time.monotonic()
-            configuration, keep = draw(seed, can_mount=can_mount), KEPT / f"swarm-{seed}"
+            configuration = draw(seed, can_mount=can_mount, forces_versioning=given.versioning)
+            keep = KEPT / f"swarm-{seed}"
             if given.feature and given.feature not in configuration.features:
                 continue
             result = results[seed] = seeds.run(configuration, keep)
             totals = {"operations": sum(result.done.values()), "faults": result.faults, **result.write_back}
             totals["pulls"] = result.done.get("mirror pull", 0)
+            totals["versions read"] = sum(count for kind, count in result.done.items() if "read version" in kind)
             totals["trimmed groups"] = result.trimmed_groups
             totals["s"] = round(time.monotonic() - begun_s)
             counts = ", ".join(f"{count} {name}" for name, count in totals.items())

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 import random
 import time
@@ -18,6 +19,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar
 from botocore.credentials import Credentials
 
 from dfs.errors import DeadlineExceeded, DfsError
+from dfs.net.stamps import LockMode
 from dfs.testing.cluster import wait_until
 from tests.differential.mount_worker import data, digest
 from tests.support.swarm.configuration import CROWD, ROOT, Configuration, home_of
@@ -56,6 +58,22 @@ class Expiring(NamedTuple):
 
 
 @dataclass
+class KeptVersion:
+    """A file version. Its path and ID identify it."""
+
+    path: str
+    id: str
+    content: bytes = field(compare=False, repr=False)
+    mode: LockMode = field(compare=False)
+    until_s: float = field(default=math.inf, compare=False)  # wall time
+    is_held: bool = field(default=False, compare=False)
+
+    def is_locked(self, *, bypass: bool = False) -> bool:
+        is_binding = self.mode > (LockMode.GOVERNANCE if bypass else LockMode.NONE)
+        return self.is_held or (is_binding and time.time() < self.until_s)
+
+
+@dataclass
 class Model:
     """What an actor owns. After an operation with an unknown outcome, its paths and files leave the model."""
 
@@ -67,6 +85,7 @@ class Model:
     publisher: tuple[str, Credentials] | None = None  # the access key that has set the policy of the home
     expiring: dict[str, Expiring] = field(default_factory=dict)
     earliest_expiry: dict[tuple[str, int], float] = field(default_factory=dict)  # wall time, by path and size
+    versions: list[KeptVersion] = field(default_factory=list)
 
     def paths_of(self, file: File) -> list[str]:
         return [path for path, other in self.names.items() if other is file]
@@ -272,6 +291,17 @@ class Actor:
             with self.abandoning([], [file]), self.record("await content", descriptor.mount, "", "", file=file.id):
                 expect(lambda: digest(read_all(descriptor.fd)), lambda: digest(file.content))
             descriptor.is_current = True
+
+
+def refused(call: Callable[[], object], *expected: Error) -> bool:
+    """Return whether a call fails with one of these errors. Raise any other."""
+    try:
+        call()
+    except (Failure, DfsError, OSError) as error:
+        if as_failure(error).error not in expected:
+            raise
+        return True
+    return False
 
 
 def expect(found: Callable[[], object], expected: Callable[[], object], wait_s: float = WAIT_S) -> None:

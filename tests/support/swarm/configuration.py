@@ -43,6 +43,7 @@ FEATURES = (
     "erasure",
 )
 S3_FEATURES = ("public reads", "expiry", "chosen credentials")
+VERSIONING = "versioning"  # this feature is rarer, because it excludes write-back and new hard links
 MOUNT_OPTIONS = {
     "close=async": 0.5,
     "nocto": 0.3,
@@ -86,6 +87,13 @@ class MountSetup(msgspec.Struct, frozen=True):
     credential: Credential = Credential()
 
 
+class VersioningSetup(msgspec.Struct, frozen=True):
+    is_per_bucket: bool  # each directory in `ROOT` is versioned, instead of `ROOT` itself
+    keep_s: int
+    has_locks: bool
+    has_default_retention: bool
+
+
 class Round(msgspec.Struct, frozen=True):
     """A protocol that runs on two mounts with these values of `close`, and a fault of the first."""
 
@@ -117,6 +125,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     quota_size: int = 0  # of `ROOT`
     uses_flock: bool = False  # for the counter; `flock` and `fcntl` locks do not exclude each other
     crowd_size: int = 0  # entries of `CROWD` that exist throughout
+    versioning: VersioningSetup | None = None
 
     @property
     def has_tight_quota(self) -> bool:
@@ -141,6 +150,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
             yield f"{name}: {','.join(mount.options) or 'defaults'}; {mount.credential}"
         yield f"actors: {'; '.join(map(str, self.actors))}"
         yield f"features: {', '.join(self.features) or 'none'}; quota {self.quota_size}; crowd {self.crowd_size}"
+        yield f"versioning: {self.versioning or 'none'}"
         yield "thresholds: " + ", ".join(f"{key.split()[-1]}={value}" for key, value in self.thresholds.items())
         yield f"faults: {', '.join(self.faults) or 'none'}"
         yield f"revocations: {', '.join(map(' and '.join, self.revocations)) or 'none'}"
@@ -161,7 +171,7 @@ def resident(number: int) -> str:
     return f"{CROWD}/{number:03}-resident".ljust(240, "x")
 
 
-def draw(seed: int, *, can_mount: bool) -> Configuration:
+def draw(seed: int, *, can_mount: bool, forces_versioning: bool = False) -> Configuration:
     """Return the configuration of a seed. Without `can_mount`, it has no mounts and is otherwise the same."""
 
     def rng(subject: str) -> random.Random:
@@ -185,6 +195,7 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
     possible = [*FEATURES, *(S3_FEATURES if "s3" in interfaces else ())]
     possible = [name for name in possible if name != "expiry" or "reset-time" not in events]  # which changes all ages
     features = subset(possible, rng("features").choice((0.3, 0.6, 0.9)))
+    features += (VERSIONING,) if forces_versioning or rng("versions").random() < 0.2 else ()
     shrunk = subset(map(" ".join, THRESHOLDS), rng("thresholds").choice((0, 0.2, 0.5, 1)))
     shrunk += EAGER_WRITE_BACK if rng("eager write-back").random() < 0.7 else ()
     masters = rng("masters").choice((1, 3))
@@ -221,7 +232,13 @@ def draw(seed: int, *, can_mount: bool) -> Configuration:
         quota_size=quota_size if "quotas" in features else 0,
         uses_flock=not mounts or rng("flock").random() < 0.5,
         crowd_size=rng("crowd").choice((10, 300, 300)),
+        versioning=_versioning(rng("versioning setup")) if VERSIONING in features else None,
     )
+
+
+def _versioning(rng: random.Random) -> VersioningSetup:
+    has_locks = rng.random() < 0.7
+    return VersioningSetup(rng.random() < 0.6, rng.choice((0, 0, 1)), has_locks, has_locks and rng.random() < 0.4)
 
 
 def _revocations(rng: random.Random) -> tuple[tuple[str, str], ...]:

@@ -26,6 +26,7 @@ class Console(Interface):
         "read": ("download", "share link"),
         "list": ("asc", "desc"),
         "delete": ("trash",),
+        "read version": ("download",),
         "read archive": ("archive",),
         **dict.fromkeys(("put", "rename", "undelete", "copy from snapshot"), ("",)),
     }

@@ -29,6 +29,7 @@ class Error(enum.StrEnum):
     PENDING = "pending"  # the operation never returned
     MISSING = "missing"
     DENIED = "denied"
+    REFUSED = "refused"  # EPERM: no right would permit it
     QUOTA = "quota"
     CONFLICT = "conflict"  # the file changed during a read
     UNAVAILABLE = "unavailable"

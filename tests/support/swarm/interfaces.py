@@ -11,10 +11,12 @@ import fcntl
 import hashlib
 import http.client
 import io
+import json
 import mmap
 import os
 import re
 import shutil
+import time
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import ClassVar
@@ -32,6 +34,8 @@ from dfs.cli import exit_codes
 from dfs.cli.group import cli
 from dfs.client import DfsClient
 from dfs.net.key_file import KeyFile
+from dfs.net.messages import DeletedVersion
+from dfs.net.stamps import LockMode, stamp_of, version_path
 from tests.differential.mount_worker import FLOCK
 from tests.support.frontends.s3 import REGION, Gateway
 from tests.support.swarm.configuration import ROOT, TIMEOUT_S, MountSetup
@@ -51,7 +55,8 @@ class Failure(Exception):
 
 _UNAVAILABLE = "no_quorum not_leader outcome_unknown deadline_exceeded connection_failed overloaded not_enough_servers"
 _MEANINGS = {  # the library's codes, errno names and S3's codes
-    Error.MISSING: "not_found ENOENT NoSuchKey",
+    Error.MISSING: "not_found ENOENT NoSuchKey NoSuchVersion",
+    Error.REFUSED: "not_permitted EPERM",
     Error.DENIED: "access_denied EACCES EROFS AccessDenied",
     Error.QUOTA: "quota_exceeded EDQUOT QuotaExceeded",
     Error.CONFLICT: "conflict ESTALE",
@@ -82,9 +87,13 @@ class Interface:
 
     def __init__(self, name: str, rights: Collection[str]) -> None:
         self.name, self.rights = name, frozenset(rights)
+        self.returned_id = ""  # the version ID from the last put in one of the styles "put with ID"
 
     def styles(self, call: str) -> tuple[str, ...]:
         return self.STYLES.get(call) or (self.styles("copy") if call == "copy from snapshot" else ())
+
+    def read_version(self, style: str, path: str, version_id: str) -> bytes:
+        return self.read(style, version_path(path, version_id))
 
 
 def paused(names: Iterator[str], pause: Callable[[], None]) -> list[str]:
@@ -107,6 +116,9 @@ class Library(Interface):
         **dict.fromkeys(("write", "truncate", "rename", "link", "undelete", "set acl"), ("",)),
         "copy": ("", "preserve"),
         "lock": ("flock",),
+        "put with ID": ("put",),
+        "read version": ("whole", "pieces", "many"),
+        **dict.fromkeys(("list versions", "lock version", "delete version", "restore version"), ("",)),
     }
 
     def __init__(self, name: str, rights: Collection[str], client: DfsClient) -> None:
@@ -141,7 +153,7 @@ class Library(Interface):
             with self.client.transaction() as transaction:
                 transaction.put(content, f"{ROOT}/{path}", overwrite=exists)
         else:
-            self.client.put(content, f"{ROOT}/{path}", overwrite=exists)
+            self.returned_id = stamp_of(self.client.put(content, f"{ROOT}/{path}", overwrite=exists)).version_id
 
     def write(self, style: str, path: str, offset: int, content: bytes) -> None:
         self.client.write_at(f"{ROOT}/{path}", offset, content)
@@ -173,6 +185,24 @@ class Library(Interface):
     def set_acl(self, style: str, path: str, value: bytes) -> None:
         self.client.setxattr(f"{ROOT}/{path}", acl.ACCESS, value)
 
+    def version_ids(self, path: str) -> list[str]:
+        return [one.stamp.version_id for one in self.client.objects(ROOT).list_versions(path, is_exact=True).versions]
+
+    def delete_version(self, style: str, path: str, version_id: str) -> None:
+        entry = DeletedVersion(f"{ROOT}/{path}", version_id=version_id)
+        (result,) = self.client.objects(ROOT).delete_versions([entry], bypass=style == "bypass")
+        if isinstance(result, errors.DfsError):
+            raise result
+
+    def restore_version(self, path: str, version_id: str) -> None:
+        self.client.versioning.restore(self.client.versioning.find(f"{ROOT}/{path}", version_id))
+
+    def retain_version(self, path: str, version_id: str, mode: LockMode, until_s: int) -> None:
+        self.client.objects(ROOT).change_version(path, version_id, retention=(mode, 1000 * until_s))
+
+    def hold_version(self, path: str, version_id: str) -> None:
+        self.client.objects(ROOT).change_version(path, version_id, is_held=True)
+
     @contextlib.contextmanager
     def locked(self, style: str, path: str) -> Iterator[tuple[Callable[[], bytes], Callable[[bytes], object]]]:
         """Hold an exclusive lock, and yield functions that read and overwrite the file."""
@@ -184,7 +214,8 @@ class CommandLine(Interface):
     """`dfs`, run in this process because starting Python would take most of a run's time."""
 
     STYLES: ClassVar = {
-        "read": ("cat", "get"),
+        **dict.fromkeys(("read", "read version"), ("cat", "get")),
+        **dict.fromkeys(("list versions", "delete version", "restore version"), ("",)),
         "list": ("",),
         "put": ("file", "stdin", "sync"),
         "append": ("",),
@@ -195,6 +226,7 @@ class CommandLine(Interface):
     }
     _MESSAGES: ClassVar = {  # exit code 1 has many causes
         Error.DENIED: r"lacks the \w+ right",
+        Error.REFUSED: r"another hard link|is locked in|has a legal hold",
         Error.QUOTA: r"quota (of|on|that applies to) ",
         Error.CONFLICT: r"changed|was replaced",
     }
@@ -260,6 +292,15 @@ class CommandLine(Interface):
     def copy(self, style: str, source: str, target: str) -> None:
         self._run("cp", *(["-p"] if style == "preserve" else []), f"{ROOT}/{source}", f"{ROOT}/{target}")
 
+    def version_ids(self, path: str) -> list[str]:
+        return [one["id"] for one in json.loads(self._run("versions", "ls", "--json", f"{ROOT}/{path}"))["versions"]]
+
+    def delete_version(self, style: str, path: str, version_id: str) -> None:
+        self._run("versions", "rm", f"{ROOT}/{path}", version_id)
+
+    def restore_version(self, path: str, version_id: str) -> None:
+        self._run("versions", "restore", f"{ROOT}/{path}", version_id)
+
 
 def _target(path: str, query: str) -> str:
     return f"/{quote(path)}" + (f"?{query}" if query else "")
@@ -281,6 +322,8 @@ class S3(Interface):
         ),
         "copy": ("percent", "percent", "plus"),  # how a space in the source is encoded
         "delete": ("trash",),
+        "put with ID": ("signed", "tagged", "multipart", "form", "presigned"),
+        **dict.fromkeys(("read version", "list versions", "lock version", "delete version"), ("",)),
     }
     _UPGRADE: ClassVar = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AAMAAABk"}
     _EMPTY_CHECKSUM = "x-amz-checksum-crc32=AAAAAA%3D%3D&x-amz-sdk-checksum-algorithm=CRC32"
@@ -291,15 +334,20 @@ class S3(Interface):
 
     def _send(self, method: str, target: str, body: object = b"", headers: dict[str, str] | None = None) -> bytes:
         try:
-            status, code, content = self.gateway.send(method, target, body, headers)
+            with contextlib.closing(http.client.HTTPConnection(self.gateway.address, timeout=TIMEOUT_S)) as connection:
+                connection.request(method, target, body, headers or {})
+                response = connection.getresponse()
+                status, content = response.status, response.read()
         except http.client.IncompleteRead as error:  # the only way to fail once the headers are sent
             raise Failure(Error.CONFLICT, repr(error)) from None
         except (http.client.HTTPException, ConnectionError) as error:
             raise Failure(Error.OTHER, f"the connection broke: {error!r}") from None
         if status >= 300 or (method != "GET" and b"<Error>" in content):
+            code = found[1].decode() if status >= 400 and (found := re.search(rb"<Code>(\w+)", content)) else ""
             error, text = meaning(code), re.search(rb"<Message>(.*?)</Message>", content)
             message = f"{status} {code}: {text[1].decode() if text else ''}"
             raise Failure(error, message, had_no_effect=error in (Error.DENIED, Error.QUOTA, Error.MISSING))
+        self.returned_id = response.getheader("x-amz-version-id", self.returned_id)
         return content
 
     def request(self, method: str, path: str, query: str = "", body: bytes = b"", **headers: str) -> bytes:
@@ -397,6 +445,25 @@ class S3(Interface):
 
     def delete(self, style: str, path: str) -> None:
         self.request("DELETE", path)
+
+    def read_version(self, style: str, path: str, version_id: str) -> bytes:
+        return self.request("GET", path, f"versionId={version_id}")
+
+    def version_ids(self, path: str) -> list[str]:
+        bucket, _, key = path.partition("/")
+        page = ET.fromstring(self.request("GET", bucket, f"prefix={quote(key, safe='')}&versions="))
+        return [one.findtext("{*}VersionId", "") for one in page if one.findtext("{*}Key") == key]
+
+    def delete_version(self, style: str, path: str, version_id: str) -> None:
+        self.request("DELETE", path, f"versionId={version_id}")
+
+    def retain_version(self, path: str, version_id: str, mode: LockMode, until_s: int) -> None:
+        until = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(until_s))
+        body = f"<Retention><Mode>{mode.name}</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>"
+        self.request("PUT", path, f"retention=&versionId={version_id}", body.encode())
+
+    def hold_version(self, path: str, version_id: str) -> None:
+        self.request("PUT", path, f"legal-hold=&versionId={version_id}", b"<LegalHold><Status>ON</Status></LegalHold>")
 
 
 class Anonymous(S3):

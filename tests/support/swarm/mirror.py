@@ -17,12 +17,14 @@ from dfs.client import DfsClient
 from dfs.errors import DfsError
 from dfs.mirror import PullEvents, Retention, pull
 from dfs.net.parts import TRUSTED_XATTRS, FileStatus, Kind
+from dfs.net.stamps import version_path
 from dfs.testing.cluster import ClusterUnderTest
 from tests.differential.mount_worker import digest
 from tests.support.swarm import configuration as c
 from tests.support.swarm import history
 from tests.support.swarm.history import Error, Operation
 from tests.support.swarm.interfaces import meaning
+from tests.support.swarm.versions import all_versions
 from tests.support.swarm.worker import key_file
 
 FEATURE = "mirror"  # also the interface of its operations, and the holder of its key
@@ -115,6 +117,9 @@ class Mirror:
         assert not result.differences, f"failed verification: {result}"
         original = _tree(admin, snapshots.path(c.ROOT, result.source_snapshot))
         copy = _tree(admin, snapshots.path(TARGET, result.snapshot))
+        if self._configuration.versioning:
+            original |= _versions(admin, snapshots.path(c.ROOT, result.source_snapshot))
+            copy |= _versions(admin, snapshots.path(TARGET, result.snapshot))
         for path in sorted({*original, *copy}):
             assert copy.get(path) == original.get(path), f"{path} is {copy.get(path)}, not {original.get(path)}"
         self._keep_only(result.source_snapshot)
@@ -137,6 +142,18 @@ def _tree(client: DfsClient, root: str) -> dict[str, tuple[object, ...]]:
         first_name = first_names.setdefault(one.inode, inner)
         tree[inner] = stat.filemode(one.mode), one.uid, one.gid, one.mtime_ns, xattrs, first_name, digest(content)
     return tree
+
+
+def _versions(client: DfsClient, root: str) -> dict[str, tuple[object, ...]]:
+    """Return the lock and the content of each version and delete marker, by its relative version path."""
+    found = {version_path(one.key, one.stamp.version_id): one for one in all_versions(client, root)}
+    contents = dict(client.read_many(f"{root}/{path}" for path, one in found.items() if one.status.size))
+    for error in (one for one in contents.values() if isinstance(one, DfsError)):
+        raise error
+    return {
+        path: (one.stamp.lock, one.stamp.is_marker, one.is_latest, digest(contents.get(f"{root}/{path}", b"")))
+        for path, one in found.items()
+    }
 
 
 def _entries(client: DfsClient, path: str, status: FileStatus) -> Iterator[tuple[str, FileStatus]]:

@@ -45,6 +45,8 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.master.state", "IMMEDIATE_COPY_MAX"): (2,),
     ("dfs.master.state", "BLOCK_MAX"): (4,),
     ("dfs.master.files.file_versions", "VERSIONS_MAX"): (4,),
+    ("dfs.master.files.version_expiry", "STEP_MAX"): (7,),
+    ("dfs.master.state.versions", "SETTLE_US"): (500_000,),
     (CLIENTS, "CACHED_MAX"): (4, 50),
     (CLIENTS, "CHANGED_MAX"): (4,),
     (CLIENTS, "ABSENT_MAX"): (2,),
@@ -97,6 +99,7 @@ RESERVE_AGE_S = 5.0  # for which a client uses the chunks that it has preallocat
 DAY_S = 1.0  # for lifecycle rules
 EXPIRY_PAUSE_S = 0.4  # between listing objects and deleting them
 ALWAYS = {
+    "dfs.master.files.version_expiry REST_FACTOR": 1,
     "dfs.client.write AGE_MAX_S": RESERVE_AGE_S,
     "dfs.s3 PART_SIZE_MIN": 1,  # so that small objects can have several parts
     "dfs.mount CACHED_INODES_MIN": 1,

@@ -42,7 +42,7 @@ from tests.support.chaos.run import UnrestrictedRun
 from tests.support.erasure import workload
 from tests.support.frontends.s3 import running_gateway
 from tests.support.frontends.web import running_dashboard
-from tests.support.swarm import checks, coordination, expiry, history, mirror, revocations, server_faults
+from tests.support.swarm import checks, coordination, expiry, history, mirror, revocations, server_faults, versions
 from tests.support.swarm import configuration as c
 from tests.support.swarm.checks import DAEMONS, Violation
 from tests.support.swarm.erasure import Erasure
@@ -142,6 +142,7 @@ def _populate(admin: DfsClient, configuration: c.Configuration, directory: Path)
     contents = [(names[path], content) for path, content in files.items()]
     first = Operation(name="populate", via="admin", ended_s=0.0, names=names, contents=contents)
     (directory / "setup.history").write_bytes(history.encode(first))
+    versions.enable(admin, configuration)
     if configuration.quota_size:
         admin.quotas.set(c.ROOT, stored_size=configuration.quota_size)
     credentials = {"all": c.Credential(True), **dict(enumerate(configuration.actors))}
@@ -307,6 +308,8 @@ def _check_space(admin: DfsClient, configuration: c.Configuration, directory: Pa
     (directory / FAST_FORWARD).touch()
     for snapshot in list(admin.snapshots.list()):
         admin.snapshots.remove(snapshot.directory, snapshot.name)
+    if configuration.versioning:
+        wait_until(lambda: versions.purge(admin), WAIT_S, "all versions are deleted", interval_s=0.3)
     roots = c.ROOT, CHAOS_ROOT, mirror.TARGET, revocations.ROOT, coordination.ROOT, workload.DIRECTORY
     for path in filter(admin.exists, (*roots, LOST_TAILS_DIRECTORY)):
         admin.delete(path, recursive=True, skip_trash=True)

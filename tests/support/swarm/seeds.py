@@ -57,4 +57,5 @@ def run(configuration: Configuration, keep: Path) -> Result:
 def describe_failure(configuration: Configuration, result: Result, keep: Path) -> str:
     lines = [f"seed {configuration.seed} FAILED", *(f"  {line}" for line in configuration.lines()), *result.failures]
     lines += [f"all operations and logs are in {keep}"]
-    return "\n".join([*lines, f"repeat it with: python -m tests.support.swarm --seed {configuration.seed}"])
+    options = f"--seed {configuration.seed}" + " --versioning" * bool(configuration.versioning)
+    return "\n".join([*lines, f"repeat it with: python -m tests.support.swarm {options}"])

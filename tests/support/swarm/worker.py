@@ -25,7 +25,7 @@ from dfs.errors import AuthenticationFailed
 from dfs.fsspec import DfsFileSystem
 from dfs.net.key_file import KeyFile
 from tests.support.frontends.s3 import Gateway
-from tests.support.swarm import expiry, public_reads, steps
+from tests.support.swarm import expiry, public_reads, steps, versions
 from tests.support.swarm.actor import Actor, Skip
 from tests.support.swarm.comparison import compare_directory, sync_mounts
 from tests.support.swarm.configuration import (
@@ -168,6 +168,7 @@ def act(setup: Setup, number: int, stop_fd: int) -> None:
             with contextlib.suppress(Skip):
                 steps.close_descriptor(actor, actor.model.descriptors[0])
         _perform_with(expiry.FEATURE, expiry.await_expiry, actor)
+        versions.read_all_versions(actor)
 
 
 def _perform_with(feature: str, perform: Callable[[Actor], None], actor: Actor) -> None:

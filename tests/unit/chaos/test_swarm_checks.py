@@ -26,6 +26,7 @@ from tests.support.swarm.configuration import (
     NODE_FAULTS,
     S3_FEATURES,
     SERVER_FAULTS,
+    VERSIONING,
     Configuration,
     draw,
 )
@@ -257,7 +258,8 @@ def test_seeds_draw_every_choice_and_also_omit_it():
     drawn = [choices(draw(seed, can_mount=True)) for seed in range(100)]
     thresholds = map(" ".join, patches.THRESHOLDS)
     disturbances = *NODE_FAULTS, *MOUNT_FAULTS, *SERVER_FAULTS, *EVENTS
-    assert set.union(*drawn) == {*INTERFACES, *FEATURES, *S3_FEATURES, *disturbances, *MOUNT_OPTIONS, *thresholds}
+    features = *FEATURES, *S3_FEATURES, VERSIONING
+    assert set.union(*drawn) == {*INTERFACES, *features, *disturbances, *MOUNT_OPTIONS, *thresholds}
     assert not set.intersection(*drawn)
     assert {step.feature for step in STEPS} <= {"", *FEATURES, *S3_FEATURES}
     assert not any(draw(seed, can_mount=False).mounts for seed in range(10))
