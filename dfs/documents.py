@@ -6,7 +6,7 @@ Their keys are stable.
 from __future__ import annotations
 
 import stat
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from dfs.formatting import utc_time
@@ -88,6 +88,12 @@ def versioning_json(root: VersioningStatus) -> Json:
         "lock": retention.mode.name.lower() if retention.mode else None,
         "retain_s": retention.duration_ms // 1000 or None,
     }
+
+
+def share_json(roots: Sequence[VersioningStatus]) -> Json:
+    """Return the key `versions` for the document of a directory, if it has versioned directories."""
+    names = "version_count", "names", "size", "stored_size"
+    return {"versions": {name: sum(getattr(root, name) for root in roots) for name in names}} if roots else {}
 
 
 def quota_json(quota: QuotaStatus) -> Json:

@@ -11,7 +11,7 @@ from dfs import paths
 from dfs.cli import output
 from dfs.client.calls.undelete import entries_below
 from dfs.client.versioning.documents import saved_version_json
-from dfs.client.versioning.lookup import is_same_file
+from dfs.client.versioning.lookup import is_same_file, resolved
 from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.formatting import shell_quote
 from dfs.net.parts import Kind
@@ -23,6 +23,10 @@ if TYPE_CHECKING:
     from dfs.net.parts import SnapshotStatus
 
 KEY_LIMIT = "an access key cannot see snapshots above its own directory, so ask the administrator"
+VERSION_ADVICE = (
+    "replacing or deleting the file does not remove it, but `dfs versions rm FILE ID` does; `dfs setrep -R` reaches it "
+    "only through the whole versioned directory"
+)
 
 version_json = saved_version_json  # of `dfs snapshot ls --versions`
 
@@ -65,16 +69,28 @@ def recovery_hint(client: DfsClient, path: str) -> str:
         saved, trashed = [it for it in found if it.snapshot], [it for it in found if not it.snapshot]
         readable = first_readable(client, saved)
         hints = [_hint(client, version) for version in found if version in (readable, *trashed[:1])]
-        below = deleted_below_text(client, path)
+        below, kept = deleted_below_text(client, path), history_text(client, path)
     except DfsError:  # such as a key without the list right; the first error is the one to report
         return ""
     if len(found) > len(hints):
         if saved and readable is not saved[0]:
             hints.append("the newest version in a snapshot is unreadable at present")
         hints.append(f"`{list_command(path)}` lists all versions")
-    if below:
-        hints.insert(0, below)
+    hints = [*filter(None, (kept, below)), *hints]
     return "; " + "; ".join(hints or ["`dfs trash` lists deleted paths", no_snapshot_text(client)])
+
+
+def history_text(client: DfsClient, path: str) -> str:
+    """Return a clause about the old file versions of a path, or of the files below a missing one, or ""."""
+    is_missing, quoted = not client.exists(path), shell_quote(path)
+    found = client.versioning.history(path, recursive=is_missing)
+    if (old := next((it for it in found if it.status and not it.is_latest), None)) is None:
+        return ""
+    if old.path != resolved(client, path):
+        return f"`dfs versions ls -r {quoted}` lists the versions of the files that were below it"
+    if is_missing:
+        return f"`dfs versions restore {quoted} {old.version_id}` restores its last version"
+    return f"`dfs versions ls {quoted}` lists its earlier versions"
 
 
 def deleted_below_text(client: DfsClient, path: str) -> str:

@@ -31,7 +31,7 @@ def parse_rights(rights: str | Iterable[str]) -> m.KeyRights:
     for name in rights.split(",") if isinstance(rights, str) else rights:
         right = m.KeyRights.__members__.get(name.strip().upper())
         if right is None:
-            raise InvalidArgument(f"unknown right {name!r}; the rights are read, list, append and write")
+            raise InvalidArgument(f"unknown right {name!r}; the rights are read, list, append, write and govern")
         found |= right
     return found
 
@@ -55,8 +55,9 @@ class Keys(Caller):
     ) -> m.KeyRecord:
         """Create a key for a directory, and the directory if it is missing. `key_file` returns the key's credential.
 
-        `rights` are any of "read", "list", "append" and "write". `expires_ms` is in milliseconds since 1970 (0: never).
-        With `owner`, a UID and GID, the key creates all entries as that user. `key_id` defaults to 16 random bytes.
+        `rights` are any of "read", "list", "append", "write" and "govern". `expires_ms` is in milliseconds since 1970
+        (0: never). With `owner`, a UID and GID, the key creates all entries as that user. `key_id` defaults to 16
+        random bytes.
         """
         fields = key_id or secrets.token_bytes(KEY_ID_SIZE), name, paths.normalise(path), int(parse_rights(rights))
         number, own_ids = self._secret.number, creator().creator

@@ -167,8 +167,9 @@ class NamespaceCalls(LockCalls, TreeCalls):
     ) -> m.DeleteReply:
         """Move a file, or with `recursive` a directory tree, to the trash. `skip_trash` bypasses the trash.
 
-        Snapshots keep their versions. A name of a file that has other hard links is removed without going to the trash.
-        A nonzero `version` is a precondition: raise `Conflict` if the file has a different version.
+        Snapshots and versioned directories keep their versions. A name of a file that has other hard links is removed
+        without going to the trash. A nonzero `version` is a precondition: raise `Conflict` if the file has a different
+        version.
         """
         path = paths.normalise(path)
         self._require_condition(version)

@@ -93,6 +93,7 @@ class Code(enum.Enum):
     # chunks
     CLUSTER_FULL = "cluster_full", "space", _FAIL, _DEGRADED
     TRASH_EXPIRED_EARLY = "trash_expired_early", "space", _WARN, _NOTE
+    VERSIONS_NEVER_EXPIRE = "versions_never_expire", "space", _WARN, _NONE
     CHUNKS_MISSING = "chunks_missing", "chunks", _FAIL, _DEGRADED
     CHUNKS_DAMAGED = "chunks_damaged", "chunks", _FAIL, _DEGRADED
     CHUNKS_UNDER_REPLICATED = "chunks_under_replicated", "chunks", _WARN, _DEGRADED

@@ -13,7 +13,7 @@ from dfs.client import DfsClient
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ClusterConfig, host_of, is_loopback
 from dfs.errors import AccessDenied, Conflict, DfsError, NoQuorum, NotFound
-from dfs.feature_level import LEVEL_MIRRORS, LEVEL_TLS
+from dfs.feature_level import LEVEL_MIRRORS, LEVEL_TLS, LEVEL_VERSIONS
 from dfs.formatting import count_text, names_text
 from dfs.health.observation import (
     Encryption,
@@ -45,8 +45,9 @@ class Extra(enum.Flag):
     MIRRORS = enum.auto()
     RAFT_PORTS = enum.auto()
     PINGS = enum.auto()
+    VERSIONING = enum.auto()
     VERDICT = SCHEDULES | MIRRORS  # the extras that every consumer of the verdict must request
-    ALL = PROBES | ENCRYPTION | REPORT | SCHEDULES | MIRRORS | RAFT_PORTS | PINGS
+    ALL = PROBES | ENCRYPTION | REPORT | SCHEDULES | MIRRORS | RAFT_PORTS | PINGS | VERSIONING
 
 
 def observe(
@@ -115,6 +116,8 @@ def _ask_leader(client: DfsClient, seen: Observation, extras: Extra) -> Observat
                 seen = replace(seen, schedules=[*client.snapshots.schedules(client.access.root)])
         if Extra.MIRRORS in extras and not client.access.uses_key:
             seen = replace(seen, mirrors=[*client.snapshots.mirrors()] if cluster.level >= LEVEL_MIRRORS else [])
+        if Extra.VERSIONING in extras and cluster.level >= LEVEL_VERSIONS and cluster.space.directory_count:
+            seen = replace(seen, versioned=[*client.versioning.list(client.access.root)])
     except DfsError as error:
         return replace(seen, error=error)
     return seen

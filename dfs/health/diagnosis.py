@@ -19,6 +19,7 @@ from dfs.health.checks import (
     schedules,
     servers,
     state,
+    versions,
 )
 from dfs.health.codes import Code, Effect
 from dfs.health.findings import Finding
@@ -39,6 +40,7 @@ _CHECKS: Final = (  # in the order of their findings: causes before their effect
     mirrors.check_mirrors,
     mounts.check_rejections,
     buckets.check_bucket_settings,
+    versions.check_version_expiry,
     clocks.check_clocks,
     clocks.check_cluster_time,
     nodes.check_versions,

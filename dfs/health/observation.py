@@ -9,7 +9,15 @@ from dfs.config import ClusterConfig
 from dfs.errors import AuthenticationFailed, DfsError, TokenInvalid, VersionMismatch
 from dfs.feature_level import LEVEL_TLS
 from dfs.formatting import names_text
-from dfs.net.messages import GetClusterStatusReply, GetReportReply, KeyRecord, MemberList, MirrorStatus, ScheduleStatus
+from dfs.net.messages import (
+    GetClusterStatusReply,
+    GetReportReply,
+    KeyRecord,
+    MemberList,
+    MirrorStatus,
+    ScheduleStatus,
+    VersioningStatus,
+)
 from dfs.net.parts import MasterStatus, ServerStatus
 from dfs.net.probes import NodeAnswer
 
@@ -58,6 +66,7 @@ class BucketSetting:
     key: KeyRecord | None
     now_ms: int  # the time by which the masters expire keys
     allows_writes: bool = False  # the policy lets everyone write or delete objects
+    expires_versions: bool = False  # a lifecycle rule deletes old versions
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +90,7 @@ class Observation:
     mirrors: Sequence[MirrorStatus] | None = None  # None if unknown
     encryption: Encryption | None = None
     bucket_settings: Sequence[BucketSetting] = ()  # from dfs.s3.setting_survey
+    versioned: Sequence[VersioningStatus] = ()
 
     @property
     def leader(self) -> MasterStatus | None:

@@ -43,6 +43,9 @@ def test_no_space_is_reported_only_if_freeing_space_would_help(
             client._ask(m.KeepOpen(), m.Done)  # as a mount does
             client.put(bytes(2048), "/gone")
             client.delete("/gone", skip_trash=True)
+            client.versioning.set(client.make_directory("/kept").path, m.VersioningState.ENABLED)
+            client.put(bytes(1024), "/kept/other-team")
+            client.put(b"", "/kept/other-team", overwrite=True)
             key = client.keys.create("team", "/", "read,write")
         for server, state in zip(cluster.chunk_servers, states.split(), strict=True):
             seen = cluster.masters[0].view.get(server.store.server_id)
@@ -72,6 +75,7 @@ def test_no_space_is_reported_only_if_freeing_space_would_help(
     for error in (*refusals.values(), s3_errors.from_dfs(refusal), web_errors.from_dfs(refusal)):
         assert (advice in str(error)) == (number == errno.ENOSPC)
         assert ("Another 2.0 KiB of deleted files" in str(error)) == (number == errno.ENOSPC)
+        assert ("3.0 KiB with replicas, which `dfs versions rm" in str(error)) == (number == errno.ENOSPC)
         assert "other-team" not in str(error)
     assert s3_errors.from_dfs(refusal).status == web_errors.from_dfs(refusal).status == status
     assert error_number(refusals["record"]) == (errno.ENOSPC if number == errno.ENOSPC else errno.ETIMEDOUT)

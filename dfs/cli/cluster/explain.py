@@ -13,7 +13,7 @@ from dfs.cli.cluster.fsck import full_path, group_json
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE
-from dfs.cli.versions import deleted_below_text, first_readable, restore_text, without_current
+from dfs.cli.versions import deleted_below_text, first_readable, history_text, restore_text, without_current
 from dfs.client.calls.versions import Version
 from dfs.errors import NotADirectory, NotFound
 from dfs.health.fsck import ChunkVerdict, Totals, classify_chunk, is_file_healthy
@@ -31,7 +31,8 @@ def explain_command(cli: Cli, path: str, as_json: bool) -> None:
     """Explain where the data of PATH is stored, what is missing, and when it will be repaired.
 
     PATH may be a file, a directory or a deleted path. For an earlier version in the trash or in a snapshot, the command
-    that restores it is shown. Exits with 3 if PATH neither exists nor is in the trash, even if a snapshot has it.
+    that restores it is shown. Exits with 3 if PATH neither exists nor is in the trash, even if a snapshot or
+    a file version has it.
     """
     full = cli.resolve(path)
     facts = explanation.Facts(cli.client.cluster_status(), cli.client.inspection.report())
@@ -97,6 +98,7 @@ def _earlier(cli: Cli, path: str, found: list[Version], status: FileStatus | Non
     def restorable(version: Version) -> explanation.Restorable:
         return explanation.Restorable(version, restore_text(cli.client, version))
 
+    kept = "" if paths.split_snapshot(path) else history_text(cli.client, path)
     first = first_readable(cli.client, saved)
     readable = None if first is None else restorable(first)
-    return explanation.Earlier([*map(restorable, trashed[:TRASHED_KEPT_MAX])], readable, saved, below)
+    return explanation.Earlier([*map(restorable, trashed[:TRASHED_KEPT_MAX])], readable, saved, below, kept)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from dfs.cli import output
 from dfs.cli.output import count_text, display, duration_text, size_text
-from dfs.cli.versions import list_command, snapshot_text
+from dfs.cli.versions import VERSION_ADVICE, list_command, snapshot_text
 from dfs.erasure import UNREADABLE
 from dfs.formatting import shell_quote
 from dfs.health.checks.chunks import deleted_data_advice, has_room
@@ -23,6 +23,7 @@ from dfs.health.survival import reported_layout
 from dfs.ids import ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import FileStatus, Kind, ServerStatus
+from dfs.net.stamps import split_version
 from dfs.protection import Layout
 
 if TYPE_CHECKING:
@@ -60,12 +61,13 @@ class Restorable(NamedTuple):
 
 
 class Earlier(NamedTuple):
-    """What the trash and the snapshots have of a path."""
+    """What the trash, the snapshots and the file versions have of a path."""
 
     trashed: Sequence[Restorable] = ()  # newest first
     readable: Restorable | None = None  # the first of `saved` that is not known to have lost data
     saved: Sequence[Version] = ()  # in snapshots, newest first
     below_text: str = ""  # the clause about a missing directory whose files were deleted one at a time
+    history_text: str = ""  # the clause about its file versions
 
 
 @dataclass(slots=True)
@@ -110,6 +112,8 @@ def explain_file(status: FileStatus, groups: Sequence[Group], facts: Facts) -> l
     if any(group.verdict.group for group in groups):
         wanted = f"Its replication is {status.replication} ({default}); erasure-coded chunks have parity instead."
     lines = [f"{shown} is a file of {size_text(status.size)} in {count}, last changed {changed}. {wanted}"]
+    if split_version(status.path):
+        lines.append(f"This is a file version: {VERSION_ADVICE}.")
     if status.link_count > 1:
         lines.append(f"It has {status.link_count} hard links, which all share these chunks.")
     for group in groups:
@@ -482,8 +486,8 @@ def _gone_text(facts: Facts) -> str:
 
 
 def explain_earlier(path: str, earlier: Earlier, facts: Facts) -> list[str]:
-    """Describe the versions of a path in the trash and in snapshots."""
-    lines = [f"Next: {earlier.below_text}."] if earlier.below_text else []
+    """Describe the earlier versions of a path."""
+    lines = [f"Next: {text}." for text in (earlier.history_text, earlier.below_text) if text]
     lines += [text for found in earlier.trashed for text in _trash_lines(found, facts)]
     if earlier.saved:
         lines += _snapshot_lines(earlier.saved, earlier.readable)

@@ -18,6 +18,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, expand
 from dfs.cli.output import count_text
+from dfs.cli.versions import VERSION_ADVICE
 from dfs.errors import InvalidArgument
 from dfs.formatting import NAMES_MAX
 from dfs.health.checks.chunks import single_copy_remedy
@@ -33,6 +34,7 @@ from dfs.health.fsck import (
 from dfs.health.survival import reported_layout
 from dfs.net.messages import GetClusterStatusReply, SurveyFilesReply
 from dfs.net.parts import SurveyedFile
+from dfs.net.stamps import VERSION_INFIX
 
 _LABEL_WIDTH: Final = 28
 RAISED_GOAL: Final = (
@@ -71,7 +73,7 @@ def fsck_command(
     in one failure domain of several), then prints a summary. Without --verify, only the masters are queried, so
     only known corruption is listed. Files may change or be deleted during the check. A chunk that is open for appends
     is counted, but verified only once it is sealed. With --snapshots, each snapshot is checked as a separate directory,
-    so shared chunks are counted again.
+    so shared chunks are counted again. Old file versions are checked if PATH includes their versioned directory.
 
     An erasure-coded chunk is missing only if it cannot be decoded. It is under-replicated if it survives fewer server
     losses than its code should. --verify also reads the parity and the other members of its group.
@@ -88,6 +90,7 @@ def fsck_command(
     status, singles = cli.client.cluster_status(), _SingleCopies()
     layout = reported_layout(status)
     totals, raised_count, earlier = Totals(), 0, MemberFindings()
+    names_versions = False
     printer = (_JsonPrinter if as_json else _Printer)(root, with_files, with_blocks or with_locations, with_locations)
     inspection, trees = cli.client.inspection, [root]
     try:
@@ -104,6 +107,7 @@ def fsck_command(
                 printer.page(tree, page, verdicts)
                 singles.add(tree, page, verdicts)
                 raised_count += sum(_lacks_only_raised_goal(file, verdicts) for file in page.files)
+                names_versions |= any(_is_named_version(file, verdicts, status.replication) for file in page.files)
     except BaseException:
         printer.abort()
         raise
@@ -114,6 +118,8 @@ def fsck_command(
     if singles.count and status.replication > 1 and not as_json:
         sys.stdout.flush()
         output.notice(f"dfs: fsck: {singles.text(status.replication)}")
+    if names_versions and not as_json:
+        exit_codes.report("fsck", f"FILE{VERSION_INFIX}ID is an old version: {VERSION_ADVICE}")
     if root == paths.ROOT and totals.is_healthy and not (as_json or cli.client.access.uses_key):
         _report_unlisted(cli.client.cluster_status(), has_singles=bool(singles.count), with_snapshots=with_snapshots)
     if any(count for problem, count in totals.problems.items() if problem is not Problem.MISPLACED):
@@ -301,6 +307,12 @@ def group_json(group: GroupVerdict | None) -> dict[str, Any] | None:
 
 def full_path(root: str, file: SurveyedFile) -> str:
     return paths.join(root, file.path) if file.path else root
+
+
+def _is_named_version(file: SurveyedFile, verdicts: Sequence[ChunkVerdict], replication: int) -> bool:
+    """Whether a file is an old version that has a problem, or that is named for having only one copy."""
+    chunks = (verdicts[extent.chunk] for extent in file.extents)
+    return VERSION_INFIX in file.path and any(it.problems or (it.is_single_copy and replication > 1) for it in chunks)
 
 
 def _lacks_only_raised_goal(file: SurveyedFile, verdicts: Sequence[ChunkVerdict]) -> bool:

@@ -93,7 +93,8 @@ def key_command() -> None:
     required=True,
     callback=_rights,
     metavar="RIGHTS",
-    help="Comma-separated: read (contents), list (names), append (add without replacing), write (any change).",
+    help="Comma-separated: read (contents), list (names), append (add without replacing), write (any change),"
+    " govern (override governance locks and legal holds).",
 )
 @_expires_option
 @click.option("--owner", callback=_owner, metavar="USER[:GROUP]", help="The owner of all entries that the key creates.")

@@ -14,6 +14,9 @@ from msgspec.structs import replace
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import Failures
+from dfs.cli.files.version_space import (
+    emptiness_test,
+)
 from dfs.cli.group import F, command, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.quantities import AgeBound, Bound, Count, SizeBound
@@ -93,7 +96,7 @@ def find_command(
     Options take one or two dashes. Names are escaped as in `ls`; use -0 in scripts. -delete prints nothing, and removes
     a directory only if it is empty by then.
     """
-    conditions = list(_conditions(**wanted))
+    conditions = list(_conditions(cli, **wanted))
     may_change = any(wanted[name] for name in ("empty", "size", "mtime", "mmin"))
 
     def is_wanted(operand: Operand, status: FileStatus) -> bool:
@@ -138,6 +141,7 @@ def _current_status(cli: Cli, path: str) -> FileStatus:
 
 
 def _conditions(
+    cli: Cli,
     *,
     name: str | None,
     iname: str | None,
@@ -167,12 +171,8 @@ def _conditions(
     if mmin is not None:
         yield lambda _, status: mmin.holds_for_age(now_s - status.mtime_ms / 1000)
     if empty:
-        yield (
-            lambda _, status: (
-                output.type_name(status) in ("file", "directory")
-                and not (status.size or status.file_count or status.directory_count)
-            )
-        )
+        is_empty = emptiness_test(cli)
+        yield lambda it, status: output.type_name(status) in ("file", "directory") and is_empty(it.path, status)
 
 
 def _basename(operand: Operand) -> str:

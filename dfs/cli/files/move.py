@@ -6,6 +6,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Iterable
+from functools import cache, partial
 from typing import Any
 
 import click
@@ -18,9 +19,19 @@ from dfs.cli.files.trash import grace_text
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, NewNames, Operand, expand, has_magic, operands
 from dfs.client.links import are_hard_links, is_link_to
-from dfs.errors import AlreadyExists, InvalidName, IsADirectory, LocalError, NotADirectory, NotFound, Unsupported
+from dfs.client.versioning.restore import keeps_versions
+from dfs.errors import (
+    AlreadyExists,
+    DfsError,
+    InvalidName,
+    IsADirectory,
+    LocalError,
+    NotADirectory,
+    NotFound,
+    Unsupported,
+)
 from dfs.formatting import shell_quote
-from dfs.net.messages import DeleteReply
+from dfs.net.messages import DeleteReply, VersioningStatus
 from dfs.net.parts import FileStatus, Kind
 
 
@@ -28,7 +39,9 @@ from dfs.net.parts import FileStatus, Kind
 @click.argument("paths", nargs=-1, type=REMOTE)
 @click.option("-r", "-R", "--recursive", is_flag=True, help="Remove directories and their contents.")
 @click.option("-f", "--force", is_flag=True, help="Ignore nonexistent paths.")
-@click.option("--skip-trash", "-skipTrash", is_flag=True, help="Bypass the trash; only snapshots keep their versions.")
+@click.option(
+    "--skip-trash", "-skipTrash", is_flag=True, help="Bypass the trash; only snapshots and file versions remain."
+)
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing.")
 @click.option("-i", "--interactive", "asks", is_flag=True, help="Prompt before each removal.")
 @click.option(
@@ -55,6 +68,7 @@ def rm_command(
     failures = cli.failures()
     removed: list[dict[str, Any]] = []
     grace = grace_text(cli) if skip_trash and not (as_json or quiet) else ""
+    root_at = cache(partial(_versioned_directory, cli))
     for operand in operands(cli, _present(cli, paths) if force else paths, failures):
         if asks and not confirm(f"remove {operand.shown}?"):
             continue
@@ -69,7 +83,7 @@ def rm_command(
                 raise _directory_error(error, operand, recursive) from error
             removed.append(_removal(operand, reply))
             if not as_json and not quiet:
-                output.message(_removal_text(operand, reply, grace))
+                output.message(_removal_text(operand, reply, grace, root_at))
     if as_json:
         output.print_json(removed)
     failures.finish()
@@ -107,12 +121,23 @@ def _removal(operand: Operand, reply: DeleteReply) -> dict[str, Any]:
     }
 
 
-def _removal_text(operand: Operand, reply: DeleteReply, grace: str) -> str:
+def _versioned_directory(cli: Cli, path: str) -> VersioningStatus | None:
+    with contextlib.suppress(DfsError):  # the deletion itself succeeded, so do not fail the command
+        return cli.client.versioning.effective(path)
+    return None
+
+
+def _removal_text(
+    operand: Operand, reply: DeleteReply, grace: str, root_at: Callable[[str], VersioningStatus | None]
+) -> str:
     if reply.kind is Kind.FILE and not reply.file_count:
         return f"removed {operand.shown}: not in the trash, because the file has other hard links"
     what, size = operand.shown, output.size_text(reply.size)
     if reply.kind is Kind.DIRECTORY:
         what += f" ({output.count_text(reply.file_count, 'file')}, {size})"
+    if not reply.expires_ms and (root := root_at(path_rules.parent(operand.path))):
+        kept = "versioning keeps the data" if keeps_versions(root) else "earlier versions may remain"
+        return f"removed {what}: not in the trash, but {kept}; see `dfs versions ls` and `dfs versions rm`"
     if not reply.expires_ms:
         return f"removed {what}: {size} released{grace}"
     return f"removed {what}: in the trash until {output.local_time(reply.expires_ms)}, see `dfs undelete`"

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Final
 
 import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
+from dfs.cli.files.version_space import (
+    report_share,
+    roots_below,
+    within,
+)
 from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count, Size
-from dfs.documents import quota_json
+from dfs.documents import quota_json, share_json
 from dfs.net.parts import QuotaStatus
 
 HEADER: Final = ("NAMES", "USED", "BYTES", "USED")
@@ -21,7 +27,7 @@ HEADER: Final = ("NAMES", "USED", "BYTES", "USED")
 def quota_command() -> None:
     """Limit the number of entries and bytes under a directory.
 
-    Byte usage includes all replicas. The trash and snapshots do not count.
+    Byte usage includes all replicas. Old file versions count, but the trash and snapshots do not.
     """
 
 
@@ -41,7 +47,7 @@ def quota_set(cli: Cli, directory: str, names: int | None, stored_size: int | No
     """Set one or both limits of DIRECTORY. A limit below the current usage only prevents growth."""
     if names is None and stored_size is None:
         raise click.UsageError("specify --names, --bytes or both")
-    _print_one(cli.client.quotas.set(cli.resolve(directory), names=names, stored_size=stored_size), as_json)
+    _print_one(cli, cli.client.quotas.set(cli.resolve(directory), names=names, stored_size=stored_size), as_json)
 
 
 @quota_command.command("clear", cls=Command)
@@ -54,12 +60,13 @@ def quota_clear(cli: Cli, directory: str, names: bool, stored_size: bool, as_jso
     """Remove the limits of DIRECTORY."""
     both = names == stored_size
     quota = cli.client.quotas.clear(cli.resolve(directory), names=names or both, stored_size=stored_size or both)
-    _print_one(quota, as_json)
+    _print_one(cli, quota, as_json)
 
 
-def _print_one(quota: QuotaStatus, as_json: bool) -> None:
+def _print_one(cli: Cli, quota: QuotaStatus, as_json: bool) -> None:
+    roots = roots_below(cli, quota.path)
     if as_json:
-        output.print_json(quota_json(quota))
+        output.print_json(quota_json(quota) | share_json(roots))
         return
     names = f"{output.count_text(quota.names_used, 'name')}, no limit"
     if quota.names:
@@ -67,6 +74,7 @@ def _print_one(quota: QuotaStatus, as_json: bool) -> None:
     used, limit = output.size_text(quota.stored_size_used), output.size_text(quota.stored_size)
     stored = f"{used} of {limit} with replicas" if quota.stored_size else f"{used} with replicas, no limit"
     output.message(f"{output.display(quota.path)}: {names}; {stored}")
+    report_share(cli, quota.path, roots)
 
 
 @quota_command.command("ls", cls=Command)
@@ -81,12 +89,16 @@ def quota_ls(cli: Cli, directory: str | None, effective: bool, human: bool, as_j
     """List the quotas and usage of DIRECTORY (default: /) and its subdirectories."""
     path = cli.resolve(directory) if directory is not None else cli.root
     found = cli.client.quotas.effective(path) if effective else cli.client.quotas.list(path)
+    roots = cache(lambda: roots_below(cli, cli.root))
     if as_json:
-        output.print_json_array(map(quota_json, found))
+        output.print_json_array(quota_json(it) | share_json(within(roots(), it.path)) for it in found)
         return
-    rows = [(*columns(quota, human=human), output.display(quota.path)) for quota in found]
+    quotas = list(found)
+    rows = [(*columns(quota, human=human), output.display(quota.path)) for quota in quotas]
     table = output.table([(*HEADER, "DIRECTORY"), *rows], right=(0, 1, 2, 3))
     output.lines(table if rows else ["there are no quotas"])
+    for quota in quotas:
+        report_share(cli, quota.path, within(roots(), quota.path))
 
 
 def columns(quota: QuotaStatus | None, *, human: bool) -> tuple[str, str, str, str]:

@@ -13,12 +13,18 @@ import click
 from dfs import paths as path_rules
 from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli
+from dfs.cli.files.version_space import (
+    roots_in,
+    without_versions,
+)
 from dfs.cli.group import command, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.owners import group_name, user_name
+from dfs.cli.versions import share_text
 from dfs.client import FileChecksum
 from dfs.errors import DfsError, IsADirectory, NotADirectory, NotFound
 from dfs.net.parts import FileStatus, Kind
+from dfs.net.stamps import stored_stamp
 
 _FORMAT: Final = re.compile(r"%(.)|\\(.)", re.DOTALL)
 FORMAT_HELP: Final = (
@@ -74,7 +80,7 @@ def stat_command(cli: Cli, paths: tuple[str, ...], form: str | None, as_json: bo
         for index, (operand, status) in enumerate(found):
             if index:
                 output.line()
-            rows = [*_facts(operand, status), *_quota_facts(cli, operand, status)]
+            rows = [*_facts(operand, status), *_version_facts(cli, status), *_quota_facts(cli, operand, status)]
             output.lines(output.table(rows, ends_in_prose=True))
     failures.finish()
 
@@ -110,6 +116,13 @@ def _facts(operand: Operand, status: FileStatus) -> Iterator[tuple[str, str]]:
             yield "holes", f"{status.hole_size} ({output.size_text(status.hole_size)})"
 
 
+def _version_facts(cli: Cli, status: FileStatus) -> Iterator[tuple[str, str]]:
+    if roots := roots_in(cli, status):
+        yield "versions", f"the totals include {share_text(roots)}"
+    elif status.kind is Kind.FILE and (stamp := stored_stamp(status.xattrs)):
+        yield "version ID", stamp.version_id
+
+
 def _quota_facts(cli: Cli, operand: Operand, status: FileStatus) -> Iterator[tuple[str, str]]:
     """Yield the quotas that apply to a directory."""
     if status.kind is not Kind.DIRECTORY or path_rules.split_snapshot(operand.path) or cli.stale_s:
@@ -135,6 +148,7 @@ def test_command(cli: Cli, path: str, question: str | None) -> None:
     """Test a condition on PATH. Exit codes: 0 true, 1 false, greater than 1 error."""
     try:
         status = cli.client.stat(cli.resolve(path))
+        status = without_versions(status, roots_in(cli, status)) if question == "s" else status
     except (NotFound, NotADirectory):
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED) from None
     except DfsError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -10,6 +11,9 @@ import click
 from dfs import paths
 from dfs.cli import output
 from dfs.cli.context import Cli
+from dfs.cli.files.version_space import (
+    roots_below,
+)
 from dfs.cli.group import Command, SubcommandGroup, command, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count
@@ -40,7 +44,7 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
     If a directory is restored from its own entry although newer entries were deleted below it, a warning gives the
     commands that restore those.
 
-    If only a snapshot has a path, the error gives the command that restores it from there.
+    If only a snapshot or a file version has a path, the error gives the command that restores it from there.
     """
     if not typed_paths:
         raise click.UsageError("specify the path to restore, as listed by `dfs trash`")
@@ -126,7 +130,7 @@ def trash_ls(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
 def trash_empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
     """Permanently delete the entries TRASH_IDS of `dfs trash ls` (default: all).
 
-    Snapshots keep their versions of these files, and the space of those.
+    Snapshots and versioned directories keep their versions of these files, and the space of those.
     """
     _empty(cli, trash_ids, as_json)
 
@@ -138,7 +142,7 @@ def trash_empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
 def expunge_command(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
     """Permanently delete everything in the trash, or only the entries TRASH_IDS.
 
-    Snapshots keep their versions of these files, and the space of those.
+    Snapshots and versioned directories keep their versions of these files, and the space of those.
     """
     _empty(cli, trash_ids, as_json)
 
@@ -181,7 +185,15 @@ def grace_text(cli: Cli, *, is_garbage: bool = False) -> str:
     held = (
         ", except what snapshots hold (see `dfs snapshot du`)" if status.space.snapshot_count and not is_garbage else ""
     )
+    if not is_garbage and _has_old_versions(cli):
+        held += f", {'and' if held else 'except'} what file versions hold"
     return f", space is freed {when}{coded}{held}"
+
+
+def _has_old_versions(cli: Cli) -> bool:
+    with suppress(DfsError):
+        return any(root.version_count for root in roots_below(cli, paths.ROOT))
+    return False
 
 
 def full_note(cli: Cli, status: GetClusterStatusReply) -> str:

@@ -13,12 +13,20 @@ from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.files.quota import HEADER, columns
 from dfs.cli.files.trash import full_note
+from dfs.cli.files.version_space import (
+    REMEDY,
+    report_share,
+    roots_below,
+    roots_in,
+    within,
+    without_versions,
+)
 from dfs.cli.group import command, human_option, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.output import count_text
 from dfs.client.servers import room
-from dfs.documents import df_json, disk_usage, quota_json, space_figures_for_key, withheld
-from dfs.net.messages import CompactionStatus, ErasureStatus
+from dfs.documents import df_json, disk_usage, quota_json, share_json, space_figures_for_key, withheld
+from dfs.net.messages import CompactionStatus, ErasureStatus, VersioningStatus
 from dfs.net.parts import FileStatus, Kind, QuotaStatus, SpaceStatus
 
 DEPTH_MAX: Final = 100  # upper bound of `du --max-depth`
@@ -45,13 +53,16 @@ def du_command(
     """Show the size and the stored size (including replicas) of PATHS.
 
     For a directory, each of its entries is shown unless -s is given. Each hard link counts as a separate file, as it
-    does for quotas. An erasure-coded file counts with its replication factor; `dfs df` shows the saving.
+    does for quotas. An erasure-coded file counts with its replication factor; `dfs df` shows the saving. The
+    total of a versioned directory includes its old versions, whose share is noted on stderr.
     """
     if summarize and max_depth:
         raise click.UsageError("-s and -d are mutually exclusive")
     failures = cli.failures()
     depth = 0 if summarize else 1 if max_depth is None else max_depth
     size = stored_size = 0
+    versioned: dict[str, list[VersioningStatus]] = {}  # by operand
+    roots: list[VersioningStatus] = []  # of the operand that is being listed
 
     def below(operand: Operand, levels: int) -> Iterator[tuple[Operand, FileStatus]]:
         with failures.catch():
@@ -61,9 +72,10 @@ def du_command(
                     yield from below(operand.child(entry.path), levels - 1)
 
     def found() -> Iterator[tuple[Operand, FileStatus]]:
-        nonlocal size, stored_size
+        nonlocal size, stored_size, roots
         for operand, status in statuses(cli, paths or (".",), failures):
             size, stored_size = size + status.size, stored_size + status.stored_size
+            roots = versioned[operand.path] = roots_in(cli, status)
             if depth and status.kind is Kind.DIRECTORY:
                 yield from below(operand, depth)
             else:
@@ -73,11 +85,16 @@ def du_command(
         return output.size_column(size, human=human), output.size_column(stored_size, human=human), name
 
     if as_json:
-        output.print_json_array({"path": o.path, **output.fields(s, "size stored_size")} for o, s in found())
+        output.print_json_array(
+            {"path": o.path, **output.fields(s, "size stored_size"), **share_json(within(roots, o.path))}
+            for o, s in found()
+        )
     else:
         rows = [row(status.size, status.stored_size, operand.shown) for operand, status in found()]
         total = [row(size, stored_size, "total")] if with_total else []
         output.lines(output.table(rows + total, right=(0, 1)))
+        for path, inside in versioned.items():
+            report_share(cli, path, inside)
     failures.finish()
 
 
@@ -102,9 +119,11 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
     alive = [server for server in status.servers if server.state != "dead"]
     capacity, free = room(alive)
     space, uses_key = status.space, cli.client.access.uses_key
+    roots = roots_below(cli, cli.root) if space.directory_count else []
     if as_json:
         document, known = df_json(status, capacity, free), ("capacity", "used", "free", "replication", "chunk_size")
-        output.print_json(withheld(document, (*known, *space_figures_for_key(status))) if uses_key else document)
+        document = withheld(document, (*known, *space_figures_for_key(status))) if uses_key else document
+        output.print_json(document | share_json(roots))
         return
     if inodes:
         output.lines(output.table(_inode_rows(space), right=(0, 1, 2, 3)))
@@ -127,6 +146,7 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
     if uses_key:
         output.lines(output.table([(files[0], size(files[1]), files[2])], right=(1,)) if space.inode_count else [])
         output.message("an access key sees only the usage of its own directory, and only with the list right")
+        report_share(cli, cli.root, roots)
         return
     entries, snapshots = count_text(space.trash_count, "entry", "entries"), count_text(space.snapshot_count, "snapshot")
     chunks, garbage = count_text(space.chunk_count, "chunk"), count_text(space.garbage_count, "chunk")
@@ -138,6 +158,7 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
     held = ", except what snapshots hold" if space.snapshot_count else ""
     what_fills_them = (
         files,
+        *_version_rows(roots),
         ("trash", space.trash_size, f"{entries}, freed when they expire or by `dfs expunge`{held}"),
         *([("unlinked", space.unlinked_size, unlinked)] if space.unlinked_count else []),
         ("snapshots", space.snapshot_size, f"{snapshots}; what they share with files takes no space"),
@@ -159,6 +180,13 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
         output.message(
             f"\nerasure coding saves {output.size_text(status.erasure.saved_size)} compared with replication"
         )
+
+
+def _version_rows(roots: list[VersioningStatus]) -> list[tuple[str, int, str]]:
+    """Return the part of the row "files" that old versions take; none without them."""
+    count = sum(root.version_count for root in roots)
+    text = f"{count_text(count, 'old version')} among these; {REMEDY}"
+    return [("  versions", sum(root.size for root in roots), text)] if count else []
 
 
 def _disk_rows(usage: dict[str, int]) -> list[tuple[str, int, str]]:
@@ -234,11 +262,15 @@ def _inode_rows(space: SpaceStatus) -> list[tuple[str, ...]]:
 @json_option
 @pass_cli
 def count_command(cli: Cli, paths: tuple[str, ...], human: bool, header: bool, with_quota: bool, as_json: bool) -> None:
-    """Count the directories (including the path itself), files and bytes under PATHS."""
+    """Count the directories (including the path itself), files and bytes under PATHS.
+
+    Old file versions are left out, except in the usage of a quota.
+    """
     failures = cli.failures()
     items: list[dict[str, Any]] = []
     rows: list[tuple[str, ...]] = [(*(HEADER if with_quota else ()), "DIRECTORIES", "FILES", "SIZE", "PATH")]
-    for operand, status in statuses(cli, paths, failures):
+    for operand, total in statuses(cli, paths, failures):
+        status = without_versions(total, roots_in(cli, total))
         is_directory = status.kind is Kind.DIRECTORY
         directories, files = (status.directory_count + 1, status.file_count) if is_directory else (0, 1)
         item: dict[str, Any] = {

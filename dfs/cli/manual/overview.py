@@ -13,7 +13,7 @@ Files:
   put, get, sync      Upload, download or synchronize files.
   cat, tail, append   Print files, or append to them.
   cp, mv, rm, rmdir   Copy, move or remove files and directories.
-  undelete, snapshot  Restore deleted files and earlier versions.
+  versions, undelete  Restore deleted files and earlier versions.
   du, df              Show used and free space.
   mount, umount       Use the cluster as a local directory.
 

@@ -19,6 +19,7 @@ from dfs.errors import DfsError, InvalidArgument, NoAttribute
 from dfs.feature_level import LEVEL_EARLY_TIMES
 from dfs.net import messages as m
 from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN, TIME_NOW, FileStatus, Kind, LocatedFile, NewAttributes, split_time
+from dfs.net.stamps import STAMP_XATTR
 from dfs.system import users
 
 MODES = {Kind.FILE: stat.S_IFREG | 0o644, Kind.DIRECTORY: stat.S_IFDIR | 0o755}  # defaults at feature level 1
@@ -126,8 +127,9 @@ class AttributeCalls(Caller):
         raise NoAttribute(f"{path!r} has no extended attribute {attribute!r}")
 
     def listxattr(self, path: str = "/", *, follow_symlinks: bool = True) -> list[str]:
-        """Return the names of the extended attributes, sorted."""
-        return [name for name, _ in self._status(path, is_itself=not follow_symlinks, with_xattrs=True).xattrs]
+        """Return the names of the extended attributes, sorted, without the one that identifies a file version."""
+        status = self._status(path, is_itself=not follow_symlinks, with_xattrs=True)
+        return [name for name, _ in status.xattrs if name != STAMP_XATTR]
 
     def setxattr(
         self, path: str, attribute: str, value: bytes, flags: int = 0, *, follow_symlinks: bool = True

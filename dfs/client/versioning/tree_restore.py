@@ -88,6 +88,7 @@ class TreeRestore:
         is_in_place = past.source == past.target
         if is_in_place and self._is_kept:
             self._delete_added()
+            self._delete_directories()
         if past.target not in self._present:
             self._client.make_directory(paths.parent(past.target), parents=True)
         self._make_directories()
@@ -100,9 +101,10 @@ class TreeRestore:
         """Return the results for the paths that have not failed."""
 
         def attempt(path: str) -> list[T]:
+            done = []
             with recording_failure(self._report, path):
-                return [work(path)]
-            return []
+                done.append(work(path))
+            return done
 
         results = in_order(attempt, names, Cancellation(), workers=REQUESTS_MAX, window=2 * REQUESTS_MAX)
         return [it for result in results for it in result]
@@ -111,10 +113,17 @@ class TreeRestore:
         added = [path for path, entry in self._present.items() if path in self._past.added and S_ISREG(entry.mode)]
         sizes = self._each(self._delete, added)
         self._report.removed_count, self._report.removed_size = len(sizes), sum(sizes)
-        for path in sorted(self._past.added_directories() & self._present.keys(), reverse=True):
-            with recording_failure(self._report, path):
-                if self._present[path].kind is Kind.DIRECTORY and not self._client.lstat(path).file_count:
-                    self._delete(path)
+
+    def _delete_directories(self) -> None:
+        """Delete the added directories that have no files left, and those that have the name of a past file."""
+        past, deleted = self._past, set[str]()
+        for path in sorted(past.added_directories().union(past.files) & self._present.keys()):
+            if self._present[path].kind is Kind.DIRECTORY and deleted.isdisjoint(paths.ancestry(path)):
+                with recording_failure(self._report, path):
+                    if (self._force and path in past.files) or not self._client.lstat(path).file_count:
+                        self._delete(path)
+                        deleted.add(path)
+        self._present = {path: it for path, it in self._present.items() if deleted.isdisjoint(paths.ancestry(path))}
 
     def _delete(self, path: str) -> int:
         """Move an entry to the trash, and return its size."""
@@ -140,9 +149,7 @@ class TreeRestore:
     def _restore(self, path: str) -> bool:
         """Return whether the file had to be changed."""
         wanted, entry = self._past.files[path], self._present.get(path)
-        if entry is not None and entry.kind is Kind.DIRECTORY and not self._client.lstat(path).file_count:
-            self._delete(path)
-        elif entry is not None:
+        if entry is not None:
             if self._is_copy(entry, wanted):
                 return False
             check_replaceable(entry, is_kept=self._is_kept, force=self._force)

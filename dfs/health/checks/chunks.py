@@ -30,6 +30,8 @@ def check_chunks(seen: Observation) -> Iterator[Finding]:
         todo = "delete files and run `dfs expunge`, which reports when the space is free, or add disks or chunk servers"
         if status.space.snapshot_count or seen.uses_key:
             todo += ". Snapshots keep the space of their files; `dfs snapshot du` shows how much each holds"
+        if old_size := sum(root.size for root in seen.versioned):
+            todo += f". Old file versions hold {size_text(old_size)}, which `dfs versions rm --skip-trash` deletes"
         yield problem(Code.CLUSTER_FULL, "cluster", full, why, todo, summary=full)
     yield from _check_expired_trash(status)
     if seen.uses_key:

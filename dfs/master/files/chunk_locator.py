@@ -421,7 +421,8 @@ class ChunkLocator:
         named = "; ".join(refused[:SERVERS_NAMED_MAX]) or "no chunk server has registered"
         more = f"; and {len(refused) - SERVERS_NAMED_MAX} more" if len(refused) > SERVERS_NAMED_MAX else ""
         is_full = usable + len(self._full_servers()) >= needed
-        trash_hint = self._trash_hint() + self._unlinked_hint() + self._snapshot_hint() if is_full else ""
+        hints = self._trash_hint, self._unlinked_hint, self._versions_hint, self._snapshot_hint
+        trash_hint = "".join(hint() for hint in hints) if is_full else ""
         return NotEnoughServers(
             f"{usable} of {usable + len(refused)} chunk servers can accept a chunk, but at least {needed} must "
             f"(replication {replication}): {named}{more}. Start or add chunk servers, or free "
@@ -472,6 +473,12 @@ class ChunkLocator:
         else:
             return ""
         return f". {held} with `dfs expunge`"
+
+    def _versions_hint(self) -> str:
+        parts = self._state.parts
+        if not (size := parts.versioned.usage("/", parts.namespace.root)[1]):
+            return ""
+        return f". Old file versions take {size_text(size)} with replicas, which `dfs versions rm --skip-trash` frees"
 
     def _unlinked_hint(self) -> str:
         if not (size := self._state.parts.unlinked.totals.size):

@@ -5,14 +5,19 @@ from __future__ import annotations
 import itertools
 import json
 import random
+import re
 from contextlib import suppress
 from unittest import mock
 
 import pytest
+from click.testing import CliRunner
 
+from dfs.cli.context import Cli
+from dfs.cli.group import cli
 from dfs.client import DefaultRetention, DfsClient, Kind, LockMode, VersioningState, VersionsReport
 from dfs.client.rpc.connections import ClusterAccess
 from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, NotFound
+from dfs.fsspec import DfsFileSystem
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level
@@ -327,6 +332,19 @@ def test_a_tree_restore_deletes_nothing_that_could_be_lost_or_older(client, dfs,
     assert tree(client, home) == {"added": b"x", "f": b"1", "touched": b"from before versioning"}
 
 
+def test_only_a_directory_that_took_the_name_of_a_file_gives_way(client, root):
+    put(client, path := f"{root}/f", b"1")
+    at_ms = now(client, root)
+    client.delete(path)
+    for name in "f", "target":
+        client.make_directory(f"{root}/{name}")
+    client.symlink("nowhere", f"{path}/link")
+    assert client.versioning.restore_at(path, at_ms, target=f"{root}/target", force=True).failures
+    assert client.versioning.restore_at(root, at_ms).failures
+    assert client.versioning.restore_at(root, at_ms, force=True) == VersionsReport(restored_count=1)
+    assert tree(client, root) == {"f": b"1", "target": None}
+
+
 def test_a_key_below_the_versioned_directory_restores_its_own(admin, root):
     with key_client(admin, mine := f"{root}/mine") as client:
         put(client, f"{mine}/f", b"1")
@@ -365,3 +383,51 @@ def test_locked_versions_and_their_markers_stay_without_the_govern_right(admin, 
     assert listed(dfs, path) == before
     with key_client(admin, home, "read,list,write,govern") as governor:
         assert b"removed 2 versions" in Dfs(governor)("versions", "rm", home, "--bypass-governance")
+
+
+# --- other commands
+
+
+def notes(client, *arguments):
+    return CliRunner().invoke(cli, arguments, obj=Cli(client=client), catch_exceptions=False).output
+
+
+def test_totals_show_the_share_of_old_versions(admin, client, root):
+    put(client, f"{root}/d/f", b"12345", b"12")
+    dfs = Dfs(admin)
+    admin.quotas.set(root, names=100)
+    for command in ("du", "-s", root), ("quota", "ls", root):
+        assert re.search(r"5 B in 1 old version.*dfs versions rm", notes(admin, *command))
+        assert json.loads(dfs(*command, "--json"))[0]["versions"]["size"] == 5
+    assert re.search(rb"\n  versions .*dfs versions rm", dfs("df"))
+    assert json.loads(dfs("df", "--json"))["versions"]["size"] == sum(it.size for it in admin.versioning.list())
+    assert b"5 B in 1 old version" in dfs("stat", root)
+    assert dfs("count", root).split()[:3] == [b"2", b"1", b"2"]
+    assert client.listxattr(f"{root}/d/f") == []
+    with mock.patch.object(DfsFileSystem, "client", client):
+        assert DfsFileSystem(skip_instance_cache=True).du(root) == 2
+
+
+def test_a_deleted_file_is_not_said_to_be_gone(admin, client, dfs, root):
+    put(client, path := f"{root}/d/f", b"1")
+    assert b"versioning keeps the data" in dfs("rm", "-r", "--skip-trash", f"{root}/d")
+    assert Dfs(admin)("find", root, "-empty").decode() == f"{root}\n"
+    assert dfs.error("test", "-s", root) == ""
+    assert "dfs versions ls -r" in dfs.error("undelete", f"{root}/d")
+    command = re.search(r"`dfs (versions restore [^`]*)`", dfs.error("undelete", path))[1]
+    assert command in notes(admin, "explain", path)
+    dfs(*command.split())
+    assert read(client, path) == b"1"
+
+
+def test_fsck_and_explain_give_advice_that_works_for_an_old_version(tmp_path):
+    with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
+        client.versioning.set("/", VersioningState.ENABLED)
+        client.put(bytes(range(256)) * 400, "/f", replication=1)
+        put(client, "/f", b"")
+        old = client.versioning.find("/f").status.path
+        for text in notes(client, "fsck"), notes(client, "explain", old):
+            assert old in text
+            assert "whole versioned directory" in text
+        Dfs(client)("setrep", "-R", "2", "/")
+        assert client.stat(old).replication == 2
