@@ -95,6 +95,9 @@ def describe_rules(content: bytes | None) -> list[Json]:
             "days": None if rule.date_ms else rule.days,
             "date_ms": rule.date_ms or None,
             "upload_days": rule.upload_days,
+            "noncurrent_days": rule.noncurrent_days,
+            "noncurrent_count": rule.noncurrent_count,
+            "expires_markers": rule.expires_markers,
             "tags": dict(rule.tags),
             "has_size_filter": rule.has_size_filter,
         }

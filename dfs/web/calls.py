@@ -14,6 +14,7 @@ from dfs import paths
 from dfs.client import DfsClient
 from dfs.documents import Json
 from dfs.http.messages import Request, Response
+from dfs.net.stamps import split_version
 from dfs.web.errors import WebError, bad_request
 from dfs.web.sessions import Session
 
@@ -71,6 +72,12 @@ class Call:
         if not path.startswith("/") or "\0" in path:
             raise bad_request("the path must be absolute, such as /data, and contain no NUL character")
         return paths.normalise(path)
+
+    @property
+    def name(self) -> str:
+        """The name of the file at `path`, which may be the path of one of its versions."""
+        path, _ = split_version(self.path) or (self.path, "")
+        return paths.basename(path)
 
     @property
     def key_id(self) -> bytes:

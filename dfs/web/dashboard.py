@@ -22,7 +22,7 @@ from dfs.log import get_logger
 from dfs.net.health_checks import LIVE_PATH
 from dfs.net.messages import DeniedRequest, KeyRights
 from dfs.s3.credentials import Choice
-from dfs.web import administration, archives, files, previews, shares, versions
+from dfs.web import administration, archives, files, history, previews, shares, versions
 from dfs.web.buckets import Buckets
 from dfs.web.calls import Call, Handler, PublicRoutes, Routes, for_operator, json_response, parse_query, read_json
 from dfs.web.errors import WebError, bad_request, busy, from_dfs, login_required
@@ -97,6 +97,7 @@ class Dashboard:
             **buckets.routes(),
             **files.routes(node, buckets),
             **previews.ROUTES,
+            **history.ROUTES,
             **versions.ROUTES,
         }
         self._public_routes: PublicRoutes = {  # other sites may link to these
@@ -215,7 +216,7 @@ class Dashboard:
             "name": call.session.name,
             "is_operator": key is None,
             "root": paths.ROOT if key is None else key.root,
-            "rights": (~KeyRights(0) if key is None else KeyRights(key.rights)).names,
+            "rights": (~KeyRights.GOVERN if key is None else KeyRights(key.rights)).names,
         }
 
 

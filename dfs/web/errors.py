@@ -8,7 +8,7 @@ from dfs import errors
 
 _STATUSES: Final[tuple[tuple[int, tuple[type[errors.DfsError], ...]], ...]] = (
     (400, (errors.InvalidName, errors.InvalidArgument, errors.LinkLoop, errors.LimitExceeded, errors.Unsupported)),
-    (403, (errors.AccessDenied, errors.ReadOnly)),
+    (403, (errors.AccessDenied, errors.NotPermitted, errors.ReadOnly)),
     (404, (errors.NotFound,)),
     (409, (errors.AlreadyExists, errors.Conflict, errors.IsADirectory, errors.NotADirectory)),
     (409, (errors.DirectoryNotEmpty, errors.FileLocked, errors.HasSnapshots)),

@@ -12,11 +12,12 @@ from typing import BinaryIO, Final, cast
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
-from dfs.documents import Json, fields, file_json, trash_entry_json
+from dfs.documents import Json, fields, file_json, trash_entry_json, versioning_json
 from dfs.errors import AlreadyExists, NotFound
 from dfs.feature_level import LEVEL_OBJECT_LINKS
 from dfs.http.messages import Response
 from dfs.http.pieces import PIECE_SIZE
+from dfs.net.messages import VERSIONED_PAGE_MAX
 from dfs.net.parts import FileStatus, Kind
 from dfs.web.buckets import Buckets
 from dfs.web.calls import Call, Routes
@@ -47,8 +48,20 @@ def list_page(buckets: Buckets, call: Call) -> Json:
         "self": file_json(status, path),
         "entries": [file_json(entry, paths.join(path, entry.path)) for entry in entries[:PAGE_SIZE]],
         "marks": buckets.annotate(call, status, entries[:PAGE_SIZE]),
+        **_versioning(call.client, status),
         "has_more": has_more,
         "next": order.cursor(entries[PAGE_SIZE - 1]) if has_more else None,
+    }
+
+
+def _versioning(client: DfsClient, status: FileStatus) -> Json:
+    """Return the versioned directory that contains an entry, or else the first ones that a directory contains."""
+    is_live = paths.split_snapshot(status.path) is None
+    root = client.versioning.effective(status.path) if is_live else None
+    below = client.versioning.list(status.path) if is_live and root is None and status.directory_count else ()
+    return {
+        "versioning": root and versioning_json(root),
+        "versioned": [versioning_json(it) for it in itertools.islice(below, VERSIONED_PAGE_MAX)],
     }
 
 
@@ -132,7 +145,7 @@ class _BodyStream:
 
 
 def download(call: Call) -> Response:
-    return send_file(call.request, call.session, call.client.open(call.path), paths.basename(call.path))
+    return send_file(call.request, call.session, call.client.open(call.path), call.name)
 
 
 def trash_page(call: Call) -> Json:

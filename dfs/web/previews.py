@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Final
 
-from dfs import paths
 from dfs.client import DfsFile
 from dfs.documents import Json, file_json
 from dfs.formatting import size_text
@@ -28,7 +27,7 @@ def describe(call: Call) -> Json:
         head = file.read_at(0, TEXT_SIZE_MAX)
         is_complete = len(head) == file.size
         common = {"self": file_json(file.status, call.path), "encodings": [*content_types.ENCODINGS]}
-        if not encoding and content_types.image_type(call.path, head):
+        if not encoding and content_types.image_type(call.name, head):
             _check_image_size(file)
             return common | {"kind": "image"}
     if not (encoding := encoding or content_types.text_encoding(head, is_complete=is_complete)):
@@ -41,11 +40,11 @@ def image(call: Call) -> Response:
     """Send an image with its media type. An <img> element runs no script, and opening the URL downloads the file."""
     with ExitStack() as stack:
         file = stack.enter_context(call.client.open(call.path))
-        if (media_type := content_types.image_type(call.path, file.read_at(0, TEXT_SIZE_MAX))) is None:
+        if (media_type := content_types.image_type(call.name, file.read_at(0, TEXT_SIZE_MAX))) is None:
             raise WebError(415, "not_an_image", "the file is not an image in a supported format")
         _check_image_size(file)
         stack.pop_all()
-    response = send_file(call.request, call.session, file, paths.basename(call.path))
+    response = send_file(call.request, call.session, file, call.name)
     if policy := response.headers.get("Content-Security-Policy"):  # an error has no content
         response.headers |= {"Content-Type": media_type, "Content-Security-Policy": f"{policy}; {_SVG_PARTS}"}
     return response

@@ -20,7 +20,7 @@ from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.servers import room
 from dfs.config import load_config
-from dfs.documents import Json, df_json, file_json, quota_json
+from dfs.documents import Json, df_json, file_json, quota_json, share_json
 from dfs.errors import ConfigError, DfsError
 from dfs.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_STATISTICS
 from dfs.health.collector import Extra, observe
@@ -151,12 +151,12 @@ class Sampler:
         if self._config_path is not None:
             with contextlib.suppress(ConfigError):  # keep the last valid version while the file is being edited
                 self._config = load_config(self._config_path)
-        extras = Extra.REPORT | Extra.VERDICT
+        extras = Extra.REPORT | Extra.VERDICT | Extra.VERSIONING
         seen = observe(self._client, self._config, extras, log_reasons=local_log_reasons(self._config))
         if seen.cluster is not None and seen.cluster.level >= LEVEL_BUCKET_SETTINGS:
             seen = replace(seen, bucket_settings=self._bucket_settings())
         status, live = status_json(diagnose(seen)), [server for server in seen.servers if server.state != "dead"]
-        df = None if seen.cluster is None else df_json(seen.cluster, *room(live))
+        df = None if seen.cluster is None else df_json(seen.cluster, *room(live)) | share_json(seen.versioned)
         term = max((master.term for master in seen.masters), default=0)
         return ClusterSample({"status": status, "df": df, "findings": status["findings"]}, seen.cluster, term)
 

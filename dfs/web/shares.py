@@ -31,6 +31,7 @@ from dfs.net.messages import KeyRecord
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.security.access_key import derive_secret
 from dfs.net.security.keyring import DerivedKeys, KeySet
+from dfs.net.stamps import split_version
 from dfs.s3.credentials import Choice
 from dfs.web import archives
 from dfs.web.calls import Call, parse_query
@@ -144,6 +145,8 @@ class ShareLinks:
         if not 1 <= lifetime_s <= SHARE_LIFETIME_MAX_S:
             raise bad_request(f"the parameter `lifetime_s` must be 1 to {SHARE_LIFETIME_MAX_S}")
         status = archives.resolved_status(call.client, call.path)
+        if split_version(status.path):
+            raise bad_request("a file version cannot be shared; restore a copy of it, and share that")
         if status.kind is Kind.DIRECTORY:
             archives.check_readable(call.client, status.path)
         else:

@@ -6,6 +6,8 @@ import stat
 from typing import Final
 
 from dfs import paths
+from dfs.client.calls.versions import is_in_history
+from dfs.client.namespace import core_of
 from dfs.client.snapshots import name_for_now
 from dfs.documents import Json, fields, file_json, trash_entry_json
 from dfs.errors import NotFound
@@ -18,9 +20,9 @@ def list_page(call: Call) -> Json:
     """Return the snapshots of a live path and of its ancestors, newest first, without the first `skip`.
 
     `entry` is None if a snapshot does not contain the path. `trash` has the versions that were deleted in the period
-    that the page covers.
+    that the page covers. With `distinct`, it omits the files that dfs.web.history lists too.
     """
-    skip, passed = call.number("skip"), 0
+    skip, passed, trash_count = call.number("skip"), 0, 0
     page: Json = {"entries": [], "trash": [], "has_more": False}
     for version in call.client.versions(call.path, with_absent=True):
         entry = version.status and file_json(version.status, version.status.path)
@@ -28,8 +30,10 @@ def list_page(call: Call) -> Json:
             return {**page, "has_more": True}
         if version.snapshot is not None and passed >= skip:
             page["entries"].append({**fields(version.snapshot, "directory name created_ms"), "entry": entry})
-        if version.trash_entry is not None and (passed > skip or not skip) and len(page["trash"]) < PAGE_SIZE:
-            page["trash"].append(trash_entry_json(version.trash_entry))
+        if version.trash_entry is not None and (passed > skip or not skip) and trash_count < PAGE_SIZE:
+            trash_count += 1
+            is_listed = "distinct" in call.query and is_in_history(core_of(call.client).ask, version)
+            page["trash"] += [] if is_listed else [trash_entry_json(version.trash_entry)]
         passed += version.snapshot is not None
     return page
 
@@ -51,7 +55,7 @@ def restore(call: Call) -> Json:
 
 
 def restore_copy(call: Call) -> Json:
-    """Copy a path out of a snapshot to a `target` that does not exist. Access keys can restore only in this way."""
+    """Copy a file version, or a path in a snapshot, to a `target` that does not exist. Access keys may do this too."""
     directory, _, _ = _split(call)
     client, target = call.client, call.query.get("target", "")
     if not target.startswith("/") or "\0" in target:

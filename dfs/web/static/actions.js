@@ -5,7 +5,7 @@ import { detailsDialog } from "./buckets.js";
 import { confirmDialog, formDialog } from "./dialogs.js";
 import { h, redraw } from "./dom.js";
 import { count, duration, name, size, time } from "./format.js";
-import { join, leafOf, parentOf, snapshotsOf, splitSnapshot } from "./paths.js";
+import { join, leafOf, parentOf, snapshotsOf, splitSnapshot, withSuffix } from "./paths.js";
 import { previewDialog } from "./preview.js";
 import { archiveUrl, shareDialog } from "./sharing.js";
 import { link, prose } from "./widgets.js";
@@ -16,10 +16,12 @@ let shownIn = null; // the state that has the notice of `report`
 
 export const may = ({ session }, right) => session.rights.includes(right);
 export const pathLink = (path, label = path) => h("a", { href: link("files", { path }) }, name(label));
-const quoted = (text) => `“${name(text)}”`;
+export const quoted = (text) => `“${name(text)}”`;
+const isVersioned = ({ data }, { path }) => Boolean(data?.versioning ?? data?.history ?? data?.versioned?.some((root) => root.path === path));
+export const keepsVersions = (root) => root?.state === "enabled" && !root.is_mirrored;
 const subject = (entries) => (entries.length === 1 ? quoted(entries[0].name) : count(entries.length, "item"));
 
-function refusal(state, ...rights) {
+export function refusal(state, ...rights) {
   const missing = rights.find((right) => !may(state, right));
   return missing && `Your key lacks the ${quoted(missing)} right`;
 }
@@ -60,7 +62,7 @@ function summary(entries) {
     entries.length > LISTED_MAX && h("li.muted", `and ${entries.length - LISTED_MAX} more`));
 }
 
-function deletionOutcomes(done) {
+function deletionOutcomes(done, isKept) {
   const group = (test, text) => {
     const matching = done.filter(([, result]) => test(result));
     return matching.length ? [text(subject(matching.map(([entry]) => entry)), matching[0][1])] : [];
@@ -68,25 +70,27 @@ function deletionOutcomes(done) {
   return [
     ...group((result) => result.trash_id, (what, { expires_ms }) => [`Moved ${what} to the `, h("a", { href: "#/trash" }, "trash"), `, until ${time(expires_ms)}.`]),
     ...group((result) => result.has_other_links, (what) => `Removed ${what} without the trash, because the content has other hard links.`),
-    ...group((result) => !result.trash_id && !result.has_other_links, (what) => `Deleted ${what} permanently, except from snapshots.`),
+    ...group((result) => !result.trash_id && !result.has_other_links, (what) => (isKept ? `Deleted ${what}. The files are kept as versions.` : `Deleted ${what} permanently, except from snapshots.`)),
   ];
 }
 
 async function remove(state, entries) {
   const settings = await get("trash/settings").catch((error) => report(state, [], [prose(error.message)]));
   if (!settings) return;
+  const isKept = keepsVersions(state.data?.versioning);
   const isLinked = entries.some((entry) => entry.type !== "directory" && entry.link_count > 1);
   await confirmDialog({
     title: `Delete ${subject(entries)}?`,
     message: [summary(entries),
       settings.keep_s ? h("p", `Deleted items stay in the trash for ${duration(settings.keep_s)}, and can be restored until then.`)
-        : h("p.notice.warn", "The trash is disabled on this cluster, so only what a snapshot contains can be restored."),
+        : !isKept && h("p.notice.warn", "The trash is disabled on this cluster, so only what a snapshot contains can be restored."),
+      isKept && h("p", "This directory keeps deleted files as versions."),
       isLinked && h("p.note", "A file with other hard links loses only this name, which does not go to the trash.")],
-    action: settings.keep_s ? "Move to trash" : "Delete permanently",
+    action: settings.keep_s ? "Move to trash" : isKept ? "Delete" : "Delete permanently",
     isDanger: true,
     async run() {
       const [done, failures] = await changeEach(entries, "delete", ({ path, type }) => post("delete", type === "directory" ? { path, recursive: 1 } : { path }));
-      report(state, deletionOutcomes(done), failures);
+      report(state, deletionOutcomes(done, isKept), failures);
     },
   });
 }
@@ -156,7 +160,7 @@ function restore(state, entry) {
 async function restoreCopy(state, entry) {
   const { snapshot, live } = splitSnapshot(entry.path);
   const isTaken = await get("stat", { path: live }).then(() => true, () => false);
-  const suffixed = entry.type === "directory" ? `${live} (${snapshot})` : live.replace(/(?<=[^/])(\.[^./]*)?$/, (extension) => ` (${snapshot})${extension}`);
+  const suffixed = entry.type === "directory" ? `${live} (${snapshot})` : withSuffix(live, snapshot);
   const value = live === state.session.root ? join(live, snapshot) : isTaken ? suffixed : live; // a key cannot write beside its root
   await formDialog({
     title: `Restore a copy of ${quoted(live)}`,
@@ -195,7 +199,7 @@ export function entryActions(state, entry) {
   const saved = splitSnapshot(entry.path);
   return [
     ...readingActions(state, entry),
-    entry.type !== "link" && { label: "Versions in snapshots", href: link("files", { path: snapshotsOf(saved?.live ?? entry.path) }) },
+    entry.type !== "link" && { label: isVersioned(state, entry) ? "Versions" : "Versions in snapshots", href: link("files", { path: snapshotsOf(saved?.live ?? entry.path) }) },
     ...(saved ? restoreActions(state, entry) : [{ label: "Rename…", run: () => rename(state, entry), refusal: refusal(state, "write") }, ...selectionActions(state, [entry])]),
   ];
 }

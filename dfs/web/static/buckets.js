@@ -108,9 +108,11 @@ const addRule = (bucket) => formDialog({
   run: save(bucket, "expiry"),
 });
 
-function ruleText({ prefix, days, date_ms, upload_days, tags, has_size_filter }) {
+function ruleText({ prefix, days, date_ms, upload_days, noncurrent_days, noncurrent_count, expires_markers, tags, has_size_filter }) {
   const filters = [prefix && `whose name begins with ${prefix}`, ...Object.entries(tags).map(([key, text]) => `tagged ${key}=${text}`), has_size_filter && "of certain sizes"].filter(Boolean);
-  const actions = [days && `expire after ${count(days, "day")}`, date_ms && `expire from ${time(date_ms)} on`, upload_days && `lose unfinished uploads after ${count(upload_days, "day")}`].filter(Boolean);
+  const actions = [days && `expire after ${count(days, "day")}`, date_ms && `expire from ${time(date_ms)} on`, upload_days && `lose unfinished uploads after ${count(upload_days, "day")}`,
+    noncurrent_days && `lose old versions after ${count(noncurrent_days, "day")}${noncurrent_count ? `, except the newest ${noncurrent_count}` : ""}`,
+    expires_markers && "lose delete markers that hide nothing"].filter(Boolean);
   return name(`${filters.length ? `Files ${filters.join(", ")}` : "All files"} ${actions.join(" and ") || "have a rule without effect"}.`);
 }
 

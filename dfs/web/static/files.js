@@ -1,10 +1,11 @@
-// The file browser, snapshots and the trash. The directory, order and page are in the URL, so Back and bookmarks work.
+// The file browser, versions and the trash. The directory, order and page are in the URL, so Back and bookmarks work.
 
 import { createDirectory, entryActions, may, pathLink, readingActions, report, restoreActions, selectionActions } from "./actions.js";
 import { get, post } from "./api.js";
 import { markBadges, markNotice, settingsDialog } from "./buckets.js";
 import { h, redraw } from "./dom.js";
-import { count, duration, name, size, time } from "./format.js";
+import { count, duration, exactTime, name, size, time } from "./format.js";
+import { listedTotals, loadHistory, restoreVersion, versionActions, versionBadges, versionedBadge, versioningNotice } from "./history.js";
 import { openMenu } from "./menu.js";
 import { leafOf, parentOf, snapshotsOf, splitSnapshot } from "./paths.js";
 import { previewDialog } from "./preview.js";
@@ -40,10 +41,10 @@ function justBefore(text) {
   return last ? `${characters.join("")}${String.fromCodePoint(last - 1).toWellFormed()}\u{10ffff}` : "";
 }
 
-function crumbs(root, path) {
+function crumbs(root, path, versions = "Snapshots") {
   const trail = [path];
   while (trail[0].length > root.length) trail.unshift(parentOf(trail[0]));
-  const label = (part, index) => (index ? leafOf(part).replace(/^\.snapshot$/, "Snapshots") : part === "/" ? "All files" : part);
+  const label = (part, index) => (index ? leafOf(part).replace(/^\.snapshot$/, versions) : part === "/" ? "All files" : part);
   return h("nav.crumbs", { "aria-label": "Path" }, trail.map((part, index) => pathLink(part, label(part, index))));
 }
 
@@ -72,11 +73,17 @@ function entryLink(state, entry, label = entry.name) {
 
 const markOf = ({ self, marks }, entry) => (entry === self ? marks.self : Object.hasOwn(marks.entries, entry.name) ? marks.entries[entry.name] : null);
 
+function totalsText({ self, versioning, versioned }) {
+  const totals = listedTotals(self, versioning ? [versioning] : versioned);
+  return `${count(totals.file_count, "file")}, ${size(totals.size)} in total${totals.old_size ? `, and ${size(totals.old_size)} in old versions` : ""}. `;
+}
+
 function fileRow(state, entry, isSelectable) {
-  const note = entry.name === ".s3-uploads" ? "Unfinished S3 uploads" : entry.type === "directory" ? count(entry.file_count, "file") : entry.type === "link" ? `→ ${name(entry.link)}` : entry.type === "file" ? count(entry.replication, "replica") : entry.type;
+  const { versioned } = state.data;
+  const note = entry.name === ".s3-uploads" ? "Unfinished S3 uploads" : entry.type === "directory" ? count(listedTotals(entry, versioned).file_count, "file") : entry.type === "link" ? `→ ${name(entry.link)}` : entry.type === "file" ? count(entry.replication, "replica") : entry.type;
   return h(`tr.${selected.has(entry.path) ? "selected" : ""}`,
     isSelectable && h("td.select", checkbox(`Select ${name(entry.name)}`, [entry])),
-    h("td.grow", h("div.named", entryLink(state, entry), markBadges(markOf(state.data, entry))), h("span.muted.narrow", time(entry.mtime_ms))), h("td.wide.muted", note), h("td.num.wide.muted", time(entry.mtime_ms)), h("td.num", size(entry.size)),
+    h("td.grow", h("div.named", entryLink(state, entry), markBadges(markOf(state.data, entry)), versionedBadge(versioned.find(({ path }) => path === entry.path))), h("span.muted.narrow", time(entry.mtime_ms))), h("td.wide.muted", note), h("td.num.wide.muted", time(entry.mtime_ms)), h("td.num", size(entry.size)),
     h("td.actions", menuButton(state, entry)));
 }
 
@@ -127,7 +134,7 @@ function unavailable(state) {
 function directoryView(state) {
   const [data, query] = [state.data?.self ? state.data : null, state.query];
   const [path, order, isWritable] = [directoryOf(state), orderOf(state), files.dropTarget(state)];
-  const saved = splitSnapshot(path);
+  const [saved, versions] = [splitSnapshot(path), data?.versioning ? "Versions" : "Snapshots"];
   const entries = !data ? [] : data.self.type === "directory" ? data.entries : [data.self];
   for (const one of selected) if (!entries.some((entry) => entry.path === one)) selected.delete(one);
   // The header is there even without entries, so that a link in it keeps the focus while the new order loads.
@@ -136,13 +143,14 @@ function directoryView(state) {
   return [
     h("div.toolbar", { id: link("files", { path }) }, crumbs(state.session.root, path),
       may(state, "list") && [search("Jump to name", null, (text) => link("files", { path, after: justBefore(text) })),
-        h("a.button", { href: link("files", { path: snapshotsOf(saved?.live ?? path) }), "aria-label": "Snapshots of this path" }, "Snapshots")],
+        h("a.button", { href: link("files", { path: snapshotsOf(saved?.live ?? path) }), "aria-label": `${versions} of this path` }, versions)],
       isWritable && uploadActions(state, path),
       data?.marks.is_configurable && button("Bucket settings", () => settingsDialog(path))),
     markNotice(state.data?.marks?.self),
+    versioningNotice(data?.versioning),
     saved ? snapshotBanner(state, saved) : uploads.render(may(state, "write")),
     h("section.card.listing", listing, h("footer",
-      h("span.muted", data?.self.type === "directory" && `${count(data.self.file_count, "file")}, ${size(data.self.size)} in total. `, isWritable && h("span.wide", "Drop files or directories to upload them.")),
+      h("span.muted", data?.self.type === "directory" && totalsText(data), isWritable && h("span.wide", "Drop files or directories to upload them.")),
       data && pager(data, query.after && link("files", { path, ...order }), () => link("files", { path, ...order, ...data.next })))),
     selectionBar(state, entries.filter((entry) => selected.has(entry.path))),
   ];
@@ -154,6 +162,33 @@ function versionRow(state, { name: snapshot, directory, created_ms, entry }) {
     entry ? size(entry.size) : h("span.muted", "Absent"), entry && menuButton(state, entry, snapshot)];
 }
 
+function historyRow(state, version) {
+  const { entry, id } = version, label = exactTime(version.time_ms);
+  return [h("div.named", entry ? entryLink(state, entry, label) : h("span.entry.muted", icon("file"), h("span", label)), versionBadges(version)),
+    h("code.muted", id), entry ? size(entry.size) : "", entry && menuButton(state, entry, `version ${id}`, () => versionActions(state, version))];
+}
+
+function deletedRow(state, { path, name: leaf, type, deleted_ms }) {
+  const run = () => restoreVersion(state, { path }).catch((error) => report(state, [], [prose(error.message)]));
+  return [h("a.entry", { href: link("files", { path: snapshotsOf(path) }) }, icon(type), h("span", name(leaf))), deleted_ms ? h("span.muted", time(deleted_ms)) : "",
+    type === "file" && may(state, "read") && may(state, "append") && button("Restore", run, { id: `restore ${path}`, "aria-label": `Restore ${name(leaf)}` })];
+}
+
+/** Render the versions of a file, and the deleted entries of a directory. A path can have been both. */
+function historyCards(state, history) {
+  const [path, { after, start }, { deleted }] = [directoryOf(state), state.query, history];
+  return [
+    versioningNotice(history.root),
+    history.entries.length > 0 && h("section.card.listing", table("history", ["Version|grow", "ID|wide", "Size|num", "|actions"], history.entries.map((version) => historyRow(state, version))),
+      h("footer", h("span.muted", "The versions of this file, newest first."), pager(history, after && link("files", { path }), (last) => link("files", { path, after: last.id })))),
+    (deleted.entries.length > 0 || deleted.has_more || !history.entries.length) && h("section.card.listing",
+      deleted.entries.length ? table("deleted", ["Deleted entry|grow", "Deleted|num wide", "|num"], deleted.entries.map((entry) => deletedRow(state, entry)))
+        : empty(deleted.has_more || start ? "This part of the directory has no deleted files." : "No deleted file is kept here."),
+      h("footer", h("span.muted", prose("Open an entry to see its versions. `dfs versions restore --at TIME` restores a whole directory.")),
+        pager(deleted, start && link("files", { path }), () => link("files", { path, start: deleted.next })))),
+  ];
+}
+
 function versionsView(state) {
   const { data, query } = state;
   const path = directoryOf(state);
@@ -162,10 +197,11 @@ function versionsView(state) {
     : empty(state.session.root === "/" ? "Neither this path nor a directory above it has a snapshot. The operator can create one."
       : "Your directory has no snapshot that covers this path. Only the operator can see those of the directories above it.");
   return [
-    h("div.toolbar", crumbs(state.session.root, path)),
+    h("div.toolbar", crumbs(state.session.root, path, data?.history ? "Versions" : "Snapshots")),
+    data?.history && historyCards(state, data.history),
     data?.trash.length > 0 && h("section.card.listing", trashTable(state, data.trash),
       h("footer", h("span.muted", "In the trash: this path, or a directory that contained it. Restoring never replaces an existing file."))),
-    h("section.card.listing", listing, h("footer", h("span.muted", "The snapshots of this path and of the directories above it, newest first."),
+    (!data?.history || data.entries.length > 0) && h("section.card.listing", listing, h("footer", h("span.muted", "The snapshots of this path and of the directories above it, newest first."),
       data && pager(data, query.skip && link("files", { path }), () => link("files", { path, skip: Number(query.skip ?? 0) + data.entries.length })))),
   ];
 }
@@ -173,7 +209,10 @@ function versionsView(state) {
 /** Load a page of a directory or of versions. `isCostly` means that the dashboard reads a long list for each load. */
 async function loadPage(state) {
   const [path, query, isScanned] = [directoryOf(state), state.query, !isByName(orderOf(state))];
-  if (isVersionList(path)) return { ...(await get("versions", { ...query, path: splitSnapshot(path).live })), isCostly: true };
+  if (isVersionList(path)) {
+    const { live } = splitSnapshot(path), history = await loadHistory(live, query);
+    return { ...(await get("versions", { ...query, path: live, ...(history && { distinct: 1 }) })), history, isCostly: true };
+  }
   try {
     const data = await get("list", { ...query, path });
     return { ...data, isCostly: isScanned && data.self.file_count + data.self.directory_count > POLLED_SCAN_MAX };

@@ -5,7 +5,8 @@ export const count = (value, noun, plural = `${noun}s`) => `${number(value)} ${v
 export const percent = (part, whole) => `${whole ? Math.round((100 * part) / whole) : 0}%`;
 export const sentence = (text) => text.replace(/^[a-z](?=[a-z]*\s)/, (letter) => letter.toUpperCase());
 export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB");
-export const time = (ms) => new Date(ms).toLocaleString("sv-SE").slice(0, -3); // 2030-01-31 12:00, as in `dfs ls -l`
+export const exactTime = (ms) => new Date(ms).toLocaleString("sv-SE");
+export const time = (ms) => exactTime(ms).slice(0, -3); // 2030-01-31 12:00, as in `dfs ls -l`
 
 /** Return the factor and the name of the unit for a size. */
 export function sizeUnit(bytes) {

@@ -12,6 +12,7 @@ const RIGHTS = [
   ["list", "List: see the names of files", true],
   ["append", "Append: add files and data, but replace nothing", false],
   ["write", "Write: change, rename and delete", false],
+  ["govern", "Govern: override governance locks and legal holds", false],
 ];
 
 function showSecret(key) {

@@ -1,9 +1,11 @@
-// Paths of files, and of their versions in snapshots.
+// Paths of files, and of their versions.
 
 export const join = (directory, leaf) => (leaf ? `${directory === "/" ? "" : directory}/${leaf}` : directory);
 export const parentOf = (path) => path.slice(0, path.lastIndexOf("/")) || "/";
 export const leafOf = (path) => path.slice(path.lastIndexOf("/") + 1);
 export const snapshotsOf = (path) => join(path, ".snapshot");
+export const originalOf = (path) => path.replace(/\/\.snapshot\/\.snapshot\/\w+$/, ""); // of a file version
+export const withSuffix = (path, text) => path.replace(/(?<=[^/])(\.[^./]*)?$/, (extension) => ` (${text})${extension}`);
 
 /** Split DIRECTORY/.snapshot/SNAPSHOT/INNER; `live` is DIRECTORY/INNER. Return null for a live path. */
 export function splitSnapshot(path) {

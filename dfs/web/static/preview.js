@@ -4,11 +4,11 @@ import { downloadUrl, get, tokenUrl } from "./api.js";
 import { contentDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { name, size, time } from "./format.js";
-import { leafOf } from "./paths.js";
+import { leafOf, originalOf } from "./paths.js";
 import { empty, prose } from "./widgets.js";
 
 function picture({ path, version }) {
-  const image = h("img", { src: tokenUrl("image", { path, version }), alt: `Preview of ${name(leafOf(path))}` });
+  const image = h("img", { src: tokenUrl("image", { path, version }), alt: `Preview of ${name(leafOf(originalOf(path)))}` });
   image.onerror = () => image.replaceWith(empty("The browser cannot display this image. It may be damaged."));
   return image;
 }
@@ -29,12 +29,12 @@ export function previewDialog(path) {
     if (error) return;
     const { self, shown_size: shown } = found;
     facts.textContent = [shown < self.size ? `First ${size(shown)} of ${size(self.size)}` : size(self.size), time(self.mtime_ms), found.encoding].filter(Boolean).join(" · ");
-    if (choice.length > 1 || (found.kind === "image" && !/\.svg$/i.test(path))) return;
+    if (choice.length > 1 || (found.kind === "image" && !/\.svg$/i.test(originalOf(path)))) return;
     choice.append(...found.encodings.map((one) => h("option", one)));
     choice.parentElement.hidden = false;
   };
   contentDialog({
-    title: name(leafOf(path)),
+    title: name(leafOf(originalOf(path))),
     isLarge: true,
     content: [h("div.preview-facts", facts, h("label", { hidden: true }, "Text encoding", choice)), view],
     actions: h("a.button", { href: downloadUrl(path), download: true }, "Download"),
