@@ -27,7 +27,7 @@ from dfs.net.attributes import ID_MAX
 from dfs.net.security.access_key import check_key_name
 from dfs.s3.credentials import is_own_key
 
-FORMAT: Final = 1
+FORMAT: Final = 2  # adds `versioning` and the govern right; a file without them has format 1, which release 0.5 reads
 FILE_SIZE_MAX: Final = 64 * 2**20  # bytes; 10,000 keys take 2 MiB
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND: Final = timedelta(milliseconds=1)
@@ -71,6 +71,24 @@ class Erasure(_Record, frozen=True):
     after_s: Annotated[float, Meta(ge=0, le=DURATION_MAX_S)]
 
 
+class Retention(_Record, frozen=True):
+    """The default retention of new versions, in either days or years."""
+
+    mode: Literal["governance", "compliance"]
+    days: _Limit = 0
+    years: _Limit = 0
+
+
+class Versioning(_Record, frozen=True):
+    """As `VersioningSettings`."""
+
+    state: Literal["enabled", "suspended"]
+    keep_s: _Limit = 0
+    keep_count: _Limit = 0
+    object_lock: bool = False
+    retention: Retention | None = None
+
+
 class Policy(_Record, frozen=True):
     """A bucket policy. `key` names the access key that it acts as; None if that is revoked or no longer exists."""
 
@@ -91,6 +109,7 @@ class Directory(_Record, frozen=True):
     quota: Quota | None = None
     schedules: Schedules | None = None
     erasure: Erasure | None = None
+    versioning: Versioning | None = None
     tags: dict[str, str] | None = None
     cors: tuple[str, ...] | None = None
     lifecycle: Lifecycle | None = None
@@ -110,7 +129,9 @@ class _File(_Record, frozen=True):
 
 def encode(settings: SiteSettings) -> bytes:
     """Return the content of the file. Equal settings give equal bytes."""
-    content = _File(FORMAT, dict(sorted(settings.keys.items())), dict(sorted(settings.directories.items())))
+    has_govern = any(m.KeyRights.GOVERN in parse_rights(key.rights) for key in settings.keys.values())
+    number = FORMAT if has_govern or any(it.versioning for it in settings.directories.values()) else 1
+    content = _File(number, dict(sorted(settings.keys.items())), dict(sorted(settings.directories.items())))
     text = json.dumps(msgspec.to_builtins(content), ensure_ascii=False, indent=2)
     text = re.sub(r"[^\n -~]", lambda found: found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1], text)
     return f"{text}\n".encode()
@@ -127,7 +148,7 @@ def decode(data: bytes, source: str) -> SiteSettings:
             raise ValueError(f"not valid JSON: {error}; `dfs admin settings save` writes a settings file") from None
         if not isinstance(content, dict) or "format" not in content:
             raise ValueError("not a settings file: `format` is missing; `dfs admin settings save` writes one")
-        if isinstance(content["format"], int) and content["format"] != FORMAT:
+        if isinstance(content["format"], int) and not 1 <= content["format"] <= FORMAT:
             raise ValueError(f"the file has format {content['format']}, but this release reads {FORMAT}; upgrade dfs")
         file = msgspec.convert(content, _File)
         return SiteSettings(_section("key", file.keys, _key), _section("directory", file.directories, _directory))
@@ -179,6 +200,8 @@ def _key(name: str, entry: object) -> Key:
 def _directory(path: str, entry: object) -> Directory:
     _check_path(path)
     found = msgspec.convert(entry, Directory)
+    if found.versioning is not None:
+        _check_versioning(found.versioning)
     erasure = found.erasure and Erasure(str(Code.parse(found.erasure.code)), round(found.erasure.after_s, 3))
     quota = None if found.quota == Quota() else found.quota
     schedules = _schedules(found.schedules or {})
@@ -190,6 +213,16 @@ def _directory(path: str, entry: object) -> Directory:
         tags=found.tags or None,
         cors=found.cors or None,
     )
+
+
+def _check_versioning(versioning: Versioning) -> None:
+    if versioning.object_lock and versioning.state != "enabled":
+        raise ValueError("`object_lock` needs the state enabled")
+    if (retention := versioning.retention) is not None:
+        if not versioning.object_lock:
+            raise ValueError("a `retention` needs `object_lock`")
+        if bool(retention.days) == bool(retention.years):
+            raise ValueError("a `retention` needs either `days` or `years`")
 
 
 def _schedules(given: Schedules) -> Schedules:

@@ -1,6 +1,7 @@
 """Decide how to apply saved settings to a cluster. Pure.
 
-A plan removes nothing, and changes no existing access key. After any part of it was applied, a new plan has the rest.
+A plan removes nothing, weakens no lock, and changes no existing access key. After any part of it was applied, a new
+plan has the rest.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any, Final
 from dfs import paths
 from dfs.client.keys import parse_rights
 from dfs.erasure import Code
+from dfs.feature_level import LEVEL_VERSIONS
 from dfs.formatting import count_text, shell_quote, size_text, utc_time
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
@@ -23,11 +25,13 @@ from dfs.s3.protocol import lifecycle
 from dfs.s3.protocol.bucket_policy import parse_policy
 from dfs.s3.protocol.errors import S3Error
 from dfs.site_settings.bucket_forms import STORED_KINDS, saved_form, stored_form
-from dfs.site_settings.document import Directory, Key, Lifecycle, Policy, Quota, Schedules, SiteSettings
+from dfs.site_settings.document import Directory, Key, Lifecycle, Policy, Quota, Schedules, SiteSettings, Versioning
+from dfs.site_settings.versioning import consequences, versioning_text, weakens_lock
 
 KEY: Final = "key"
 KEY_FILE: Final = "key-file"
 TOMBSTONE: Final = "tombstone"  # a revoked key that exists only to occupy its ID
+_NEEDS_UPGRADE: Final = f"needs feature level {LEVEL_VERSIONS}; upgrade all nodes, then run: dfs admin finish-upgrade"
 
 
 class Action(enum.StrEnum):
@@ -70,6 +74,7 @@ class Target:
     key_problem: str = ""  # why no key can be created
     key_files: Mapping[str, bool] | None = None  # whether each existing file holds its key; None without a directory
     key_ids: Mapping[str, bytes] = field(default_factory=dict)  # of the keys that are not revoked
+    has_versions: bool = True  # by its feature level
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,11 +125,13 @@ def _key_step(name: str, key: Key, target: Target, consent: Consent) -> Step:
             return step.to(Action.BLOCKED, "it is revoked here; --recreate-revoked creates it again, with a new secret")
         is_file_taken = name in (target.key_files or ())
         reason = _why_missing(key.path, target) or _why_mirrored(key.path, target) or target.key_problem
+        if m.KeyRights.GOVERN in parse_rights(key.rights) and not target.has_versions:
+            reason = reason or f"the govern right {_NEEDS_UPGRADE}"
         if reason := reason or (_file_taken(name) if is_file_taken else ""):
             return step.to(Action.BLOCKED, reason)
         note = "a key of this name was revoked here; S3 credentials that were chosen for it stay refused"
         return step if known is None else step.to(Action.CREATE, note)
-    if (known.path, known.rights, known.owner) != (key.path, key.rights, key.owner):
+    if (known.path, known.owner) != (key.path, key.owner) or not _has_same_rights(known, key):
         return step.to(Action.BLOCKED, f"another key has this name here: {_key_text(known)}")
     if known.status == "disabled":
         return step.to(Action.BLOCKED, f"it is disabled here; review it, and run: dfs key enable {name}")
@@ -132,6 +139,12 @@ def _key_step(name: str, key: Key, target: Target, consent: Consent) -> Step:
         rotate = f"dfs key rotate {name} --expires {_expiry_text(key)}"
         return step.to(Action.BLOCKED, f"its expiry time here is {_expiry_text(known)}; to change that, run: {rotate}")
     return step.to(Action.UNCHANGED)
+
+
+def _has_same_rights(known: Key, key: Key) -> bool:
+    """Whether a gateway's own key has the govern right depends only on the release that created it."""
+    difference = parse_rights(known.rights) ^ parse_rights(key.rights)
+    return not difference or (difference == m.KeyRights.GOVERN and bool(key.id) and key.id == known.id)
 
 
 def _key_file_steps(key: Step, target: Target) -> Iterator[Step]:
@@ -184,6 +197,8 @@ def _directory_step(
     reason = _why_missing(path, target) or _why_mirrored(path, target, or_above=acts_as_key)
     if kind == "erasure":
         reason = reason or why_unplaceable(Code.parse(new.code), target.servers)
+    if kind == "versioning":
+        reason = reason or _why_not_versioned(path, new, old, target)
     if acts_as_key:
         reason = reason or _why_key_is_unusable(new.key, keys)
     if reason:
@@ -191,6 +206,8 @@ def _directory_step(
     notes = [] if old is None else [f"replaces: {_TEXTS[kind](old)}"]
     if kind in STORED_KINDS:
         return _bucket_step(step.to(Action.CREATE if old is None else Action.CHANGE, *notes), old, consent)
+    if kind == "versioning":
+        notes += consequences(new, old)
     if kind == "quota" and _exceeds(target.directories[path], new):
         notes.append("the directory already exceeds this quota, so it cannot grow")
     if kind == "schedules" and old is not None and _keeps_less(new, old):
@@ -243,6 +260,17 @@ def _why_mirrored(path: str, target: Target, *, or_above: bool = False) -> str:
     return ""
 
 
+def _why_not_versioned(path: str, new: Versioning, old: Versioning | None, target: Target) -> str:
+    if not target.has_versions:
+        return f"versioning {_NEEDS_UPGRADE}"
+    if old is not None and weakens_lock(new, old):
+        return f"it would weaken the object lock here: {versioning_text(old)}"
+    for other, settings in target.settings.directories.items():
+        if settings.versioning is not None and other != path and paths.overlap(other, path):
+            return f"{paths.shown(other)} is versioned here, and versioned directories cannot be nested"
+    return _why_mirrored(path, target, or_above=True)
+
+
 def _why_ineffective(bucket: str, name: str | None, keys: Mapping[str, Step]) -> str:
     if name is None:
         return "it has no effect, because the key that set it is revoked"
@@ -289,6 +317,10 @@ def _deletions(rules: Collection[lifecycle.Rule]) -> Iterator[str]:
             files = f"the files{under} that match its filter" if is_filtered else f"all files{under}"
             when = f"from {utc_time(rule.date_ms)[:10]} on" if rule.date_ms else f"after {count_text(rule.days, 'day')}"
             yield f"DELETES {files} {when} (rule {rule.id!r})"
+        if rule.noncurrent_days:
+            beyond = f" beyond the newest {rule.noncurrent_count}" * bool(rule.noncurrent_count)
+            when = f"after {count_text(rule.noncurrent_days, 'day')}{beyond}"
+            yield f"DELETES unlocked old versions{under} {when} (rule {rule.id!r})"
         if rule.upload_days:
             yield f"DELETES unfinished uploads{under} after {count_text(rule.upload_days, 'day')} (rule {rule.id!r})"
 
@@ -316,6 +348,7 @@ _TEXTS: Final[Mapping[str, Callable[[Any], str]]] = {
     "quota": _quota_text,
     "schedules": lambda it: ", ".join(f"{keep} {period}" for period, keep in it.items()),
     "erasure": lambda it: f"{it.code} after {it.after_s:.12g} s",
+    "versioning": versioning_text,
     "tags": lambda it: ", ".join(f"{key}={value}" for key, value in it.items()),
     "cors": lambda it: count_text(len(it), "rule"),
     "lifecycle": lambda it: f"{count_text(len(it.rules), 'rule')}, run as {_actor_text(it.key)}",

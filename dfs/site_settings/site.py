@@ -16,7 +16,7 @@ from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.config import ClusterConfig
 from dfs.errors import AccessDenied, ConfigError, Conflict, LinkLoop, LocalError, NotADirectory, NotFound, Unsupported
-from dfs.feature_level import LEVEL_BUCKET_SETTINGS
+from dfs.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_VERSIONS
 from dfs.health.collector import check_keys_are_usable
 from dfs.health.survival import reported_layout
 from dfs.net import messages as m
@@ -36,8 +36,10 @@ from dfs.site_settings.document import (
     Policy,
     Quota,
     SiteSettings,
+    Versioning,
 )
 from dfs.site_settings.plan import KEY, KEY_FILE, TOMBSTONE, Step, Target, key_file_name, name_by_id
+from dfs.site_settings.versioning import default_retention, saved_versioning
 
 TOMBSTONE_EXPIRY_MS: Final = 60_000  # limits the use of a tombstone if the command ends before it is revoked
 
@@ -64,7 +66,8 @@ def observe(node: DfsClient, saved: SiteSettings, key_dir: Path | None, config: 
         key_problem = error.message
     key_files = None if key_dir is None else _key_files(node, key_dir, saved.keys, records)
     key_ids = {name: record.key_id for name, record in records.items()}
-    return Target(settings, node.keys.now_ms(), directories, mirrors, servers, key_problem, key_files, key_ids)
+    now_ms, has_versions = node.keys.now_ms(), core_of(node).has_feature_level(LEVEL_VERSIONS)
+    return Target(settings, now_ms, directories, mirrors, servers, key_problem, key_files, key_ids, has_versions)
 
 
 def _check_client(node: DfsClient) -> None:
@@ -97,6 +100,9 @@ def _read(node: DfsClient, statuses: Mapping[str, FileStatus]) -> tuple[SiteSett
     for policy in node.erasure.list():
         if not policy.is_missing:
             found[policy.path] = replace(found[policy.path], erasure=Erasure(policy.code, policy.after_s))
+    for root in node.versioning.list():
+        if not root.is_mirrored:
+            found[root.path] = replace(found[root.path], versioning=saved_versioning(root.settings))
     return SiteSettings(keys, {path: it for path, it in found.items() if it != Directory()}), current
 
 
@@ -158,6 +164,8 @@ class Applier:
             self._set_schedules(path, value)
         elif step.kind == "erasure":
             node.erasure.set(path, value.code, after_s=value.after_s)
+        elif step.kind == "versioning":
+            self._set_versioning(path, inode, value)
         else:
             kind, root, bucket = STORED_KINDS[step.kind], paths.parent(path), paths.basename(path)
             key_id = self._key_id(value.key) if isinstance(value, Policy | Lifecycle) and value.key else b""
@@ -178,6 +186,18 @@ class Applier:
         for period in keeps.keys() - m.SCHEDULE_PERIODS:
             options |= {"every_s": m.period_length_s(period), "keep": keeps[period]}
         self._node.snapshots.set_schedule(path, **options)
+
+    def _set_versioning(self, path: str, inode: int, saved: Versioning) -> None:
+        """There is no bypass, so the masters protect a retention that was raised after the plan was made."""
+        self._node.versioning.set(
+            path,
+            m.VersioningState[saved.state.upper()],
+            keep_s=saved.keep_s,
+            keep_count=saved.keep_count,
+            enable_locks=saved.object_lock,
+            retention=default_retention(saved),
+            inode=inode,
+        )
 
     def _key_id(self, name: str) -> bytes:
         if name not in self._key_ids:

@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 def admin_settings() -> None:
     """Save the cluster's settings to a file, or apply such a file.
 
-    The settings are the access keys, quotas, snapshot schedules, erasure policies and S3 bucket settings. Both commands
-    need the cluster secret.
+    The settings are the access keys, quotas, snapshot schedules, erasure policies, versioning and S3 bucket settings.
+    Both commands need the cluster secret.
     """
 
 
@@ -127,7 +127,7 @@ def _plan_lines(steps: Sequence[Step]) -> Iterator[str]:
     for step in steps:
         if step.action != "unchanged":
             description = output.escape_controls(step.description)
-            yield f"{step.action:<7}  {step.kind:<9}  {output.display(step.name)}: {description}"
+            yield f"{step.action:<7}  {step.kind:<10} {output.display(step.name)}: {description}"
             yield from (f"{'':22}{output.escape_controls(note)}" for note in step.notes)
     counts = Counter(step.action for step in steps)
     yield f"plan: {', '.join(f'{count} {action}' for action, count in sorted(counts.items())) or 'no settings'}"
