@@ -12,18 +12,21 @@ from typing import Final
 
 from dfs import paths
 from dfs.client.calls.attributes import set_local
+from dfs.client.diff.pages import MasterDiffer
 from dfs.client.local_files import settle
+from dfs.client.namespace import core_of
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import DfsError, InvalidArgument, InvalidName, NotADirectory, NotFound
-from dfs.feature_level import LEVEL_INODES
+from dfs.feature_level import LEVEL_INODES, LEVEL_VERSIONS
 from dfs.formatting import count_text
 from dfs.net.messages import LocateManyReply
-from dfs.net.parts import Kind
+from dfs.net.parts import FileStatus, Kind
 from dfs.sync.attributes import Update
 from dfs.sync.backup_directory import BackupDirectory
 from dfs.sync.direction import Direction, RunOptions
 from dfs.sync.large_files import download_large
 from dfs.sync.local_tree import WritableDirectories, set_local_attributes
+from dfs.sync.omissions import versions_note
 from dfs.sync.plan import Action, Entry, PlanOptions, Step, Type, child_path, compared_ms, part_name, plan_tree
 from dfs.sync.source_cluster import SourceCluster
 from dfs.sync.transfer import Transfer
@@ -50,6 +53,9 @@ class Download(Direction):
     def execute(self) -> None:
         with self._writable:
             super().execute()
+        may_note = self.transfer.tally.file_count and not self.options.is_quiet
+        if may_note and (note := versions_note(self.client, self.remote)):
+            self.transfer.reporter.note(note)
 
     def copy_content(self) -> None:
         root = self.client.stat(self.remote)
@@ -60,7 +66,7 @@ class Download(Direction):
         if self.plan_options.deletes:
             self._source = SourceCluster(self.client, self.local)
             if not self._source.is_same:
-                self._check_source(is_foreign=self._source.is_foreign, is_empty=not root.file_count)
+                self._check_source(is_foreign=self._source.is_foreign, is_empty=not self._has_files(root))
         if not self.options.is_dry:
             self.local.mkdir(self._initial_mode(""), parents=True, exist_ok=True)
         small = self.run_plan(self.list_remote, self.list_local, self.protection)
@@ -71,6 +77,12 @@ class Download(Direction):
             return
         events = UnpackEvents(self._downloaded, self._failed, lambda item: self.submit(item.file.path, item.file.size))
         self.client.get_many(self._pages(chain(first, small)), events, overwrite=True)
+
+    def _has_files(self, root: FileStatus) -> bool:
+        """The totals of a status include old versions, and those of a comparison do not."""
+        if root.file_count and self.feature_level >= LEVEL_VERSIONS:
+            root, _ = MasterDiffer(core_of(self.client).ask, self.remote, self.remote).roots()
+        return root.file_count > 0
 
     def _in_source(self, path: str) -> str | None:
         """Return the path of a source entry that would be stored at the local `path`, if any."""

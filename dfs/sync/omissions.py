@@ -1,4 +1,4 @@
-"""Find out which extended attributes and ACLs a sync without -X or -A leaves out of the entries that it copies.
+"""Find out what a sync leaves out: old file versions, and without -X or -A the extended attributes and ACLs.
 
 Only copied entries are examined, so a sync that has nothing to do makes no additional request.
 """
@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import partial, reduce
 from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, NoQuorum, Overloaded
 from dfs.net.parts import CONTENT_XATTRS, PORTABLE_XATTR, Kind
+from dfs.net.stamps import STAMP_XATTR
 from dfs.sync.attributes import ACLS, Preserve
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import child_path
@@ -23,6 +24,16 @@ _S3: Final = "S3 metadata (content types, headers and tags)"
 _XATTRS: Final = "extended attributes"
 _ACLS: Final = "ACLs"
 _LABEL: Final = "security.selinux"  # every file has one where SELinux is enabled
+
+
+def versions_note(client: DfsClient, source: str) -> str:
+    """Return the note for a download from a directory, or a snapshot of one, that overlaps a versioned directory."""
+    above, inner = paths.split_snapshot(source) or (source, ())
+    live = reduce(paths.join, inner[1:], above)
+    with contextlib.suppress(DfsError):
+        if client.versioning.effective(live) or any(client.versioning.list(live)):
+            return "note: not copied: old file versions and locks; a mirror (`dfs snapshot pull`) keeps them"
+    return ""
 
 
 class Omissions:
@@ -42,7 +53,7 @@ class Omissions:
     def record(self, names: Iterable[str]) -> None:
         """Take in the names of the extended attributes of a copied entry."""
         for stored in names:
-            name = PORTABLE_XATTR if stored.startswith(CONTENT_XATTRS) else stored
+            name = PORTABLE_XATTR if stored.startswith(CONTENT_XATTRS) and stored != STAMP_XATTR else stored
             if self._everything.copies_xattr(name) and not self._preserve.copies_xattr(name) and name != _LABEL:
                 kind = _S3 if name == PORTABLE_XATTR else _ACLS if name in ACLS else _XATTRS
                 self._found.add(kind)

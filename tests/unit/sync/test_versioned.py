@@ -1,0 +1,80 @@
+"""`dfs sync`, `get` and `put` copy only the current files of a versioned directory."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from dfs.net import messages as m
+from dfs.sync.large_files import upload_large
+from dfs.sync.local_tree import time_ms
+from dfs.sync.plan import Entry, Type
+from tests.support.in_process.mirror import Killed, versions_in
+from tests.support.in_process.site import new_site
+
+ROOT = "/top/versioned"
+
+
+@pytest.fixture
+def site(tmp_path):
+    with new_site(tmp_path) as site:
+        site.client.put(b"old", f"{ROOT}/d/f", parents=True)
+        site.client.versioning.set(ROOT, m.VersioningState.ENABLED)
+        site.client.put(b"current", f"{ROOT}/d/f", overwrite=True)
+        yield site
+
+
+def contents(site):
+    return [content for _, _, content in versions_in(site.client, ROOT)]
+
+
+def test_a_download_says_once_that_it_omits_old_versions(site):
+    site.client.put_many({f"{ROOT}/d/{number}": b"x" for number in range(5)})
+    site.run("dfs snapshot create / s")
+    for number, source in enumerate(["/", f"{ROOT}/d", "/.snapshot/s", f"/.snapshot/s{ROOT}/d"]):
+        command = f"dfs sync {'-aHAX' if number % 2 else ''} dfs:{source} copy{number}"
+        notes = [line for line in site.run(command).stderr.splitlines() if "note:" in line]
+        assert ["old file versions" in line for line in notes] == [True]
+        assert "note:" not in site.run(command).stderr
+
+
+def test_a_round_trip_copies_no_stamp_and_makes_no_version(site):
+    site.run(f"dfs sync -aHAX dfs:{ROOT} copy", f"dfs get -r {ROOT} got")
+    for name in "copy", "got":
+        assert [(it.name, os.listxattr(it)) for it in (site.folder / name).rglob("*")] == [("d", []), ("f", [])]
+    before = site.client.stat(f"{ROOT}/d/f", with_xattrs=True)
+    site.run(f"dfs sync -aHAX --delete copy dfs:{ROOT}")
+    assert site.client.stat(f"{ROOT}/d/f", with_xattrs=True) == before
+    for content, command in (b"synced", f"sync -aHAX copy dfs:{ROOT}"), (b"put", f"put -f copy/d/f {ROOT}/d/f"):
+        (site.folder / "copy/d/f").write_bytes(content)
+        site.run(f"dfs {command}")
+    assert contents(site) == [b"put", b"synced", b"current", b"old"]
+
+
+def test_a_source_with_only_old_versions_counts_as_empty(site):
+    site.run("dfs sync dfs:/top copy", f"dfs rm {ROOT}/d/f", "dfs snapshot create / s")
+    for source in "/top", "/.snapshot/s/top":
+        assert "contains no files" in site.run(f"dfs sync --delete dfs:{source} copy", code=1).stderr
+
+
+def test_a_refused_hard_link_is_reported_and_copied(site):
+    (local := site.folder / "local").mkdir()
+    for name in "a", "z":
+        (local / name).write_text(name, "utf-8")
+    os.link(local / "a", local / "b")
+    assert "a versioned file" in site.run(f"dfs sync -aH local dfs:{ROOT}", code=1).stderr
+    assert [it.path for it in site.client.list(ROOT)] == ["a", "b", "d", "z"]
+
+
+def test_a_resumed_upload_makes_one_version(site):
+    def interrupt(_size):
+        if len([*site.client.list(f"{ROOT}/d")]) > 1:
+            raise Killed
+
+    (local := site.folder / "large").write_bytes(content := os.urandom(50_000))
+    arguments = site.client, local, f"{ROOT}/d/f", Entry(Type.FILE, len(content), time_ms(local.stat()))
+    with pytest.raises(Killed):
+        upload_large(*arguments, interrupt, 10_000)
+    upload_large(*arguments, lambda _size: None, 10_000)
+    assert contents(site) == [content, b"current", b"old"]
