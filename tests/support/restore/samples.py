@@ -15,7 +15,9 @@ import struct
 from collections import defaultdict
 from contextlib import suppress
 
+from dfs.net import messages as m
 from dfs.net.parts import BUCKET_XATTRS
+from dfs.net.stamps import LockMode, version_path
 from tests.support.in_process.site import LIFECYCLE, public_policy
 
 NAMES = ("new\nline", os.fsdecode(b"latin\xe9"), " é日本 *\\")
@@ -37,6 +39,7 @@ BUCKET_SETTINGS = {
     "tagging": b"<Tagging><TagSet><Tag><Key>team</Key><Value>research</Value></Tag></TagSet></Tagging>",
 }
 PART = b"a part"
+VERSIONED = "/projects/versioned"
 
 
 def fill(site) -> str:
@@ -47,6 +50,7 @@ def fill(site) -> str:
     site.client.append_record("/projects/log", b"a record")
     upload_id = _fill_objects(site)
     _fill_files(site)
+    _fill_versions(site.client)
     site.run(
         "dfs setrep 2 /projects/large",
         "dfs quota set /projects/shared --bytes 1G --names 99",
@@ -84,6 +88,16 @@ def _fill_files(site):
         os.utime(root / name, ns=(MTIME_NS, MTIME_NS), follow_symlinks=False)
 
 
+def _fill_versions(client):
+    client.make_directory(VERSIONED)
+    retention, tree = m.DefaultRetention(LockMode.COMPLIANCE, days=2), client.objects(VERSIONED)
+    client.versioning.set(VERSIONED, m.VersioningState.ENABLED, keep_count=9, retention=retention)
+    for key, content in ("file", b"old"), ("file", b"current"), ("deleted", b"deleted"):
+        tree.put(key, content)
+    tree.change_version("file", is_held=True)
+    client.delete(f"{VERSIONED}/deleted")
+
+
 def _fill_objects(site):
     def send(method, target, body=b"", headers=None):
         status, _, content = site.exchange("app.key", method, f"/projects{target}", body, headers)
@@ -119,7 +133,12 @@ def observe(site, upload_id) -> dict[str, list]:
     if not (site.folder / "observer.key").exists():
         site.run(f"dfs key create observer-{os.urandom(4).hex()} --path / --rights read,list,write -o observer.key")
     found = defaultdict(list)
-    for rows in _observe_files(site), _observe_objects(site, upload_id), _observe_cluster(site):
+    for rows in (
+        _observe_files(site),
+        _observe_objects(site, upload_id),
+        _observe_versions(site),
+        _observe_cluster(site),
+    ):
         for row, values in rows.items():
             found[row] += values
     return found
@@ -145,7 +164,7 @@ def _observe_files(site):
 
     objects = "cv.html", "objects/empty", "objects/parts"
     return {
-        "Content": each(content, "plain", "zero", "large", "sparse", "log", "shared/hard", *objects),
+        "Content": each(content, "plain", "zero", "large", "sparse", "log", "shared/hard", "versioned/file", *objects),
         "Names of any bytes": each(content, *NAMES),
         "Holes": each(has_holes, "sparse"),
         "Empty directories": each(os.listdir, "shared/empty"),
@@ -192,6 +211,35 @@ def _observe_objects(site, upload_id):
             get("/cv.html", None),
             bool(stored) or None,  # they must be absent, and not only without effect
         ],
+    }
+
+
+def _observe_versions(site):
+    tree = site.client.objects(VERSIONED)
+    listed = {(it.key, it.is_latest): it.stamp for it in tree.list_versions().versions}
+    current, marker, old = ("file", True), ("deleted", True), [("file", False), ("deleted", False)]
+
+    def each(read, *names):
+        return [read(name[0], listed[name]) if name in listed else None for name in names]
+
+    def content(key, stamp):
+        return b"".join(site.client.read(version_path(tree.path_of(key), stamp.version_id)))
+
+    def enforced_lock(key, stamp):
+        if not stamp.lock.mode:
+            return None
+        (refusal,) = tree.delete_versions(
+            [m.DeletedVersion(tree.path_of(key), version_id=stamp.version_id)], bypass=True
+        )
+        return stamp.lock, type(refusal)
+
+    return {
+        "Old versions, delete markers and version IDs": [
+            *each(content, *old),
+            *each(lambda _, stamp: (stamp.version_id, stamp.is_marker), current, marker, *old),
+        ],
+        "Retention and legal holds of versions": each(enforced_lock, current, *old),
+        "Versioning settings": [json.loads(site.saved()).get("directories", {}).get(VERSIONED, {}).get("versioning")],
     }
 
 

@@ -106,6 +106,26 @@ def test_a_promotion_rolls_back_the_versions_of_an_unfinished_pull(sites):
     assert not sites.target.versioning.effective(f"{sites.root}/a").is_mirrored
 
 
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        pytest.param("/a", "", marks=pytest.mark.xfail(reason="the restore skips the inner history", strict=False)),
+        ("", "/a"),
+    ],
+)
+def test_a_promotion_rolls_back_versioning_that_has_moved_up_or_down(sites, old, new):
+    client, root = sites.source, sites.root
+    client.make_directory(f"{root}/a")
+    client.versioning.set(root + old, ENABLED)
+    sites.mirror()
+    client.versioning.set(root + old, m.VersioningState.OFF)
+    client.versioning.set(root + new, ENABLED)
+    interrupt(sites)
+    assert [*versioning_of(sites.target, root)] == [root + new]
+    promote(sites.target, root)
+    assert [*versioning_of(sites.target, root)] == [root + old]
+
+
 def test_a_failback_saves_the_versions_that_were_never_pulled(sites):
     tree, first, second, root = versioned(sites), sites.source, sites.target, sites.root
     sites.mirror()
