@@ -115,6 +115,8 @@ def _print_versions(cli: Cli, path: str, human: bool, as_json: bool) -> None:
     if as_json:
         output.print_json_array(map(versions.version_json, cli.client.versions(path)))
         return
+    if kept := versions.history_text(cli.client, path):
+        report(cli.command, kept)
     found, below = list(cli.client.versions(path)), versions.deleted_below_text(cli.client, path)
     if below:
         report(cli.command, f"{output.display(path)} does not exist; {below}")
