@@ -50,6 +50,11 @@ def bucket_status(node: DfsClient, path: str) -> FileStatus:
     return core_of(node).entry(path, with_xattrs=True)
 
 
+def overlaps_versioning(client: DfsClient, path: str) -> bool:
+    """Whether a bucket, or a directory above or inside it, is versioned."""
+    return client.versioning.effective(path) is not None or any(client.versioning.list(path))
+
+
 def may_configure(key: KeyRecord, bucket: str) -> bool:
     """Whether an access key may change the settings of the bucket at this path."""
     return paths.is_below(bucket, key.root) and key.rights & OWNER_RIGHTS == OWNER_RIGHTS

@@ -41,7 +41,7 @@ from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_stored
 from dfs.net.parts import BUCKET_XATTRS, FileFailure, FileStatus, Kind, NewAttributes
-from dfs.s3.bucket_settings import Setting, bucket_status, settings_of
+from dfs.s3.bucket_settings import Setting, bucket_status, overlaps_versioning, settings_of
 from dfs.s3.context import Settings
 from dfs.s3.metrics import ExpiryCounters
 from dfs.s3.protocol.errors import S3Error
@@ -221,8 +221,7 @@ class Expiry:
             self._save(bucket.setting.inode, progress)  # the metric then covers a bucket whose first pass keeps failing
         with self._node.as_key(self._active_key(bucket)) as client:
             self._abort_uploads(client, bucket)
-            is_versioned = client.versioning.effective(bucket.path) or any(client.versioning.list(bucket.path))
-            expire = self._expire_versions if is_versioned else self._expire_objects
+            expire = self._expire_versions if overlaps_versioning(client, bucket.path) else self._expire_objects
             for after in expire(client, bucket, progress.after or ""):
                 self._save(bucket.setting.inode, replace(progress, after=after[:CURSOR_LENGTH_MAX]))
         self._save(bucket.setting.inode, replace(progress, completed_ms=self._now_ms(), after=None))

@@ -20,6 +20,8 @@ from dfs.log import get_logger
 from dfs.net.parts import BUCKET_XATTRS, FileStatus
 from dfs.s3.bucket_settings import Setting, settings_of
 from dfs.s3.protocol.bucket_policy import stored_policy
+from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.lifecycle import enabled_rules
 
 ENTRIES_MAX: Final = 20_000  # that one survey lists, in all roots together
 _ROOT_PREFIX: Final = BUCKET_XATTRS + "root."  # one attribute for each root, so that concurrent gateways lose none
@@ -50,7 +52,14 @@ def survey_settings(node: DfsClient) -> list[BucketSetting]:
         return []
     keys, now_ms = {key.key_id: key for key in node.keys.list()}, node.keys.now_ms()
     return [
-        BucketSetting(bucket, kind, keys.get(it.key_id), now_ms, kind == "policy" and _allows_writes(it, bucket))
+        BucketSetting(
+            bucket,
+            kind,
+            keys.get(it.key_id),
+            now_ms,
+            kind == "policy" and _allows_writes(it, bucket),
+            expires_versions=kind == "lifecycle" and _expires_versions(it),
+        )
         for bucket, kind, it in found
     ]
 
@@ -62,6 +71,13 @@ def settings_of_keys(node: DfsClient, key_ids: set[bytes]) -> list[BucketSetting
 
 def _allows_writes(policy: Setting, bucket: str) -> bool:
     return stored_policy(policy.content, paths.basename(bucket)).allows_writes
+
+
+def _expires_versions(rules: Setting) -> bool:
+    try:
+        return any(rule.noncurrent_days for rule in enabled_rules(rules.content))
+    except S3Error:  # the rules of a later release
+        return False
 
 
 def gateway_roots(node: DfsClient) -> list[str]:

@@ -21,12 +21,14 @@ from dfs.net.messages import DeletedVersion
 from dfs.net.stamps import (
     NULL_ID,
 )
+from dfs.s3.bucket_settings import overlaps_versioning
 from dfs.s3.context import Context
 from dfs.s3.handlers.lookups import (
     VERSION_ID,
     head_version,
     marker_headers,
 )
+from dfs.s3.handlers.versioning import protect_old_null
 from dfs.s3.protocol.conditions import matches, precondition_failed
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document
 from dfs.s3.protocol.errors import S3Error, from_dfs, not_implemented
@@ -55,6 +57,7 @@ def delete_object(context: Context) -> Response:
         _refuse_prefix(context, request.key.removesuffix("/") + "/")
         if context.versioning().state:
             raise not_implemented(f"deleting all versions with {FORCE_DELETE}; use `mc rm --versions --force`")
+    protect_old_null(context)
     target, entry = _Target(request.key, request.version_id), _entry(context, request.headers.get("if-match"))
     outcome = _delete(context, {} if entry is None else {target: entry}).get(target)
     if isinstance(outcome, S3Error):
@@ -73,12 +76,16 @@ def delete_objects(context: Context) -> Response:
     targets = {_Target(normalized_key(it.findtext("Key", "")), it.findtext("VersionId", "")): it for it in objects}
     entries: dict[_Target, DeletedVersion] = {}
     outcomes: dict[_Target, _Outcome] = dict.fromkeys(targets, "")
+    protects_nulls = context.is_anonymous and overlaps_versioning(context.client, context.bucket.root)
     for target, given in targets.items():
+        named = context.for_object(context.request.bucket, *target)
         try:
             if context.is_anonymous and not context.public.may_delete(context.request.bucket, target.key):
                 raise anonymous_denied()
             _check_entry(target.key, given)
-            if entry := _entry(context.for_object(context.request.bucket, *target), given.findtext("ETag")):
+            if protects_nulls:
+                protect_old_null(named)
+            if entry := _entry(named, given.findtext("ETag")):
                 entries[target] = entry
         except S3Error as error:
             outcomes[target] = error

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from typing import NoReturn
+
 from dfs.errors import NotFound
 from dfs.http.messages import Response
 from dfs.net.stamps import LockMode, VersionLock, stamp_of
 from dfs.s3.context import Context
-from dfs.s3.handlers.lookups import report_missing, require_object, version_header
+from dfs.s3.handlers.lookups import VERSION_ID, report_missing, require_object, version_header
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, exact_timestamp, fields
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.object_lock import parse_legal_hold, parse_lock_headers, parse_retention
@@ -56,9 +58,19 @@ def _change(
     try:
         status = context.bucket.change_version(key, version_id, retention=retention, is_held=is_held, bypass=bypass)
     except NotFound as error:
-        require_object(context)  # only a lookup tells a delete marker from a missing version
-        report_missing(context, error)
+        _report_unlockable(context, error)
     return Response(headers=version_header(status))
+
+
+def _report_unlockable(context: Context, error: NotFound) -> NoReturn:
+    """Only a lookup tells a delete marker from a missing version. Unlike in a read, a current one gets 405 too."""
+    try:
+        require_object(context)
+    except S3Error as missing:
+        if VERSION_ID in missing.headers:
+            raise S3Error("MethodNotAllowed", "A delete marker cannot be locked.", missing.headers) from None
+        raise
+    report_missing(context, error)
 
 
 def _require_lockable(context: Context) -> None:

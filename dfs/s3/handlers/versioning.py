@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
-from dfs.errors import Conflict
+from dfs.errors import Conflict, NotFound
 from dfs.http.messages import Response
 from dfs.net.messages import DefaultRetention, VersioningState
+from dfs.net.stamps import NULL_ID, stamp_of, version_path
 from dfs.s3.bucket_settings import may_configure
 from dfs.s3.context import Context
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, fields, malformed, parse_document
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.object_lock import CONFIGURATION, configuration_elements, parse_configuration
+from dfs.s3.public_access import anonymous_denied
 
 _ROOT: Final = "VersioningConfiguration"
 _STATES: Final = {"Enabled": VersioningState.ENABLED, "Suspended": VersioningState.SUSPENDED}
@@ -79,3 +82,13 @@ def set_versioning(
         )
     except Conflict as error:
         raise S3Error("InvalidBucketState", error.message) from None
+
+
+def protect_old_null(context: Context) -> None:
+    """Refuse an anonymous write that would replace an old version `null`, which suspended versioning permits."""
+    key = context.request.key
+    if context.is_anonymous and not key.endswith("/") and context.versioning().state is VersioningState.SUSPENDED:
+        with suppress(NotFound):
+            context.bucket.head(version_path(key, NULL_ID))
+            if (current := context.find()) is None or not stamp_of(current).is_null:
+                raise anonymous_denied()

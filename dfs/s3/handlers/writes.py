@@ -33,6 +33,7 @@ from dfs.s3.handlers.lookups import (
     require_object,
     version_header,
 )
+from dfs.s3.handlers.versioning import protect_old_null
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import check_write, is_modified, precondition_failed
 from dfs.s3.protocol.documents import document, fields, timestamp
@@ -131,6 +132,7 @@ def write_condition(context: Context) -> Iterator[int]:
 
     The masters check that version atomically with the commit, so of several competing requests only one succeeds.
     """
+    protect_old_null(context)
     headers = context.request.headers
     is_conditional = "if-match" in headers or "if-none-match" in headers
     version = unconditional_version(context)

@@ -13,6 +13,7 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -212,7 +213,8 @@ def damage_and_repair(shell, new):
     shell.follow("Run the final pass")
 
 
-def test_the_guide_moves_a_bucket_detects_damage_and_moves_it_back(tmp_path):
+@pytest.fixture
+def site(tmp_path):
     for name in ("minio", "dfs", "home"):
         (tmp_path / name).mkdir()
     settings = {"replication": "2", "fsync": "no"}
@@ -224,31 +226,81 @@ def test_the_guide_moves_a_bucket_detects_damage_and_moves_it_back(tmp_path):
         variables = {"OLD_URL": f"http://{address}", "ACCESS_KEY": root.access_key, "SECRET_KEY": root.secret_key}
         shell = Shell(cluster, tmp_path / "home", **variables, DRIVES=str(tmp_path / "minio" / "drive"), BUCKET=BUCKET)
         assert set(re.findall(r"(\w+)=", commands("Set the variables"))) == {*shell.variables, "NEW_URL"}
-        fill(shell, old)
-        find_obstacles(shell, old)
-        with gateway_of_the_guide(shell) as gateway, gateway.boto3(root) as new, gateway.boto3(USER) as application:
-            shell.follow("Copy")
-            old.put_object(Bucket=BUCKET, Key="log", Body=b"1 2")
-            old.delete_object(Bucket=BUCKET, Key="old")
-            shell.follow("Run the final pass")
-            assert gateway.send("GET", f"/{BUCKET}/public/cat.jpg")[0] == 403
-            assert shell.follow("Compare the quota").split() == [str(2**30), "0"]
-            shell.follow("Copy the bucket's settings")
-            check_copies(gateway, old, new)
-            assert shell.follow("Compare anonymous access") == ""
-            assert shell.follow("Compare the quota").split() == [str(2**30)] * 2
-            shell.follow("Verify")
-            widen_and_narrow(shell, old)
-            damage_and_repair(shell, new)
+        yield shell, old, root
 
-            application.put_object(Bucket=BUCKET, Key="uploads/after the switch", Body=b"new")
-            assert error_code(application.delete_bucket_policy, Bucket=BUCKET) == "AccessDenied"
-            new.delete_object(Bucket=BUCKET, Key="log")
-            for heading in ("Run the final pass", "Go back"):  # a new terminal has mc's aliases, but not the variables
-                assert "BUCKET: " in shell.run(f"! (BUCKET=; {commands(heading)})")
-            shell.follow("Go back")
-            shell.follow("Verify")
-            assert content_of(old, "uploads/after the switch") == b"new"
-            assert {line[0] for line in differences_in_access(shell)} == {">"}  # MinIO's bucket is private
-            shell.run(f"mc anonymous get-json new/{BUCKET} >back.json; mc anonymous set-json back.json old/{BUCKET}")
-            shell.follow("Compare anonymous access")
+
+def test_the_guide_moves_a_bucket_detects_damage_and_moves_it_back(site):
+    shell, old, root = site
+    fill(shell, old)
+    find_obstacles(shell, old)
+    with gateway_of_the_guide(shell) as gateway, gateway.boto3(root) as new, gateway.boto3(USER) as application:
+        shell.follow("Copy")
+        old.put_object(Bucket=BUCKET, Key="log", Body=b"1 2")
+        old.delete_object(Bucket=BUCKET, Key="old")
+        shell.follow("Run the final pass")
+        assert gateway.send("GET", f"/{BUCKET}/public/cat.jpg")[0] == 403
+        assert shell.follow("Compare the quota").split() == [str(2**30), "0"]
+        shell.follow("Copy the bucket's settings")
+        check_copies(gateway, old, new)
+        assert shell.follow("Compare anonymous access") == ""
+        assert shell.follow("Compare the quota").split() == [str(2**30)] * 2
+        shell.follow("Verify")
+        widen_and_narrow(shell, old)
+        damage_and_repair(shell, new)
+
+        application.put_object(Bucket=BUCKET, Key="uploads/after the switch", Body=b"new")
+        assert error_code(application.delete_bucket_policy, Bucket=BUCKET) == "AccessDenied"
+        new.delete_object(Bucket=BUCKET, Key="log")
+        for heading in ("Run the final pass", "Go back"):  # a new terminal has mc's aliases, but not the variables
+            assert "BUCKET: " in shell.run(f"! (BUCKET=; {commands(heading)})")
+        shell.follow("Go back")
+        shell.follow("Verify")
+        assert content_of(old, "uploads/after the switch") == b"new"
+        assert {line[0] for line in differences_in_access(shell)} == {">"}  # MinIO's bucket is private
+        shell.run(f"mc anonymous get-json new/{BUCKET} >back.json; mc anonymous set-json back.json old/{BUCKET}")
+        shell.follow("Compare anonymous access")
+
+
+def test_the_guide_moves_current_versions_with_their_locks(site):
+    shell, old, root = site
+    old.meta.events.register("before-call.s3", minio.add_md5)
+    old.create_bucket(Bucket=BUCKET, ObjectLockEnabledForBucket=True)
+    shell.follow("Find unsupported features")
+    soon = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=10)
+    locks = {
+        "has ended": {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": soon},
+        "has ended not": {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": soon + timedelta(3)},
+        "compliance": {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": soon + timedelta(4)},
+        "held": {"ObjectLockLegalHoldStatus": "ON"},
+        "released": {"ObjectLockLegalHoldStatus": "OFF"},
+        "deleted": {"ObjectLockLegalHoldStatus": "ON"},
+    }
+    for key, lock in locks.items():
+        for content in (b"old", b"current"):
+            old_id = old.put_object(Bucket=BUCKET, Key=key, Body=content, **lock)["VersionId"]
+    old.delete_object(Bucket=BUCKET, Key="deleted")
+    shell.run(f"mc retention set --default compliance 2d old/{BUCKET}")
+    old.put_object(Bucket=BUCKET, Key="folder/", Body=b"")
+    with gateway_of_the_guide(shell) as gateway, gateway.boto3(root) as new:
+        wait_until(lambda: datetime.now(UTC) > soon + timedelta(seconds=1), 60, "the retention has ended")
+        for heading in (
+            "Prepare a bucket with object lock",
+            "Copy",
+            "Run the final pass",
+            "Copy the bucket's settings",
+            "Verify",
+        ):
+            shell.follow(heading)
+        listing = new.list_object_versions(Bucket=BUCKET)
+        assert [it["Key"] for it in listing["Versions"]] == sorted({*locks, "folder/"} - {"deleted"})
+        assert "DeleteMarkers" not in listing
+        assert error_code(new.get_object, Bucket=BUCKET, Key="deleted", VersionId=old_id) == "InvalidArgument"
+        for key in ("has ended not", "compliance", "held"):
+            assert locks[key].items() <= new.head_object(Bucket=BUCKET, Key=key).items()
+        rule = new.get_object_lock_configuration(Bucket=BUCKET)["ObjectLockConfiguration"]["Rule"]
+        assert rule == {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 2}}
+
+        shell.variables["BUCKET"] = "versioned"
+        shell.run("mc mb --with-versioning old/versioned; mc mb new/versioned")
+        shell.follow("Copy the bucket's settings")
+        assert new.get_bucket_versioning(Bucket="versioned")["Status"] == "Enabled"

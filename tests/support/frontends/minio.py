@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import http.client
 import secrets
 import shutil
@@ -48,6 +50,12 @@ def running_minio(directory):
             yield address, credentials
         finally:
             process.kill()
+
+
+def add_md5(params, **_):
+    """A `before-call` handler for boto3. MinIO requires Content-MD5 where boto3 sends a newer checksum."""
+    body = params["body"] if isinstance(params["body"], bytes) else params["body"].getvalue()
+    params["headers"]["Content-MD5"] = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
 
 
 def _is_ready(address):

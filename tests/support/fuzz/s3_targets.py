@@ -15,6 +15,7 @@ from dfs.s3.protocol.bucket_policy import GET_OBJECT, LIST_BUCKET, POLICY_SIZE_M
 from dfs.s3.protocol.chunked import decode_chunks
 from dfs.s3.protocol.documents import parse_document
 from dfs.s3.protocol.errors import S3Error
+from dfs.s3.protocol.object_lock import parse_lock_headers
 from dfs.s3.protocol.payload import Payload
 from dfs.s3.protocol.request import adopt_query_headers, parse_copy_source, parse_request
 from dfs.s3.protocol.signature import ChunkSigner, parse_signature
@@ -56,6 +57,7 @@ def s3_request(data: bytes) -> None:
         selected = conditions.requested_range(headers, 10, '"e"', NOW_S)
         assert selected is None or 0 <= selected.start < selected.stop <= 10
         metadata.headers_to_store(headers)
+        parse_lock_headers(headers)
         if "x-amz-copy-source" in headers:
             parse_copy_source(request)
         Payload(headers, request.body, signature.chunk_signer("secret")).read(100)

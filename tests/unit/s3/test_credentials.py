@@ -233,3 +233,13 @@ def test_a_wrong_description_creates_no_key(node, lines, cause):
     with pytest.raises(ConfigError, match=cause):
         described(node, lines)
     assert not node.keys.list()
+
+
+def test_credentials_from_before_the_govern_right_keep_their_key(tmp_path, monkeypatch):
+    monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", 5)
+    with MemoryCluster(tmp_path, chunk_servers=1, replication=1) as cluster, cluster.client() as node:
+        before = from_environment(node)
+        monkeypatch.undo()
+        cluster.run(cluster.masters[0].upgrade.raise_level("a test"))
+        assert from_environment(node) == before
+        assert [(key.name, key.rights) for key in node.keys.list()] == [("s3-admin", 15)]

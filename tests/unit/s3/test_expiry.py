@@ -16,10 +16,12 @@ from dfs.master import cluster_clock
 from dfs.net import messages as m
 from dfs.net.attributes import XATTRS_SIZE_MAX
 from dfs.net.parts import NewAttributes
+from dfs.net.stamps import LockMode, version_path
 from dfs.s3 import expiry
 from dfs.s3.bucket_settings import BucketSettings, Setting
 from dfs.s3.context import Settings
 from dfs.s3.metrics import ExpiryCounters
+from dfs.s3.protocol.documents import element, fields
 from dfs.s3.protocol.lifecycle import DAY_MS, Rule, normalized
 from dfs.s3.uploads import Upload, new_upload_id, uploads_in
 from dfs.upload_names import UPLOADS, upload_name
@@ -329,3 +331,108 @@ def test_idle_uploads_expire_by_the_cluster_time(world):
         world.wait(days)
         expiry.expire_idle_uploads(world.node, world.root, 7 * DAY_MS / 1000)
         assert len(list(uploads_in(world.node, world.path))) == count
+
+
+# --- versions
+
+MARKERS = "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>"
+
+
+def noncurrent(days=2, count=None):
+    return element("NoncurrentVersionExpiration", fields(NoncurrentDays=days, NewerNoncurrentVersions=count))
+
+
+@pytest.fixture
+def tree(world, monkeypatch):
+    """The bucket, with versioning. The versions of a key span several pages."""
+    monkeypatch.setattr(expiry, "PAGE_SIZE", 2)
+    world.node.versioning.set(world.path, m.VersioningState.ENABLED)
+    return world.node.objects(world.path)
+
+
+def versions_after(world, days):
+    """Run the pass of a later day, and return the key of each version, with a minus sign for a delete marker."""
+    world.wait(days)
+    world.run()
+    assert world.counters.failures == 0
+    return " ".join("-" * it.stamp.is_marker + it.key for it in world.node.objects(world.path).list_versions().versions)
+
+
+@pytest.mark.usefixtures("tree")
+def test_expiration_adds_one_marker_and_destroys_no_version(world):
+    world.put("a", "a", "b")
+    world.set_rule(DAYS + noncurrent(7))
+    assert versions_after(world, 3) == versions_after(world, 4) == "-a a a -b b"
+    assert versions_after(world, 1) == "-a a -b b"
+    assert versions_after(world, 3) == ""
+
+
+def test_an_old_version_ages_from_its_replacement_and_its_marker_goes_last(world, tree):
+    world.put("a1", "a2", "b")
+    world.wait(10)
+    world.put("a1", "a2", "b")
+    tree.delete_many(["a2"])
+    world.set_rule(f"<Prefix>a</Prefix>{noncurrent()}{MARKERS}")
+    assert versions_after(world, 2) == "a1 a1 -a2 a2 a2 b b"
+    assert versions_after(world, 1) == "a1 b b"
+    assert len(world.trash()) == 4
+
+
+@pytest.mark.parametrize(
+    ("rule", "left"),
+    [
+        (noncurrent(2, 2), 3),
+        (noncurrent(None, 2), 3),
+        (noncurrent(0), 6),
+        (noncurrent(None, 0), 6),
+        (noncurrent() + "<Filter><ObjectSizeGreaterThan>0</ObjectSizeGreaterThan></Filter>", 6),
+        (noncurrent() + "<Filter><Tag><Key>k</Key><Value>v</Value></Tag></Filter>", 1),
+        (noncurrent() + "<Filter><Tag><Key>k</Key><Value>w</Value></Tag></Filter>", 6),
+    ],
+)
+def test_counts_and_filters_keep_old_versions(world, tree, rule, left):
+    for index in range(6):  # the version `null` ends the second page
+        world.node.versioning.set(world.path, m.VersioningState.SUSPENDED if index == 2 else m.VersioningState.ENABLED)
+        world.put("a", "b")
+    before = tree.list_versions().versions
+    world.set_rule(rule)
+    versions_after(world, 3)
+    assert tree.list_versions().versions == before[:left] + before[6 : 6 + left]
+
+
+@pytest.mark.parametrize("change", ["hold", "tags", "promotion", "promotion and put", "rules"])
+def test_a_version_survives_a_change_after_its_listing(world, tree, monkeypatch, change):
+    world.node.versioning.set(world.path, enable_locks=True)
+    world.put("a", "a")
+    page = tree.list_versions()
+    new, old = (it.stamp.version_id for it in page.versions)
+    world.set_rule(noncurrent())
+    world.wait(3)
+
+    def change_and_return_stale_page(*_, **__):
+        if change == "hold":
+            tree.change_version("a", old, is_held=True)
+        elif change == "tags":
+            tree.change_version("a", old, xattrs=[(stored_tags.XATTR, None)])
+        elif change == "rules":
+            world.set_rule(noncurrent(9))
+        else:
+            tree.delete_versions([m.DeletedVersion(tree.path_of("a"), version_id=new)])
+        if change == "promotion and put":
+            world.put("a")
+        return page
+
+    monkeypatch.setattr(ObjectTree, "list_versions", change_and_return_stale_page)
+    world.run()
+    assert tree.head(version_path("a", old))
+    assert (world.counters.objects, world.counters.failures) == (0, 0)
+
+
+def test_a_locked_version_in_a_subdirectory_expires_after_its_retention(world):
+    world.node.make_directory(path := f"{world.path}/d")
+    world.node.versioning.set(path, m.VersioningState.ENABLED, retention=m.DefaultRetention(LockMode.GOVERNANCE, 5))
+    world.put("d/a", "d/b")
+    world.node.delete(f"{path}/a")
+    world.set_rule(noncurrent() + MARKERS)
+    assert versions_after(world, 4) == "-d/a d/a d/b"
+    assert versions_after(world, 2) == "d/b"
