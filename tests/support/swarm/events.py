@@ -252,6 +252,7 @@ class Events:
         done = self._cluster.run_cli("admin", "delete-strays", "--yes", "--force", timeout_s=WAIT_S)
         text = (done.stdout + done.stderr).decode()
         kept, is_unsure = sum(map(int, re.findall(r"keeping (\d+) stray", text))), "other servers may have more" in text
+        is_unsure |= "has not yet heard from every" in text  # just after an election
         assert not done.returncode or kept or is_unsure, f"dfs admin delete-strays: {text}"
         exported = {path.name for path in self._exported_tails}  # a drain moves them to another disk
         pinned = sum(path.name in exported for path in self._tails())

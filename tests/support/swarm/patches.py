@@ -172,6 +172,7 @@ def environment(
     wanted += [("dfs.master.backup", "BackupCoordinator", "hold backups", str(directory / BACKUPS_HELD))]
     wanted += [("dfs.clock", "SystemClock", "jump", str(directory / CLOCKS_AHEAD))] if has_clock_jump else []
     wanted += [("dfs.net", "Channel", "delay", delays)] if delays[0] else []
+    wanted += [("dfs.master.state.queries.version_listing", "list_versions", "limit page", None)]
     wanted += SHORT_DAYS if has_short_days else []
     wanted += [*MOUNT_PROBES, ("dfs.master", "Recalls", "observe recalls", str(directory))]
     wanted += [("dfs.chunk", "measure_space", "allow full disks", str(directory))]
@@ -229,6 +230,14 @@ def _set_constant(module: ModuleType, name: str, argument: float) -> None:
 
 def _disable(module: ModuleType, name: str, argument: None) -> None:
     setattr(module, name, lambda *_, **__: argument)
+
+
+def _limit_page(module: ModuleType, name: str, argument: None) -> None:
+    """The default limit of a request is bound before `OBJECTS_PAGE_MAX` shrinks."""
+    from msgspec.structs import replace
+
+    query, limit = getattr(module, name), module.m.OBJECTS_PAGE_MAX
+    setattr(module, name, lambda parts, request: query(parts, replace(request, limit=min(request.limit, limit))))
 
 
 def _pause_after(module: ModuleType, name: str, argument: float) -> None:
@@ -293,6 +302,7 @@ def _delay_replies(module: ModuleType, name: str, argument: tuple[float, float])
 _PATCHES: dict[str, Callable[..., None]] = {
     "constant": _set_constant,
     "disable": _disable,
+    "limit page": _limit_page,
     "pause after": _pause_after,
     "lease interval": _set_interval,
     "fast forward": _fast_forward,
