@@ -24,7 +24,8 @@ from dfs.http.messages import require_thread
 from dfs.net.messages import KeyRecord, KeyRights
 from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 
-SettingKind: TypeAlias = Literal["policy", "cors", "lifecycle", "tagging"]
+# "suspended" has no content and no effect. It records that versioning was suspended without being enabled.
+SettingKind: TypeAlias = Literal["policy", "cors", "lifecycle", "tagging", "suspended"]
 OWNER_RIGHTS: Final = KeyRights.READ | KeyRights.LIST | KeyRights.WRITE
 CACHE_AGE_MAX_S: Final = 1.0
 CACHED_MAX: Final = 1024  # buckets per worker

@@ -139,8 +139,10 @@ def named_entry(listing, target):
     return None
 
 
-def is_avoided(operation, arguments, listing):
+def is_avoided(operation, arguments, listing, seen):
     """Whether a request would leave the servers in different states."""
+    if arguments.get("VersioningConfiguration") == {"Status": "Suspended"}:
+        return all(name == "null" for _, name in seen) and intended("s3-suspend-unversioned")
     if operation.startswith("delete_"):
         targets = arguments["Delete"]["Objects"] if "Delete" in arguments else [arguments]
         cases = {(it.get("VersionId"), named_entry(listing, it)) for it in targets}
@@ -188,7 +190,7 @@ def test_versions_and_locks_behave_as_in_minio(clients, seed):
     compare(0, "create_bucket", {"ObjectLockEnabledForBucket": has_locks})
     for step in range(STEPS):
         operation, arguments = generate(rng, bucket, seen, has_locks=has_locks)
-        if not is_avoided(operation, arguments, listing):
+        if not is_avoided(operation, arguments, listing, seen):
             transcript.append(f"{step}: {operation} {arguments}")
             compare(step, operation, arguments)
             listing = compare(step, "list_object_versions", {})

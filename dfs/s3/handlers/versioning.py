@@ -24,17 +24,20 @@ _DEFAULTS: Final = {("MfaDelete", "Disabled"), ("ExcludeFolders", "false")}
 def get_bucket_versioning(context: Context) -> Response:
     context.require_bucket()
     state = context.versioning().state
+    if not state and "suspended" in context.buckets.read(context.request.bucket):
+        state = VersioningState.SUSPENDED
     return document(_ROOT, fields(Status=state.name.capitalize() if state else None))
 
 
 def put_bucket_versioning(context: Context) -> Response:
     inode = context.require_bucket().inode
     requested, old = _requested_state(context.payload.read(DOCUMENT_SIZE_MAX)), context.versioning().state
-    new = requested or old
-    can_change = context.has_versions and may_configure(context.account.record, context.bucket.root)
-    # Any access key, at any feature level, may ask an unversioned bucket to keep no versions.
-    if new is not old and (can_change or old or new is VersioningState.ENABLED):
-        set_versioning(context, inode, new)
+    if requested is VersioningState.SUSPENDED and not old:
+        # Programs send this for buckets that need no versions. It must neither fail nor lead to delete markers.
+        if context.has_versions and may_configure(context.account.record, context.bucket.root):
+            context.store_setting("suspended", b"")
+    elif requested not in (None, old):
+        set_versioning(context, inode, requested)
     return Response()
 
 

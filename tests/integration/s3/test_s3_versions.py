@@ -178,6 +178,14 @@ def test_a_deleted_null_version_is_not_listed(plain):
     assert plain.ids() == ([new], [])
 
 
+def test_suspending_an_unversioned_bucket_changes_only_its_reported_status(plain, client):
+    plain.set_state("Suspended")
+    assert (plain.get_bucket_versioning()["Status"], client.versioning.effective(plain.path)) == ("Suspended", None)
+    plain.put()
+    plain.delete_object(Key="k")
+    plain.delete_bucket()
+
+
 def test_while_suspended_markers_neither_accumulate_nor_hide_an_upload(bucket):
     old = bucket.put()
     bucket.set_state("Suspended")
