@@ -102,9 +102,12 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
             with _worker(setup) as worker:
                 with puller.pulling(), erasure.running():
                     run_log, violations = _inject_faults(cluster, configuration, mounts, directory)
+                # With versions, deletes free no space. An actor could wait forever for a lock, and an event for it.
+                lifts_early = configuration.versioning and configuration.has_tight_quota and configuration.events
+                violations += _lift_quota(admin, configuration) if lifts_early else []
                 events.perform(puller.pulling, erasure)
                 _finish(worker, QUOTA_WAIT_S)
-                violations += _lift_quota(admin, configuration)
+                violations += [] if lifts_early else _lift_quota(admin, configuration)
                 has_ended = _finish(worker, WORKER_WAIT_S)
             if has_ended:
                 with _worker(setup, "inspect") as worker:
@@ -296,7 +299,10 @@ def _lift_quota(admin: DfsClient, configuration: c.Configuration) -> list[Violat
     """Check the quota, and remove it so that the mounts can commit what it has refused."""
     if not configuration.quota_size:
         return []
-    return checks.quota_violations(admin.quotas.clear(c.ROOT).stored_size_used, configuration.quota_size)
+    quota = admin.quotas.clear(c.ROOT)
+    if configuration.versioning and "snapshots" in configuration.features:
+        return []  # a snapshot restore may exceed it by the versions that it keeps
+    return checks.quota_violations(quota.stored_size_used, configuration.quota_size)
 
 
 def _check_space(admin: DfsClient, configuration: c.Configuration, directory: Path) -> list[Violation]:
