@@ -24,12 +24,13 @@ from dfs.http.messages import require_thread
 from dfs.net.messages import KeyRecord, KeyRights
 from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 
+SettingKind: TypeAlias = Literal["policy", "cors", "lifecycle", "tagging"]
 # "suspended" has no content and no effect. It records that versioning was suspended without being enabled.
-SettingKind: TypeAlias = Literal["policy", "cors", "lifecycle", "tagging", "suspended"]
+StoredKind: TypeAlias = Literal[SettingKind, "suspended"]
 OWNER_RIGHTS: Final = KeyRights.READ | KeyRights.LIST | KeyRights.WRITE
 CACHE_AGE_MAX_S: Final = 1.0
 CACHED_MAX: Final = 1024  # buckets per worker
-_KINDS: Final[Mapping[str, SettingKind]] = {BUCKET_XATTRS + kind: kind for kind in get_args(SettingKind)}
+_KINDS: Final[Mapping[str, StoredKind]] = {BUCKET_XATTRS + kind: kind for kind in get_args(StoredKind)}
 
 
 class Setting(msgspec.Struct, frozen=True, array_like=True):
@@ -43,7 +44,7 @@ class Setting(msgspec.Struct, frozen=True, array_like=True):
     content: bytes
 
 
-SettingTable: TypeAlias = Mapping[SettingKind, Setting]
+SettingTable: TypeAlias = Mapping[StoredKind, Setting]
 
 
 def bucket_status(node: DfsClient, path: str) -> FileStatus:
@@ -63,7 +64,7 @@ def may_configure(key: KeyRecord, bucket: str) -> bool:
 
 def settings_of(status: FileStatus) -> SettingTable:
     """Return the valid settings in a status that was read with the cluster secret and with its extended attributes."""
-    found: dict[SettingKind, Setting] = {}
+    found: dict[StoredKind, Setting] = {}
     for name, value in status.xattrs if status.kind is Kind.DIRECTORY else ():
         if name in _KINDS:
             with suppress(zlib.error, msgspec.MsgspecError):
@@ -111,15 +112,15 @@ class BucketSettings:
         entry = self._cached.get(bucket)
         return entry[1] if entry else {}
 
-    def store(self, bucket: str, kind: SettingKind, setting: Setting) -> None:
+    def store(self, bucket: str, kind: StoredKind, setting: Setting) -> None:
         """Store a setting; raise `Conflict` if the bucket is no longer the directory that the setting names."""
         self._set(bucket, kind, setting.inode, zlib.compress(msgspec.msgpack.encode(setting)))
 
-    def delete(self, bucket: str, kind: SettingKind, inode: int) -> None:
+    def delete(self, bucket: str, kind: StoredKind, inode: int) -> None:
         with suppress(NoAttribute):
             self._set(bucket, kind, inode, None)
 
-    def _set(self, bucket: str, kind: SettingKind, inode: int, value: bytes | None) -> None:
+    def _set(self, bucket: str, kind: StoredKind, inode: int, value: bytes | None) -> None:
         new = NewAttributes(xattrs=((BUCKET_XATTRS + kind, value),))
         self._node.set_attributes(paths.join(self._root, bucket), new, follow_symlinks=False, inode=inode)
         self.read(bucket)  # this worker uses the new setting at once

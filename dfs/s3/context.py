@@ -18,7 +18,7 @@ from dfs.net.stamps import (
     NULL_ID,
 )
 from dfs.s3.accounts import Account
-from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind, may_configure
+from dfs.s3.bucket_settings import BucketSettings, Setting, StoredKind, may_configure
 from dfs.s3.credentials import Credential
 from dfs.s3.protocol.documents import element, fields
 from dfs.s3.protocol.errors import S3Error, not_implemented
@@ -130,7 +130,7 @@ class Context:
         is_asked = self.request.headers.get("x-amz-bypass-governance-retention", "").lower() == "true"
         return is_asked and self.account.may_govern and not self.is_anonymous
 
-    def setting(self, kind: SettingKind) -> bytes | None:
+    def setting(self, kind: StoredKind) -> bytes | None:
         """Return the content of a setting of the bucket, or None if it is not set."""
         self.require_bucket()
         found = self.buckets.read(self.request.bucket).get(kind)
@@ -138,14 +138,14 @@ class Context:
             raise S3Error("AccessDenied", "Only an access key for the whole bucket can read its settings.")
         return None if found is None else found.content
 
-    def store_setting(self, kind: SettingKind, content: bytes) -> None:
+    def store_setting(self, kind: StoredKind, content: bytes) -> None:
         """Store a setting of the bucket, which from now on acts as the request's access key."""
         self._require_level(LEVEL_BUCKET_SETTINGS, "bucket settings")
         setting = Setting(self.account.record.key_id, self.require_bucket().inode, content)
         with self._changing_settings():
             self.buckets.store(self.request.bucket, kind, setting)
 
-    def delete_setting(self, kind: SettingKind) -> None:
+    def delete_setting(self, kind: StoredKind) -> None:
         inode = self.require_bucket().inode
         if kind in self.buckets.read(self.request.bucket):
             with self._changing_settings():
