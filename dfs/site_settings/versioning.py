@@ -48,7 +48,7 @@ def consequences(new: Versioning, old: Versioning | None) -> Iterator[str]:
 
 
 def versioning_text(saved: Versioning) -> str:
-    expiry, retention = _expiry_text(saved), saved.retention and _retention_text(saved.retention)
+    expiry, retention = _expiry_text(saved), _retention_text(saved.retention) if saved.retention else ""
     facts = saved.state, expiry and f"expiry {expiry}", "object lock" * saved.object_lock, retention
     return ", ".join(filter(None, facts))
 

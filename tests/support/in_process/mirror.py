@@ -257,7 +257,7 @@ def _version_changes(client, root, rng):
         client.versioning.set(directory, states.ENABLED)
 
     def overwrite():
-        with contextlib.suppress(errors.IsADirectory, errors.NotADirectory, errors.AlreadyExists):
+        with contextlib.suppress(errors.IsADirectory, errors.NotADirectory, errors.AlreadyExists, errors.LinkLoop):
             tree.put(rng.choice([*(it.key for it in some), "f"]), rng.randbytes(rng.choice(SIZES)))
 
     retention = m.DefaultRetention(LockMode.GOVERNANCE, 1) if rng.random() < 0.2 else None

@@ -44,8 +44,8 @@ def test_other_spellings_of_a_value_are_equal(old, new):
         ('"revoked"', "[]", "Expected `str`.*status"),
         ("T00:00:00Z", "T00:00:00", "timezone"),
         ("2030-01-31T00:00:00Z", "9999-12-31T23:59:59-10:00", "key 'intern'"),
-        ('"format": 1', '"format": 3, "new": 1', "format 3.*upgrade dfs"),
-        ('"format": 1,', "", "not a settings file"),
+        ('"format": 2', '"format": 3, "new": 1', "format 3.*upgrade dfs"),
+        ('"format": 2,', "", "not a settings file"),
         ('"intern"', '"../intern"', "invalid key name"),
         ('"rights": "read",', f'"rights": "read", "id": "{"a" * 32}",', "only a key that an S3 gateway"),
         ('"read"', '"reed"', "unknown right 'reed'"),
@@ -59,7 +59,7 @@ def test_other_spellings_of_a_value_are_equal(old, new):
         ("4+2", "40+2", "unsupported erasure code"),
         ("1099511627776", '"1T"', "Expected `int`.*bytes"),
         ("  }\n}", "", "not valid JSON.*line"),
-        pytest.param('"format": 1', '"format": ' + "[" * 100_000, "recursion|Stack overflow", id="nesting"),
+        pytest.param('"format": 2', '"format": ' + "[" * 100_000, "recursion|Stack overflow", id="nesting"),
     ],
 )
 def test_a_mistake_is_refused_with_its_place(old, new, message):
