@@ -76,7 +76,7 @@ def restore(call: Call) -> Json:
 
 
 ROUTES: Final[Routes] = {
-    ("GET", "/api/history"): list_page,
-    ("GET", "/api/history/deleted"): deleted_page,
-    ("POST", "/api/history/restore"): restore,
+    ("GET", "/api/file-versions"): list_page,
+    ("GET", "/api/file-versions/deleted"): deleted_page,
+    ("POST", "/api/file-versions/restore"): restore,
 }
