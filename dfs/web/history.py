@@ -76,7 +76,7 @@ def restore(call: Call) -> Json:
 
 
 ROUTES: Final[Routes] = {
-    ("GET", "/api/file-versions"): list_page,
-    ("GET", "/api/file-versions/deleted"): deleted_page,
-    ("POST", "/api/file-versions/restore"): restore,
+    ("GET", "/api/versions/history"): list_page,
+    ("GET", "/api/versions/history/deleted"): deleted_page,
+    ("POST", "/api/versions/history/restore"): restore,
 }

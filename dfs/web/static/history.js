@@ -11,8 +11,8 @@ import { badge } from "./widgets.js";
 
 /** Load a page of a path's versions and one of the deleted entries below it. Resolve to null if it is not versioned. */
 export async function loadHistory(path, { after = "", start = "" }) {
-  const history = await get("file-versions", { path, after });
-  return history.root && { ...history, deleted: await get("file-versions/deleted", { path, start }) };
+  const history = await get("versions/history", { path, after });
+  return history.root && { ...history, deleted: await get("versions/history/deleted", { path, start }) };
 }
 
 /** Return the totals of a directory without those of the old versions in `roots`. */
@@ -43,7 +43,7 @@ export const versionBadges = (version) => h("span.marks",
   version.has_legal_hold && badge("legal hold", "warn"));
 
 /** Restore the version `id` of a path, or without it the content before the deletion. */
-export const restoreVersion = (state, query) => post("file-versions/restore", query).then(({ path }) => report(state, [["Restored ", pathLink(path), "."]]));
+export const restoreVersion = (state, query) => post("versions/history/restore", query).then(({ path }) => report(state, [["Restored ", pathLink(path), "."]]));
 
 const restore = (state, { path, id, time_ms }) => confirmDialog({
   title: `Restore ${quoted(leafOf(path))}?`,

@@ -106,7 +106,7 @@ def test_long_lists_have_pages(client, root, page, operator):
     assert not client.objects(root).delete_many(names, skip_trash=True)
     found, start = [], ""
     while start is not None:
-        reply = operator.get("file-versions/deleted", path=root, start=start).json
+        reply = operator.get("versions/history/deleted", path=root, start=start).json
         found, start = found + [entry["name"] for entry in reply["entries"]], reply["next"]
     assert found == names
 
@@ -124,10 +124,10 @@ def test_no_request_loses_content_or_shares_a_version(client, dashboard, home, o
         assert (b"public" in body, b"secret" in body) == (True, False)
         assert Visitor(dashboard.url).send("GET", target.replace(shared, old.status.path, 1)).status == 403
     assert operator.send("POST", "/api/delete", path=old.status.path).status == 403
-    assert operator.get("file-versions", path=path, after="nonsense").status == 400
+    assert operator.get("versions/history", path=path, after="nonsense").status == 400
     client.versioning.set(home, VersioningState.SUSPENDED)
     put(client, path, b"only copy")
-    assert operator.send("POST", "/api/file-versions/restore", path=path, id=old.version_id).status == 409
+    assert operator.send("POST", "/api/versions/history/restore", path=path, id=old.version_id).status == 409
     assert client.read_file(path)[1] == b"only copy"
 
 

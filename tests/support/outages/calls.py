@@ -76,6 +76,8 @@ LIBRARY = """
     c.quotas.list("/t")
     c.quotas.effective("/t/d/e")
     c.erasure.list("/t")
+    c.versioning.find("/t/gone1")
+    c.objects("/t").list_versions("d/")
     c.keys.list()
     c.inspection.survey("/t")
 """
@@ -233,6 +235,7 @@ COMMANDS = """
     quota ls /t
     erasure ls
     trash ls
+    versions ls /t/gone1
     undelete /t/missing
     fsck /t
     key ls
@@ -267,6 +270,7 @@ S3 = """
     GetBucketPolicy GET /t?policy
     GetBucketPolicyStatus GET /t?policyStatus
     GetBucketVersioning GET /t?versioning
+    GetObjectLockConfiguration GET /t?object-lock
     GetBucketAcl GET /t?acl
     GetBucketConfiguration GET /t?website
     ListObjects GET /t
@@ -301,6 +305,8 @@ DASHBOARD = """
     /api/archive?path=/t
     /api/archive?path=/t/.snapshot/s0/d
     /api/versions?path=/t/gone1
+    /api/versions/history?path=/t/gone1
+    /api/versions/history/deleted?path=/t/d
     /api/trash
     /api/space
     /api/keys
@@ -355,7 +361,7 @@ IRRELEVANT = {
         read_counts remove_directory removexattr rename repack servers set_attributes set_replication setxattr
         stored_time_ns symlink touch transaction truncate undelete utime write_at
     """,
-    'c.objects("/t")': "compose create delete_many path_of put remove",
+    'c.objects("/t")': "change_version compose create delete_many delete_versions path_of put remove",
     "c.snapshots": "create path remove remove_schedule restore set_schedule space",
     "c.quotas": "clear set",
     "c.erasure": "set unset",
