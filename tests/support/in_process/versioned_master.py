@@ -14,7 +14,7 @@ class VersionedMaster(Master):
     def content(self, size):
         """Return a chunk that was allocated now, so that the clock can advance by days."""
         (chunk,), extents = super().content(size)
-        handle = self.now_ms.to_bytes(6, "big") + chunk.handle[6:]
+        handle = chunk.handle[6:] + self.now_ms.to_bytes(6, "big")
         return (type(chunk)(handle, size, chunk.crc, chunk.servers),), extents
 
     def enable(self, path, **settings):

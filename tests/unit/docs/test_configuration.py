@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import re
 from pathlib import Path
 
@@ -81,7 +82,7 @@ def value_of(text: str, like: object) -> object:
     if isinstance(like, bool):
         return {"yes": True, "no": False}[text]
     if isinstance(like, float):
-        return parse_duration(text)
+        return parse_duration(text, math.inf)
     if isinstance(like, int):
         return int(text) if text.isdigit() else parse_rate(text) if text.endswith("/s") else parse_size(text)
     return text

@@ -21,7 +21,7 @@ from dfs.master.state.versions.keeper import Keeper
 from dfs.master.state.versions.rule import Effect
 from dfs.master.state.versions.sweeps import Sweep, SweepQueue
 from dfs.net.stamps import UNLOCKED, VersionLock, Written
-from dfs.paths import shown
+from dfs.paths import is_below, shown
 
 Effects: TypeAlias = Mapping[str, Effect]  # by path
 EffectsOf: TypeAlias = Callable[[StateParts, Any, Any], Effects]  # of a command, as it was sent and as resolved
@@ -53,7 +53,7 @@ def keeping_versions(parts: StateParts, effects: Effects, lock: VersionLock | No
         require_locks(parts, next(iter(effects)))
         rule.check_retention(lock.mode, lock.until_ms, parts.calendar_ms)
     keeper = parts.keeper
-    effects = _with_hard_links(parts, effects)
+    declared, effects = effects, _with_hard_links(parts, effects)
     for path in effects if parts.sweeps else ():
         parts.sweeps.check(parts.namespace, path, is_shallow=False)
     if not any(map(parts.versioned.governing, effects)):
@@ -64,7 +64,7 @@ def keeping_versions(parts: StateParts, effects: Effects, lock: VersionLock | No
         with parts.quotas.keeping(kept_usage(parts, effects)):
             yield
     finally:
-        _record(parts, keeper, before, lock or UNLOCKED)
+        _record(parts, keeper, before, _changed(keeper, before, declared), lock or UNLOCKED)
 
 
 def _with_hard_links(parts: StateParts, effects: Effects) -> Effects:
@@ -100,15 +100,26 @@ def kept_usage(parts: StateParts, effects: Effects) -> dict[str, tuple[str, int,
     return usage
 
 
-def _record(parts: StateParts, keeper: Keeper, before: Mapping[str, _Before], lock: VersionLock) -> None:
-    changed: dict[str, Node | None] = {}
+def _changed(keeper: Keeper, before: Mapping[str, _Before], declared: Effects) -> dict[str, Node | None]:
+    """Return the new nodes of the paths that have changed, except hard links that only went with their directory."""
+    found = {path: node for path, old in before.items() if _identity(node := keeper.node(path)) != old.identity}
+    moved = [path for path in found if before[path].is_directory]
+    return {path: found[path] for path in found if path in declared or not any(is_below(path, it) for it in moved)}
+
+
+def _record(
+    parts: StateParts,
+    keeper: Keeper,
+    before: Mapping[str, _Before],
+    changed: Mapping[str, Node | None],
+    lock: VersionLock,
+) -> None:
     sweeps = SweepQueue()
     for path, old in before.items():
-        if _identity(node := keeper.node(path)) == old.identity:
+        if path not in changed:
             if old.copy is not None:
                 parts.release(old.copy)
             continue
-        changed[path] = node
         keeper.keep(path, old.copy)
         if old.is_directory and old.identity is not None and keeper.roots.governing(path):
             sweeps.append(Sweep(old.identity[0], path, has_left=True, time_us=keeper.now_us))

@@ -19,6 +19,7 @@ from dfs.errors import RESTORING, Overloaded
 from dfs.feature_level import LEVEL_BUCKET_SETTINGS
 from dfs.master.state.content import extents
 from dfs.master.state.tree.detached import is_detached
+from dfs.master.state.tree.file_walk import has_history
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below
 from dfs.net.attributes import with_bucket_settings
@@ -102,6 +103,9 @@ class RestoreStep:
         assert isinstance(live, Directory), "a restored directory has disappeared"
         assert isinstance(source, Directory), "a snapshot has changed"
         self._budget -= _RESTORE_COST
+        if has_history(live) and not has_history(source) and not self._versions.keeps_history(path):
+            # First, because it would keep the history of a subdirectory from being restored.
+            self._restore_entry(self._namespace.locate_known(join(path, HISTORY)), None, "")
         pairs, has_more = ([], False) if live.entries is source.entries else _next_pairs(live, source, frame.after)
         for name, present, wanted in pairs:
             self._budget -= 1

@@ -36,9 +36,12 @@ class History:
         self.master.enable(ROOTS[0], retention=m.DefaultRetention(LockMode(1 + seed % 2), days=1))
         self.master.enable(ROOTS[1])
 
-    def path(self):
+    def path(self, existing=0.3):
         rng = self.rng
-        if self.versions and rng.random() < 0.4:
+        tree = [f"/{it.path}" for it in list_tree(self.master.state.parts, "/", "", 1000)[0] if it.path.count("/") > 1]
+        if tree and rng.random() < existing:
+            return rng.choice(tree)
+        if self.versions and rng.random() < 0.3:
             return rng.choice(list(self.versions))[0]
         return "/".join([rng.choice([*ROOTS, *ROOTS, "/t/plain"]), *rng.choices(NAMES, k=rng.choice([1, 1, 2, 3]))])
 
@@ -50,14 +53,14 @@ class History:
         return reply
 
     def act(self):
-        rng, master, send, one, two = self.rng, self.master, self.send, self.path(), self.path()
+        rng, master, send, one, two = self.rng, self.master, self.send, self.path(0.75), self.path()
         chunks, extents = master.content(rng.randint(1, 5))
         flag, opened = rng.random() < 0.5, rng.choice([one, at_inode(rng.choice(self.inodes[-8:]))])
         files, top = (PackedFile(one, extents), PackedFile(two, extents)), rng.choice([*ROOTS, "/t"])
         lock = VersionLock(LockMode(rng.choice([1, 2])), master.now_ms + rng.choice([10, 10**9]), flag)
         rng.choice(
             [
-                *[lambda: send(m.CommitFile, one, chunks, extents, 1, True, True)] * 3,
+                *[lambda: send(m.CommitFile, two, chunks, extents, 1, True, True)] * 3,
                 lambda: send(m.CommitFile, one, chunks, extents, 1, True, True, lock=lock),
                 lambda: send(m.CommitFile, opened, chunks, extents, 1, True),
                 lambda: send(rng.choice([m.CommitMany, m.CommitFiles, m.CommitTogether]), chunks, files, 1, True, True),
@@ -66,7 +69,7 @@ class History:
                 lambda: send(m.WriteRange, opened, rng.randrange(6), chunks, extents),
                 lambda: send(m.Truncate, opened, rng.randrange(6)),
                 lambda: send(m.Concat, opened, (two,), flag),
-                lambda: send(m.CreateFile, one, link=two.encode() * (rng.random() < 0.2)),
+                lambda: send(m.CreateFile, two, link=one.encode() * (rng.random() < 0.2)),
                 lambda: send(m.Touch, one),
                 lambda: send(m.SetAttributes, opened, NewAttributes(mode=0o600, drops_xattrs=True)),
                 *[lambda: send(m.Rename, one, two, True)] * 3,
@@ -79,7 +82,7 @@ class History:
                 *[lambda: send(m.Delete, rng.choice([one, one, one, top]), True, flag)] * 2,
                 lambda: send(m.DeleteMany, (m.DeletedEntry(one), m.DeletedEntry(two, is_directory=flag)), 2),
                 lambda: send(m.DeleteVersions, (m.DeletedVersion(one),) * 2, 2),
-                lambda: send(m.Undelete, one),
+                lambda: send(m.Undelete, rng.choice([it.path for _, it in master.state.parts.trash.items()] or [two])),
                 lambda: send(m.EmptyTrash),
                 lambda: master.apply(PinInodes(tuple(self.inodes[-8:]))),
                 lambda: master.apply(ExpireLocks(m.HOLDER_LEASE_MS, 100_000, 1)),

@@ -186,6 +186,15 @@ def test_versioned_directories_neither_nest_nor_go_with_their_files(master):
     assert (master.state.parts.versioned, master.stat("/").directory_count) == ({}, 3)
 
 
+def test_a_versioned_directory_can_change_places_with_a_hard_link_of_its_file(master):
+    master.put("/w/f")
+    master.do(m.Link, "/w/f", "/g")
+    master.enable("/w")
+    master.do(m.Exchange, "/g", "/w")
+    master.do(m.Truncate, "/w", 1)
+    assert master.sizes("/g/f") == [1, 10]
+
+
 def test_a_snapshot_restore_keeps_what_it_displaces_and_brings_back_a_removed_directory(master):
     master.do(m.CreateSnapshot, "/", "early")
     master.enable("/w", keep_count=7)
