@@ -87,6 +87,22 @@ def measure_depth(client: DfsClient, kept: BucketClient, count: int, versions: i
         compare(title, count, {name: partial(send, request, pattern) for name, pattern in patterns.items()})
 
 
+def measure_sweeps(client: DfsClient) -> None:
+    """Time a change of a whole directory, up to the first answer about it."""
+    client.make_directory("/tree")
+    count = sum(client.copy("/plain/few", f"/tree/{it}", recursive=True).file_count for it in range(20))
+    changes = {
+        "move into the bucket": partial(client.rename, "/tree", "/kept/tree"),
+        "move within it": partial(client.rename, "/kept/tree", "/kept/moved"),
+        "delete": partial(client.delete, "/kept/moved", recursive=True),
+    }
+    for title, change in changes.items():
+        began_s = time.perf_counter()
+        change()
+        client.objects("/kept").list_keys(limit=1)
+        print(f"{title}, {count} files: {time.perf_counter() - began_s:.1f} s")
+
+
 def measure_memory(count: int) -> tuple[float, float]:
     """Return the bytes of a key's first and second old version: locked, with S3 metadata, without a chunk."""
     state, sequence = MasterState(), itertools.count()
@@ -137,6 +153,7 @@ def main() -> None:
         measure_puts(client, plain, kept, given.count)
         kept.close()  # the gateway would close the idle connection
         measure_depth(client, kept, given.count, given.versions)
+        measure_sweeps(client)
     first, further = measure_memory(20 * given.count)
     print(f"master memory: {first:.0f} bytes for a key's first old version, {further:.0f} for each further one")
 
