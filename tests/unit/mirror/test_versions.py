@@ -109,7 +109,7 @@ def test_a_promotion_rolls_back_the_versions_of_an_unfinished_pull(sites):
 @pytest.mark.parametrize(
     ("old", "new"),
     [
-        pytest.param("/a", "", marks=pytest.mark.xfail(reason="the restore skips the inner history", strict=False)),
+        ("/a", ""),
         ("", "/a"),
     ],
 )
