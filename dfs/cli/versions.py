@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 from dfs import paths
 from dfs.cli import output
 from dfs.client.calls.undelete import entries_below
-from dfs.client.versioning.documents import saved_version_json
 from dfs.client.versioning.lookup import is_same_file, resolved
 from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.formatting import shell_quote
@@ -27,8 +26,6 @@ VERSION_ADVICE = (
     "replacing or deleting the file does not remove it, but `dfs versions rm FILE ID` does; `dfs setrep -R` reaches it "
     "only through the whole versioned directory"
 )
-
-version_json = saved_version_json  # of `dfs snapshot ls --versions`
 
 
 def without_current(client: DfsClient, path: str, found: Iterable[Version]) -> list[Version]:

@@ -48,15 +48,7 @@ from dfs.client.versioning.api import Versioning
 from dfs.client.write.sources import Source, Target, named, opened
 from dfs.client.write.upload import NO_CALL
 from dfs.client.writer import DfsWriter, TextWriter, checked_mode
-from dfs.errors import (
-    AlreadyExists,
-    Conflict,
-    DfsError,
-    InvalidArgument,
-    IsADirectory,
-    NotADirectory,
-    NotFound,
-)
+from dfs.errors import AlreadyExists, Conflict, DfsError, InvalidArgument, IsADirectory, NotADirectory, NotFound
 from dfs.feature_level import LEVEL_COMPACTION
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, Kind, MasterStatus, NewAttributes, NewExtent

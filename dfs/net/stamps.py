@@ -63,6 +63,7 @@ class Written(enum.IntEnum):
     WHOLE = 0  # by a put, a copy or a rename; also any content that was locked explicitly
     IN_PLACE = 1
     EXTENDED = 2  # by appending to settled content of which no version was kept
+    CONTINUED = 3  # by changing unsettled content of which no version was kept
 
 
 class Stamp(NamedTuple):

@@ -22,15 +22,7 @@ from dfs.cli.versions import VERSION_ADVICE
 from dfs.errors import InvalidArgument
 from dfs.formatting import NAMES_MAX
 from dfs.health.checks.chunks import single_copy_remedy
-from dfs.health.fsck import (
-    ChunkVerdict,
-    GroupVerdict,
-    MemberFindings,
-    Problem,
-    Replica,
-    Totals,
-    classify_chunk,
-)
+from dfs.health.fsck import ChunkVerdict, GroupVerdict, MemberFindings, Problem, Replica, Totals, classify_chunk
 from dfs.health.survival import reported_layout
 from dfs.net.messages import GetClusterStatusReply, SurveyFilesReply
 from dfs.net.parts import SurveyedFile

@@ -14,9 +14,7 @@ from msgspec.structs import replace
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import Failures
-from dfs.cli.files.version_space import (
-    emptiness_test,
-)
+from dfs.cli.files.version_space import emptiness_test
 from dfs.cli.group import F, command, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.quantities import AgeBound, Bound, Count, SizeBound

@@ -9,11 +9,7 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.files.version_space import (
-    report_share,
-    roots_below,
-    within,
-)
+from dfs.cli.files.version_space import report_share, roots_below, within
 from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count, Size

@@ -18,6 +18,7 @@ from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, p
 from dfs.cli.operands import REMOTE
 from dfs.cli.progress import waiting_printer
 from dfs.client.snapshots import Change, ChangeKind, name_for_now
+from dfs.client.versioning.documents import saved_version_json
 from dfs.documents import snapshot_json
 from dfs.errors import AccessDenied, LinkLoop, NotADirectory, NotFound
 from dfs.formatting import shell_quote
@@ -113,7 +114,7 @@ def _snapshot_row(snapshot: SnapshotStatus, sizes: Iterable[int], human: bool) -
 
 def _print_versions(cli: Cli, path: str, human: bool, as_json: bool) -> None:
     if as_json:
-        output.print_json_array(map(versions.version_json, cli.client.versions(path)))
+        output.print_json_array(map(saved_version_json, cli.client.versions(path)))
         return
     if kept := versions.history_text(cli.client, path):
         report(cli.command, kept)

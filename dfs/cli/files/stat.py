@@ -13,10 +13,7 @@ import click
 from dfs import paths as path_rules
 from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli
-from dfs.cli.files.version_space import (
-    roots_in,
-    without_versions,
-)
+from dfs.cli.files.version_space import roots_in, without_versions
 from dfs.cli.group import command, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.owners import group_name, user_name

@@ -11,9 +11,7 @@ import click
 from dfs import paths
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.files.version_space import (
-    roots_below,
-)
+from dfs.cli.files.version_space import roots_below
 from dfs.cli.group import Command, SubcommandGroup, command, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Count

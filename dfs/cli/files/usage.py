@@ -13,14 +13,7 @@ from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.files.quota import HEADER, columns
 from dfs.cli.files.trash import full_note
-from dfs.cli.files.version_space import (
-    REMEDY,
-    report_share,
-    roots_below,
-    roots_in,
-    within,
-    without_versions,
-)
+from dfs.cli.files.version_space import REMEDY, report_share, roots_below, roots_in, within, without_versions
 from dfs.cli.group import command, human_option, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.output import count_text

@@ -262,8 +262,8 @@ def _print_restored(cli: Cli, path: str, at_ms: int, report: VersionsReport, as_
         created = count_text(report.directory_count, "missing directory", "missing directories")
         cli.warn_once(f"created {created} with the default permissions")
     if report.skipped:
-        entries = count_text(len(report.skipped), "newer entry", "newer entries")
-        cli.warn_once(f"left {entries} that versioning does not cover (first: {display(report.skipped[0])})")
+        entries = count_text(len(report.skipped), "entry", "entries")
+        cli.warn_once(f"left {entries} whose state at that time is unknown (first: {display(report.skipped[0])})")
     failures.finish()
 
 

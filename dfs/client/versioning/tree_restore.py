@@ -6,6 +6,7 @@ same versions, and a restore to a later time undoes it.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Iterator
 from itertools import zip_longest
 from stat import S_ISREG
@@ -35,22 +36,24 @@ class PastTree:
         self.files: dict[str, FileStatus] = {}  # `path` is that of the version
         self.added: set[str] = set()  # the names that had no file then, but got one later
         self._older: set[str] = set()  # directories that have had files before
+        self._settings = root.settings if (root := root_of(client, source)) else m.VersioningSettings()
         for versions in by_name(history(client, source, recursive=True)):
             self._add(versions)
 
     def _add(self, versions: Iterator[Version]) -> None:
         then = successor = None
+        old_count = 0
         for version in versions:
             if version.time_ms <= self.at_ms:
                 then = version
                 break
-            successor = version
+            successor, old_count = version, old_count + (not version.is_latest and not version.is_marker)
         path = paths.normalise(f"{self.target}/{version.path.removeprefix(self.source)}")
         if then is not None:
             self._older.add(paths.parent(path))
         if then is not None and then.status is not None:
             self.files[path] = then.status
-        elif successor is not None and (then is not None or not _may_be_older(successor)):
+        elif successor is not None and (then is not None or not _may_be_older(successor, old_count, self._settings)):
             self.added.add(path)
 
     def directories(self) -> set[str]:
@@ -65,10 +68,12 @@ class PastTree:
         return {it for one in set(directories) for it in paths.ancestry(one) if paths.is_below(it, self.target)}
 
 
-def _may_be_older(first: Version) -> bool:
-    """Whether a file may have existed before its first version: it predates versioning, or was only appended to."""
+def _may_be_older(first: Version, old_count: int, settings: m.VersioningSettings) -> bool:
+    """Whether a file may have existed before its first version, with content that was not kept or has expired."""
     stamp = first.stamp
-    return stamp is not None and (stamp.is_null or stamp.written is Written.EXTENDED)
+    if stamp is not None and (stamp.is_null or stamp.written in (Written.EXTENDED, Written.CONTINUED)):
+        return True
+    return settings.is_due(first.time_ms, old_count, int(time.time() * 1000))
 
 
 class TreeRestore:

@@ -55,6 +55,10 @@ class VersioningSettings(p.Part, frozen=True, array_like=True, gc=False):
     def expires(self) -> bool:
         return bool(self.keep_s or self.keep_count)
 
+    def is_due(self, replaced_ms: int, newer_count: int, now_ms: int) -> bool:
+        """Whether an old version expires. `newer_count` counts the newer old versions of its name, without markers."""
+        return self.expires and newer_count >= self.keep_count and replaced_ms + self.keep_s * 1000 <= now_ms
+
 
 class VersioningStatus(p.Part, frozen=True, array_like=True, gc=False):
     """A versioned directory, and the share of its usage that old versions have."""

@@ -431,3 +431,20 @@ def test_fsck_and_explain_give_advice_that_works_for_an_old_version(tmp_path):
             assert "whole versioned directory" in text
         Dfs(client)("setrep", "-R", "2", "/")
         assert client.stat(old).replication == 2
+
+
+def test_a_restore_to_a_time_leaves_files_whose_version_of_that_time_is_unknown(client, root):
+    client.versioning.set(root, keep_count=1)
+    client.touch(f"{root}/log")
+    client.write_at(f"{root}/log", 0, b"a")
+    put(client, f"{root}/saved", b"1")
+    at_ms = client.put(b"same", f"{root}/same").mtime_ms
+    while client.touch(root).mtime_ms <= at_ms:
+        pass
+    client.write_at(f"{root}/log", 1, b"b")
+    put(client, f"{root}/saved", b"2", b"3")
+    put(client, f"{root}/added", b"junk")
+    *_, oldest = client.versioning.history(f"{root}/saved")
+    client.versioning.remove(oldest.path, oldest.version_id)  # as the leader would
+    assert client.versioning.restore_at(root, at_ms).skipped == [f"{root}/log", f"{root}/saved"]
+    assert tree(client, root) == {"log": b"ab", "same": b"same", "saved": b"3"}

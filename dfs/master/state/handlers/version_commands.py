@@ -83,7 +83,7 @@ def _delete_entry(
     keeper = parts.keeper
     before = keeper.name(entry.path).newest_old()
     if entry.version or as_regular(keeper.node(entry.path)):
-        with keeping_versions(parts, {entry.path: Effect.PUT}):
+        with keeping_versions(parts, {entry.path: Effect.DELETE}):
             object_commands.delete_key(parts, command, entry, pruner)
     else:
         for name in split(entry.path):
@@ -110,6 +110,7 @@ def _delete_version(parts: StateParts, command: m.DeleteVersions, entry: m.Delet
         successor, resolved = keeper.take_old(path, promoted.version_id), parts.namespace.force(path, parents=True)
         existing_depth, successor.ctime_us = len(resolved.chain), parts.now_us
         parts.namespace.link(resolved, successor, parts.now_us)
+        keeper.set_stamp(resolved, promoted._replace(written=Written.WHOLE))  # so that any change keeps it again
         mark_implicit(resolved.chain[existing_depth:])
     elif file is name.live:
         pruner.prune(parent(path))

@@ -8,7 +8,6 @@ from itertools import chain
 
 from dfs.master.state.tree.file_walk import walk_after
 from dfs.master.state.tree.nodes import Directory
-from dfs.master.state.versions import rule
 from dfs.master.state.versions.history import Name, as_regular, stamp_in, unmarked_entries
 from dfs.master.state.versions.roots import history_of, settings_of
 from dfs.net.messages import DeletedVersion
@@ -41,7 +40,9 @@ class ExpiryScan:
                 stamp, replaced_us = stamp_in(file), self.last_us
                 hides_nothing = stamp.is_marker and next(name.old_versions(stamp.time_us), None) is None
                 is_due = (hides_nothing and settings.expires) or (
-                    replaced_us is not None and rule.has_expired(stamp, replaced_us, self.newer_count, settings, now_ms)
+                    replaced_us is not None
+                    and settings.is_due(replaced_us // 1000, self.newer_count, now_ms)
+                    and not stamp.lock.is_active(now_ms)
                 )
                 self.last_us, self.newer_count = stamp.time_us, self.newer_count + (not stamp.is_marker)
                 yield (

@@ -74,7 +74,7 @@ class Keeper(NamedTuple):
         name, stamp = self.name(path), stamp_in(copy)
         # A file that was changed while its directory was mirrored has no stamp, although it has older versions.
         is_null = stamp.is_null and name.find_old(NULL_ID) is None
-        stamp = Stamp(_after(name, stamp.time_us), Written.WHOLE, is_null, False, stamp.lock)
+        stamp = stamp._replace(time_us=_after(name, stamp.time_us), is_null=is_null, is_marker=False)
         copy.inode, copy.link_count, copy.attributes = 0, 1, with_stamp(copy.attributes, stamp)
         self.namespace.link(self.locate_old(path, stamp.version_id), copy, self.now_us)
 

@@ -1,4 +1,4 @@
-"""The decisions about file versions: what a change keeps, what a lock permits, and what expires."""
+"""The decisions about file versions: what a change keeps, and what a lock permits."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ SETTLE_US: Final = 60_000_000  # content that was written in place is settled on
 class Effect(enum.Enum):
     """What a command does to the content of a name."""
 
-    PUT = enum.auto()  # gives the name a complete content, or removes the name
+    PUT = enum.auto()  # gives the name a complete content, or takes its content elsewhere
+    DELETE = enum.auto()  # removes the name; no limit refuses this
     REWRITE = enum.auto()  # creates, truncates or replaces the content in place; more writes may follow
     OVERWRITE = enum.auto()  # changes a range
     APPEND = enum.auto()  # adds bytes at the end
@@ -35,7 +36,7 @@ def is_kept(effect: Effect, old: Stamp, size: int, settings: VersioningSettings,
         return True
     if not size:
         return False
-    if effect in (Effect.PUT, Effect.REWRITE):
+    if effect in (Effect.PUT, Effect.DELETE, Effect.REWRITE):
         return True
     if effect is Effect.OVERWRITE:
         return is_locked or _is_settled(old, now_us)
@@ -49,12 +50,13 @@ def written_by(effect: Effect, unkept: Stamp | None, now_us: int) -> Written:
     """Return how the new content was written. `unkept` is the stamp of the old one, unless that was kept or empty."""
     if effect in (Effect.PUT, Effect.MOVE):
         return Written.WHOLE
-    is_extended = effect is Effect.APPEND and unkept is not None and _is_settled(unkept, now_us)
-    return Written.EXTENDED if is_extended else Written.IN_PLACE
+    if unkept is None:
+        return Written.IN_PLACE
+    return Written.EXTENDED if effect is Effect.APPEND and _is_settled(unkept, now_us) else Written.CONTINUED
 
 
 def _is_settled(stamp: Stamp, now_us: int) -> bool:
-    return stamp.written is not Written.IN_PLACE or now_us - stamp.time_us >= SETTLE_US
+    return stamp.written in (Written.WHOLE, Written.EXTENDED) or now_us - stamp.time_us >= SETTLE_US
 
 
 # --- locks
@@ -86,12 +88,3 @@ def check_unlocked(path: str, stamp: Stamp, new: VersionLock, now_ms: int, *, by
 
 def _weakens(old: VersionLock, new: VersionLock, now_ms: int) -> bool:
     return old.is_retained(now_ms) and (new.mode < old.mode or new.until_ms < old.until_ms)
-
-
-# --- expiry
-
-
-def has_expired(stamp: Stamp, replaced_us: int, newer_count: int, settings: VersioningSettings, now_ms: int) -> bool:
-    """Decide on an old version. `newer_count` counts the newer old versions of its name, without delete markers."""
-    is_due = newer_count >= settings.keep_count and replaced_us // 1000 + settings.keep_s * 1000 <= now_ms
-    return settings.expires and is_due and not stamp.lock.is_active(now_ms)

@@ -19,8 +19,10 @@ from dfs.master.state.cluster.backups import Backups, Pin
 from dfs.master.state.handlers import version_commands
 from dfs.master.state.operations import version_effects
 from dfs.master.state.versions import rule
+from dfs.master.state.versions.expiry import ExpiryScan
 from dfs.master.state.versions.keeper import Keeper
 from dfs.master.state.versions.sweeps import SweepQueue
+from dfs.net.messages import VersioningSettings
 from tests.support.sim.source_mutations import Mutation
 
 _LOST = "parts.kept_copies.may_be_lost(handle)"
@@ -81,7 +83,7 @@ VERSION_FAULTS = {  # only histories with versioned directories can find these
     "a snapshot restore keeps no version": Mutation(Keeper.replacing.__wrapped__, "self.keep(path, ", "(path, "),
     "a deleted name gets no marker version": Mutation(Keeper.record_absence, "self.add_marker(path)", "pass"),
     "a new version lacks the default retention": Mutation(Keeper.stamp, "if not lock.mode", "if False"),
-    "an old version loses its lock": Mutation(Keeper.keep, "stamp.lock", "UNLOCKED"),
+    "an old version loses its lock": Mutation(Keeper.keep, "is_marker=False", "lock=UNLOCKED"),
     "a bypass unlocks a version in compliance mode": Mutation(
         rule.check_unlocked, "old.mode is LockMode.COMPLIANCE", "False"
     ),
@@ -90,8 +92,8 @@ VERSION_FAULTS = {  # only histories with versioned directories can find these
     "the previous version does not become current": Mutation(
         version_commands._delete_version, "if file is newest and", "if False and"
     ),
-    "versions expire despite keep_count": Mutation(rule.has_expired, ">= settings.keep_count", ">= 0"),
-    "versions expire by their own age": Mutation(rule.has_expired, "replaced_us // 1000", "stamp.time_us // 1000"),
+    "versions expire despite keep_count": Mutation(VersioningSettings.is_due, ">= self.keep_count", ">= 0"),
+    "versions expire by their own age": Mutation(ExpiryScan.advance, "replaced_us // 1000", "stamp.time_us // 1000"),
     "the expiry of versions ends after one step": Mutation(VersionExpiryTask._step, "len(seen) == STEP_MAX", "False"),
 }
 REGRESSIONS |= VERSION_FAULTS
