@@ -91,7 +91,7 @@ def measure_sweeps(client: DfsClient) -> None:
     """Time a change of a whole directory, up to the first answer about it."""
     client.make_directory("/tree")
     count = sum(client.copy("/plain/few", f"/tree/{it}", recursive=True).file_count for it in range(20))
-    changes = {
+    changes: dict[str, Callable[[], object]] = {
         "move into the bucket": partial(client.rename, "/tree", "/kept/tree"),
         "move within it": partial(client.rename, "/kept/tree", "/kept/moved"),
         "delete": partial(client.delete, "/kept/moved", recursive=True),

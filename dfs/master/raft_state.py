@@ -47,9 +47,9 @@ from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.handlers.write_back import write_back
 from dfs.master.state.invariants import check_invariants
 from dfs.master.state.legacy.level1_errors import stored_text
-from dfs.master.state.operations.declarations import Command, Handler
+from dfs.master.state.operations.declarations import Command, Handler, select
 from dfs.master.state.operations.request_paths import followed
-from dfs.master.state.operations.version_effects import keeping_versions
+from dfs.master.state.operations.version_effects import activate_former_mirrors, keeping_versions
 from dfs.master.state.operations.versions import start_directories
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries.confinement import Subtree
@@ -224,6 +224,8 @@ class MasterState:
     def _handle(self, declared: Command, handler: Handler, sent: m.Message, found: m.Message) -> m.Message:
         """Run the handler of a resolved command, and keep the file versions that it replaces."""
         parts, lock = self._parts, found.lock if isinstance(found, (m.CommitFile, m.ComposeFile)) else None
+        if parts.versioned:
+            activate_former_mirrors(parts, (path for one in declared.changes for path in select(found, one)))
         if not (parts.versioned or lock) or not (effects := declared.effects(parts, sent, found)):
             return handler(parts, found)
         with keeping_versions(parts, effects, lock):

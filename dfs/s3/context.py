@@ -14,9 +14,7 @@ from dfs.errors import Conflict, LimitExceeded, LinkLoop, NotADirectory, NotFoun
 from dfs.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_VERSIONS
 from dfs.net.messages import VersioningSettings
 from dfs.net.parts import FileStatus, Kind
-from dfs.net.stamps import (
-    NULL_ID,
-)
+from dfs.net.stamps import NULL_ID
 from dfs.s3.accounts import Account
 from dfs.s3.bucket_settings import BucketSettings, Setting, StoredKind, may_configure
 from dfs.s3.credentials import Credential

@@ -21,9 +21,7 @@ from dfs.errors import Conflict, DfsError, LinkLoop, NotADirectory, NotFound
 from dfs.key_order import common_prefix
 from dfs.log import get_logger
 from dfs.net.parts import CONTENT_XATTRS, FileStatus, Kind, NewAttributes
-from dfs.net.stamps import (
-    VersionLock,
-)
+from dfs.net.stamps import VersionLock
 from dfs.upload_names import OWNED_MARK, UPLOADS, id_of, name_prefix
 
 XATTR: Final = CONTENT_XATTRS + "s3-upload"

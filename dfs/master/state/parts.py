@@ -8,15 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVarTuple
 
-from dfs.errors import (
-    HasSnapshots,
-    LimitExceeded,
-    NotADirectory,
-    NotFound,
-    Overloaded,
-    QuotaExceeded,
-    Unsupported,
-)
+from dfs.errors import HasSnapshots, LimitExceeded, NotADirectory, NotFound, Overloaded, QuotaExceeded, Unsupported
 from dfs.feature_level import (
     LEVEL_ATTRIBUTES,
     LEVEL_EDITS,

@@ -18,16 +18,10 @@ from dfs.errors import (
 )
 from dfs.http.messages import Response
 from dfs.net.messages import DeletedVersion
-from dfs.net.stamps import (
-    NULL_ID,
-)
+from dfs.net.stamps import NULL_ID
 from dfs.s3.bucket_settings import overlaps_versioning
 from dfs.s3.context import Context
-from dfs.s3.handlers.lookups import (
-    VERSION_ID,
-    head_version,
-    marker_headers,
-)
+from dfs.s3.handlers.lookups import VERSION_ID, head_version, marker_headers
 from dfs.s3.handlers.versioning import protect_old_null
 from dfs.s3.protocol.conditions import matches, precondition_failed
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, malformed, parse_document

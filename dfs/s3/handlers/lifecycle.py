@@ -9,9 +9,7 @@ from dfs import paths
 from dfs.errors import DfsError
 from dfs.http.messages import Response
 from dfs.net.parts import TIME_MS_MAX, FileStatus
-from dfs.net.stamps import (
-    split_version,
-)
+from dfs.net.stamps import split_version
 from dfs.s3.context import Context
 from dfs.s3.protocol.conditions import http_date
 from dfs.s3.protocol.documents import document

@@ -14,11 +14,7 @@ from dfs.client.object_metadata.stored_tags import tags_of
 from dfs.client.objects import KeyPage, KeyVersion, VersionPage
 from dfs.http.messages import Response
 from dfs.net.parts import FileStatus
-from dfs.net.stamps import (
-    NULL_ID,
-    stamp_of,
-    stored_stamp,
-)
+from dfs.net.stamps import NULL_ID, stamp_of, stored_stamp
 from dfs.s3.context import Context
 from dfs.s3.protocol.documents import document, element, escaped, exact_timestamp, fields, timestamp
 from dfs.s3.protocol.errors import S3Error

@@ -7,14 +7,9 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from dfs.http.messages import Response
-from dfs.net.stamps import (
-    stamp_of,
-)
+from dfs.net.stamps import stamp_of
 from dfs.s3.context import Context
-from dfs.s3.handlers.lookups import (
-    require_object,
-    version_header,
-)
+from dfs.s3.handlers.lookups import require_object, version_header
 from dfs.s3.protocol.bucket_policy import POLICY_SIZE_MAX, parse_policy
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document
 from dfs.s3.protocol.errors import S3Error, not_implemented

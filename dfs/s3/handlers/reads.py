@@ -18,9 +18,7 @@ from dfs.errors import NotFound
 from dfs.http.messages import Continuation, Response
 from dfs.http.pieces import PIECE_SIZE_MIN, Pieces
 from dfs.net.parts import FileStatus
-from dfs.net.stamps import (
-    stored_stamp,
-)
+from dfs.net.stamps import stored_stamp
 from dfs.s3.accounts import Account
 from dfs.s3.context import Context
 from dfs.s3.handlers.lifecycle import expiration_header

@@ -9,16 +9,9 @@ from dfs.client.objects import FileRange
 from dfs.errors import Conflict, NoAttribute
 from dfs.http.messages import Response
 from dfs.net.parts import CONTENT_XATTRS, FileStatus, Kind, NewAttributes, split_time
-from dfs.net.stamps import (
-    split_version,
-)
+from dfs.net.stamps import split_version
 from dfs.s3.context import Context
-from dfs.s3.handlers.lookups import (
-    head_version,
-    no_such_key,
-    require_object,
-    version_header,
-)
+from dfs.s3.handlers.lookups import head_version, no_such_key, require_object, version_header
 from dfs.s3.handlers.writes import ATTEMPTS_MAX
 from dfs.s3.protocol.documents import document, element
 from dfs.s3.protocol.errors import S3Error

@@ -22,17 +22,11 @@ from dfs.http.messages import Response
 from dfs.http.pieces import PIECE_SIZE
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
-from dfs.net.stamps import (
-    VersionLock,
-)
+from dfs.net.stamps import VersionLock
 from dfs.s3.context import Context
 from dfs.s3.handlers.lifecycle import expiration_header
 from dfs.s3.handlers.locks import requested_lock
-from dfs.s3.handlers.lookups import (
-    modified_s,
-    require_object,
-    version_header,
-)
+from dfs.s3.handlers.lookups import modified_s, require_object, version_header
 from dfs.s3.handlers.versioning import protect_old_null
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.conditions import check_write, is_modified, precondition_failed

@@ -14,9 +14,7 @@ from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from dfs import paths
-from dfs.net.stamps import (
-    HISTORY_MARK,
-)
+from dfs.net.stamps import HISTORY_MARK
 from dfs.s3.protocol.documents import unique_members
 from dfs.s3.protocol.errors import S3Error
 from dfs.upload_names import UPLOADS

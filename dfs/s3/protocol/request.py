@@ -11,9 +11,7 @@ from urllib.parse import quote, unquote
 from dfs import paths
 from dfs.errors import InvalidName
 from dfs.http.messages import Request
-from dfs.net.stamps import (
-    is_version_id,
-)
+from dfs.net.stamps import is_version_id
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.host_names import NO_NAMES, HostNames

@@ -26,14 +26,7 @@ from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
-from dfs.net.attributes import (
-    LINK_SIZE_MAX,
-    PERMISSIONS,
-    changed,
-    default_mode,
-    new_entry,
-    with_stamp,
-)
+from dfs.net.attributes import LINK_SIZE_MAX, PERMISSIONS, changed, default_mode, new_entry, with_stamp
 from dfs.net.parts import TIME_NOW, NewAttributes
 from dfs.net.stamps import stored_stamp
 from dfs.paths import shown

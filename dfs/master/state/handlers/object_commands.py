@@ -197,7 +197,7 @@ def _deleted_root(command: m.DeleteMany) -> Sequence[str]:
     changes={deleted_or_pruned: Change.ENTRY, _deleted_root: Change.TREE},
     shares=(),
     new_chunks=None,
-    versions={"entries": Effect.PUT},
+    versions={"entries": Effect.DELETE},
     is_user_change=True,
 )
 def delete_many(parts: StateParts, command: m.DeleteMany) -> m.CommitManyReply:
@@ -278,7 +278,7 @@ def delete_key(
     changes={deleted_or_pruned: Change.ENTRY},
     shares=(),
     new_chunks=None,
-    versions={"entries": Effect.PUT},
+    versions={"entries": Effect.DELETE},
     is_user_change=True,
 )
 def expire_objects(parts: StateParts, command: m.ExpireObjects) -> m.CommitManyReply:

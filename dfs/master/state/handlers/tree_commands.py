@@ -122,7 +122,7 @@ def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
     changes={"path": Change.TREE},
     shares=(),
     new_chunks=None,
-    versions={"path": Effect.PUT},
+    versions={"path": Effect.DELETE},
     is_user_change=True,
 )
 def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:

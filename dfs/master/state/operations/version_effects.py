@@ -6,7 +6,7 @@ at the declared paths. Afterwards it stores the copies of the files that have ch
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeAlias
 
@@ -21,7 +21,7 @@ from dfs.master.state.versions.keeper import Keeper
 from dfs.master.state.versions.rule import Effect
 from dfs.master.state.versions.sweeps import Sweep, SweepQueue
 from dfs.net.stamps import UNLOCKED, VersionLock, Written
-from dfs.paths import is_below, shown
+from dfs.paths import SNAPSHOTS_MARK, is_below, shown
 
 Effects: TypeAlias = Mapping[str, Effect]  # by path
 EffectsOf: TypeAlias = Callable[[StateParts, Any, Any], Effects]  # of a command, as it was sent and as resolved
@@ -30,6 +30,17 @@ EffectsOf: TypeAlias = Callable[[StateParts, Any, Any], Effects]  # of a command
 def by_handler(_parts: StateParts, _sent: object, _found: object) -> Effects:
     """Declare that a handler maintains the versions itself."""
     return {}
+
+
+def activate_former_mirrors(parts: StateParts, changed: Iterable[str]) -> None:
+    """Apply the rule in a directory that has left its mirror without a promotion, before the first change in it.
+
+    Until then it can be deleted as a whole, which is how a mirror is given up.
+    """
+    for path in changed:
+        root = parts.versioned.above(path)
+        if root is not None and parts.versioned[root] and root != path and f"{SNAPSHOTS_MARK}/" not in path:
+            parts.activate_versioning(root)
 
 
 def require_locks(parts: StateParts, path: str) -> None:
@@ -59,9 +70,12 @@ def keeping_versions(parts: StateParts, effects: Effects, lock: VersionLock | No
     if not any(map(parts.versioned.governing, effects)):
         yield
         return
+    usage = kept_usage(parts, effects)
+    # The seal of a tail must not fail either. Appends keep at most one version a minute.
+    parts.require_total(sum(usage[it][1] for it in usage if effects[it] not in (Effect.DELETE, Effect.APPEND)), 0)
     before = {path: _before(keeper, path, effect) for path, effect in effects.items() if not is_detached(path)}
     try:
-        with parts.quotas.keeping(kept_usage(parts, effects)):
+        with parts.quotas.keeping(usage):
             yield
     finally:
         _record(parts, keeper, before, _changed(keeper, before, declared), lock or UNLOCKED)
@@ -91,8 +105,8 @@ def _before(keeper: Keeper, path: str, effect: Effect) -> _Before:
 def kept_usage(parts: StateParts, effects: Effects) -> dict[str, tuple[str, int, int]]:
     """Return, for each path, the root whose usage grows if it changes, and by how many names and stored bytes."""
     usage, keeper = {}, parts.keeper
-    for path, effect in effects.items() if parts.quotas else ():
-        root, node = keeper.roots.governing(path), keeper.node(path)
+    for path, effect in effects.items():
+        node = keeper.node(path) if (root := keeper.roots.governing(path)) else None
         if root and node and (isinstance(node, Directory) or keeper.would_keep(path, node, effect)):
             files = node.file_count if isinstance(node, Directory) else 1
             directories = count_nodes(node) if files and keeper.name(path).past is None else 0

@@ -35,24 +35,9 @@ from dfs.master.state.tree.sharing import Sharing
 from dfs.master.state.tree.tails import TailTable
 from dfs.master.state.tree.trash import Trash, Trashed
 from dfs.master.state.tree.unlinked import Unlinked, UnlinkedList
-from dfs.net.attributes import (
-    NO_INHERITANCE,
-    inheritance_of,
-    new_directory,
-    with_replication,
-    without_content_xattrs,
-)
+from dfs.net.attributes import NO_INHERITANCE, inheritance_of, new_directory, with_replication, without_content_xattrs
 from dfs.net.stamps import HISTORY_MARK, split_version
-from dfs.paths import (
-    INODE_MARK,
-    ROOT,
-    SNAPSHOTS,
-    SNAPSHOTS_MARK,
-    check_canonical,
-    shown,
-    split,
-    split_snapshot,
-)
+from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, SNAPSHOTS_MARK, check_canonical, shown, split, split_snapshot
 
 FIRST_ID = 2  # the first inode or version number to be allocated; the root has inode 1
 _NAMES_EXAMINED = 8  # by `unlinked_name`, whose cost must not grow with the number of hard links

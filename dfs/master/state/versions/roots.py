@@ -23,7 +23,7 @@ from dfs.upload_names import UPLOADS
 ROOTS_MAX: Final = 10_000  # per cluster; each rename or removal of a directory examines all of them
 SETTINGS_XATTR: Final = "system.dfs.versioning"
 # Multipart uploads, and the drafts of `dfs cp -r` and `dfs sync`. Their files get versions under their final names.
-_TEMPORARY: Final = re.compile(rf"/(?:{re.escape(UPLOADS)}/|\.dfs-cp-[0-9a-f]{{8}}(?:/|\Z)|\.[^/]*\.dfs-part\Z)")
+_TEMPORARY: Final = re.compile(rf"/(?:{re.escape(UPLOADS)}/|(?:\.dfs-cp-[0-9a-f]{{8}}|\.[^/]*\.dfs-part)(?:/|\Z))")
 
 
 class RootTable(dict[str, bool]):

@@ -123,7 +123,11 @@ class History:
     def check(self):
         listed = self.master.listing()[0]
         self.check_listings(listed)
-        files = [(path, stamp_of(it)) for path, it, _ in listed if path.startswith(ROOTS) and not path.endswith("/")]
+        files = [
+            (path, stamp_of(it) if is_latest else stamp_of(it)._replace(written=Written.WHOLE))
+            for path, it, is_latest in listed
+            if path.startswith(ROOTS) and not path.endswith("/")
+        ]
         versions = {(path, stamp.version_id): stamp for path, stamp in files}
         assert len(versions) == len(files), "an ID is listed twice"
         contents = {name: None if it.is_marker else self.master.bytes_of(*name) for name, it in versions.items()}

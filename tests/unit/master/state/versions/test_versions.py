@@ -103,6 +103,28 @@ def test_a_temporary_name_above_the_directory_does_not_end_its_versioning(master
     assert master.sizes("/.s3-uploads/f") == [2, 1]
 
 
+@pytest.mark.parametrize("name", [".a.dfs-part", ".dfs-cp-0123abcd", ".s3-uploads"])
+def test_a_file_in_a_temporary_directory_gets_no_id_that_it_would_lose(master, name):
+    assert stamp_of(master.put(f"/v/{name}/f")).is_null
+
+
+def test_versions_count_towards_the_limit_on_files_but_a_delete_succeeds(master, monkeypatch):
+    master.put("/v/d/f")
+    monkeypatch.setattr("dfs.master.state.parts.NODES_MAX", master.state.parts.node_count)
+    assert master.error(m.Truncate, "/v/d/f", 1) == master.error(m.Rename, "/v/d", "/v/e") == "limit_exceeded"
+    master.do(m.Delete, "/v/d", True)
+
+
+def test_a_directory_that_has_left_its_mirror_keeps_versions_from_its_first_change(master):
+    master.enable("/unwanted")
+    for root in "/v", "/unwanted":
+        master.put(f"{root}/f", 1)
+        master.state.parts.versioned[root] = True
+    master.do(m.Delete, "/unwanted", True)
+    master.put("/v/f", 2)
+    assert master.sizes("/v/f") == [2, 1]
+
+
 def test_the_history_is_hidden_and_read_only_and_reserves_no_ordinary_name(master):
     path = "/v/.dfs-versions"
     old = stamp_of(master.put(path, 1)).version_id
