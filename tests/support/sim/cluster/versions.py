@@ -77,7 +77,7 @@ class VersionCheck:
             case m.Delete():
                 self._promise(command.path)
                 self._model.roots.pop(command.path, None)
-            case m.Rename():
+            case m.Rename() if command.source != command.target:
                 self._promise(command.target)
             case m.DeleteVersions():
                 failed = {it.index for it in reply.failures}
