@@ -29,7 +29,8 @@ _ID: Final = re.compile("[0-9a-f]{16}|null")
 _ID_MAX: Final = (1 << 64) - 1
 _HEAD: Final = struct.Struct(">QB")  # the time, and flags
 _LOCK: Final = struct.Struct(">BQ?")
-_WRITTEN, _NULL, _MARKER = 3, 4, 8
+_SINCE: Final = struct.Struct(">Q")
+_WRITTEN, _NULL, _MARKER, _HAS_SINCE = 3, 4, 8, 16
 
 
 class LockMode(enum.IntEnum):
@@ -62,8 +63,7 @@ class Written(enum.IntEnum):
 
     WHOLE = 0  # by a put, a copy or a rename; also any content that was locked explicitly
     IN_PLACE = 1
-    EXTENDED = 2  # by appending to settled content of which no version was kept
-    CONTINUED = 3  # by changing unsettled content of which no version was kept
+    EXTENDED = 2  # by appending to content that was written in place and had settled
 
 
 class Stamp(NamedTuple):
@@ -74,13 +74,15 @@ class Stamp(NamedTuple):
     is_null: bool = False
     is_marker: bool = False  # a delete marker: the name did not exist from this time on
     lock: VersionLock = UNLOCKED
+    since_us: int = 0  # unless 0: from then until `time_us`, the file had earlier contents that were not kept
 
     @property
     def version_id(self) -> str:
         return NULL_ID if self.is_null else f"{self.time_us:016x}"
 
     def encode(self) -> bytes:
-        head, lock = _HEAD.pack(self.time_us, self.written | _NULL * self.is_null | _MARKER * self.is_marker), self.lock
+        flags = self.written | _NULL * self.is_null | _MARKER * self.is_marker | _HAS_SINCE * bool(self.since_us)
+        head, lock = _HEAD.pack(self.time_us, flags) + (_SINCE.pack(self.since_us) if self.since_us else b""), self.lock
         return head if lock == UNLOCKED else head + _LOCK.pack(lock.mode, lock.until_ms, lock.is_held)
 
 
@@ -89,15 +91,21 @@ def stored_stamp(xattrs: Iterable[tuple[str, bytes]]) -> Stamp | None:
     for name, value in xattrs:
         if name == STAMP_XATTR:
             try:
-                (time_us, flags), lock = _HEAD.unpack_from(value), UNLOCKED
-                if len(value) > _HEAD.size:
-                    mode, until_ms, is_held = _LOCK.unpack_from(value, _HEAD.size)
-                    lock = VersionLock(LockMode(mode), min(until_ms, TIME_MS_MAX), is_held)
-                stamp = Stamp(time_us, Written(flags & _WRITTEN), bool(flags & _NULL), bool(flags & _MARKER), lock)
+                stamp = _decoded(value)
             except (struct.error, ValueError):
                 return None
-            return stamp if time_us // 1000 <= TIME_MS_MAX else None
+            return stamp if stamp.time_us // 1000 <= TIME_MS_MAX else None
     return None
+
+
+def _decoded(value: bytes) -> Stamp:
+    (time_us, flags), offset, since_us, lock = _HEAD.unpack_from(value), _HEAD.size, 0, UNLOCKED
+    if flags & _HAS_SINCE:
+        (since_us,), offset = _SINCE.unpack_from(value, offset), offset + _SINCE.size
+    if len(value) > offset:
+        mode, until_ms, is_held = _LOCK.unpack_from(value, offset)
+        lock = VersionLock(LockMode(mode), min(until_ms, TIME_MS_MAX), is_held)
+    return Stamp(time_us, Written(flags & _WRITTEN), bool(flags & _NULL), bool(flags & _MARKER), lock, since_us)
 
 
 def null_stamp(mtime_us: int, ctime_us: int) -> Stamp:

@@ -7,10 +7,11 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
-from typing import Final
+from typing import Any, Final
 
 import click
 
+from dfs import paths
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import Failures
@@ -38,6 +39,15 @@ _bypass_option = click.option(
 )
 
 
+class _KeepDuration(Duration):
+    """Expiry is permanent, so `6m` must not be mistaken for six months."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        if str(value).strip().lower().endswith("m"):
+            self.fail(f"{value!r} could mean minutes or months; use s, h or d, such as 180d", param, ctx)
+        return super().convert(value, param, ctx)
+
+
 @click.group("versions", cls=SubcommandGroup, default="ls")
 def versions_command() -> None:
     """Keep, list, restore and delete the earlier versions of files.
@@ -49,7 +59,9 @@ def versions_command() -> None:
 
 @versions_command.command("set", cls=Command)
 @click.argument("directory", type=REMOTE_DIRECTORY)
-@click.option("--keep", type=Duration(), help="Keep a version this long after it is replaced, such as 30d; 0d unsets.")
+@click.option(
+    "--keep", type=_KeepDuration(), help="Keep a version this long after it is replaced, such as 30d; 0d unsets."
+)
 @click.option("--keep-count", type=Count(0), metavar="N", help="Keep the newest N old versions of a file; 0 unsets.")
 @click.option("--suspend", is_flag=True, help="Make no new versions, but keep the old ones.")
 @click.option("--off", is_flag=True, help="End versioning. The old versions must be deleted first.")
@@ -223,7 +235,11 @@ def versions_restore(
         if version_id is None:
             _require_single(cli, path)
         version = versioning.find(path, version_id)
+    is_missing = entry_at(cli.client, directory := paths.parent(target or version.path)) is None
     status = versioning.restore(version, target=target, force=force)
+    if is_missing:
+        mode = cli.client.stat(directory).mode & 0o7777
+        cli.warn_once(f"created the missing directory {display(directory)} with the mode {mode:04o}")
     if as_json:
         output.print_json({"entry": output.file_json(status, status.path), "version": version_json(version)})
     else:
@@ -232,9 +248,15 @@ def versions_restore(
 
 
 def _require_single(cli: Cli, path: str) -> None:
-    """Refuse to guess the previous state of an existing versioned directory."""
-    entry = entry_at(cli.client, path)
-    if entry is not None and entry.kind is Kind.DIRECTORY and cli.client.versioning.effective(path):
+    """Refuse to guess the previous state of a versioned directory, unless the trash or a snapshot has it whole."""
+    entry, versioning = entry_at(cli.client, path), cli.client.versioning
+    if entry is not None:
+        is_tree = entry.kind is Kind.DIRECTORY and versioning.effective(path) is not None
+    else:
+        is_tree = not any(cli.client.versions(path, with_history=True)) and any(
+            versioning.history(path, recursive=True)
+        )
+    if is_tree:
         raise click.UsageError(f"{path!r} is a directory; add --at TIME to restore its files")
 
 
@@ -249,7 +271,7 @@ def _listing_hint(path: str) -> Iterator[None]:
 def _print_restored(cli: Cli, path: str, at_ms: int, report: VersionsReport, as_json: bool) -> None:
     failures = _failures(cli, report)
     if as_json:
-        counts = output.fields(report, "restored_count unchanged_count removed_count directory_count skipped")
+        counts = output.fields(report, "restored_count unchanged_count removed_count directory_count skipped inexact")
         output.print_json({"path": path, **counts, "failure_count": failures.count, "failures": failures.kept})
     else:
         when = output.local_time(report.snapshot.created_ms if report.snapshot else at_ms, with_seconds=True)
@@ -260,7 +282,10 @@ def _print_restored(cli: Cli, path: str, at_ms: int, report: VersionsReport, as_
         )
     if report.directory_count:
         created = count_text(report.directory_count, "missing directory", "missing directories")
-        cli.warn_once(f"created {created} with the default permissions")
+        cli.warn_once(f"created {created} with the mode 0700, because the former permissions are unknown")
+    if report.inexact:
+        files = count_text(len(report.inexact), "file")
+        cli.warn_once(f"used a later content for {files} without a version then (first: {display(report.inexact[0])})")
     if report.skipped:
         entries = count_text(len(report.skipped), "entry", "entries")
         cli.warn_once(f"left {entries} whose state at that time is unknown (first: {display(report.skipped[0])})")

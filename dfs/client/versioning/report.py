@@ -26,9 +26,10 @@ class VersionsReport:
     unchanged_count: int = 0  # files that already had the wanted content
     removed_count: int = 0  # files that a restore deleted, or deleted versions and delete markers
     removed_size: int = 0
-    directory_count: int = 0  # missing directories that were created with the default mode and owner
+    directory_count: int = 0  # missing directories that got the mode 0700, because their own is unknown
     snapshot: SnapshotStatus | None = None  # the source of a restore that found no file versions
     skipped: list[str] = field(default_factory=list)  # newer entries that stay, because deleting them could lose data
+    inexact: list[str] = field(default_factory=list)  # files that got a later content, because theirs was not kept
     failures: list[tuple[str, DfsError]] = field(default_factory=list)  # with their paths
 
 

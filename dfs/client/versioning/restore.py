@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from stat import S_ISREG
 
-from dfs import paths
+from dfs import acl, paths
 from dfs.client.calls.versions import Version
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.versioning.lookup import entry_at, root_of
-from dfs.errors import AlreadyExists, InvalidArgument, Unsupported
+from dfs.errors import AlreadyExists, InvalidArgument, QuotaExceeded, Unsupported
 from dfs.feature_level import LEVEL_INODES, LEVEL_PRESERVING_COPIES
 from dfs.net import messages as m
-from dfs.net.parts import FileStatus, Kind
+from dfs.net.parts import FileStatus, Kind, NewAttributes
 from dfs.paths import shown
 
 
@@ -32,6 +34,39 @@ def check_replaceable(entry: FileStatus, *, is_kept: bool, force: bool) -> None:
         )
 
 
+def make_missing(client: NamespaceCalls, path: str, file: FileStatus) -> int:
+    """Create a directory and its missing parents for a restored file, without exposing it.
+
+    Each gets the permissions that it has in the trash or a snapshot. Otherwise it may have been private, so only the
+    file's owner can enter it. Return the number of those.
+    """
+    if entry_at(client, path) is not None:
+        return 0
+    count = make_missing(client, paths.parent(path), file)
+    old = next((it.status for it in client.versions(path) if it.status and it.status.kind is Kind.DIRECTORY), None)
+    if old is None:
+        new = NewAttributes(0o700, creator=(file.uid, file.gid))
+    else:
+        acls = tuple(it for it in old.xattrs if it[0] in (acl.ACCESS, acl.DEFAULT))
+        new = NewAttributes(old.mode, old.uid, old.gid, xattrs=acls, drops_xattrs=True)
+    client.make_directory(path, parents=True, attributes=new)
+    return count + (old is None)
+
+
+@contextmanager
+def advising_on_quotas() -> Iterator[None]:
+    """Replace the masters' advice to delete old versions, which are what a restore needs."""
+    try:
+        yield
+    except QuotaExceeded as error:
+        raise QuotaExceeded(
+            f"the restore is incomplete: a quota on {shown(error.details.get('directory', paths.ROOT))} has no room "
+            "for the restored copies. Have an administrator raise it with `dfs quota set`, and repeat the restore",
+            **error.details,
+        ) from None
+
+
+@advising_on_quotas()
 def restore_version(client: NamespaceCalls, version: Version, target: str, *, force: bool) -> FileStatus:
     if version.is_marker:
         raise InvalidArgument(f"version {version.version_id} of {shown(version.path)} is a delete marker")
@@ -41,10 +76,10 @@ def restore_version(client: NamespaceCalls, version: Version, target: str, *, fo
     if current is None and entry is not None and entry.path == version.path == target:
         return client.undelete(target, trash_id=entry.trash_id)
     source = _source(client, version)
-    is_regular = S_ISREG(client.lstat(source).mode)  # fails before anything has changed
+    is_regular = S_ISREG((status := client.lstat(source)).mode)  # fails before anything has changed
     overwrite = False
     if current is None:
-        client.make_directory(paths.parent(target), parents=True)
+        make_missing(client, paths.parent(target), status)
     else:
         check_replaceable(current, is_kept=keeps_versions(root_of(client, target)), force=force)
         if not (overwrite := is_regular and S_ISREG(current.mode)):

@@ -18,10 +18,10 @@ from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.versioning.lookup import by_name, entry_at, history, root_of
 from dfs.client.versioning.report import VersionsReport, recording_failure
-from dfs.client.versioning.restore import check_replaceable, keeps_versions
+from dfs.client.versioning.restore import advising_on_quotas, check_replaceable, keeps_versions, make_missing
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
-from dfs.net.stamps import Written, stamp_of
+from dfs.net.stamps import stamp_of
 from dfs.upload_names import UPLOADS
 
 T = TypeVar("T")
@@ -35,6 +35,7 @@ class PastTree:
         self.source, self.target, self.at_ms = source, target, at_ms
         self.files: dict[str, FileStatus] = {}  # `path` is that of the version
         self.added: set[str] = set()  # the names that had no file then, but got one later
+        self.inexact: list[str] = []  # the files that get their next content, because that one was not kept
         self._older: set[str] = set()  # directories that have had files before
         self._settings = root.settings if (root := root_of(client, source)) else m.VersioningSettings()
         for versions in by_name(history(client, source, recursive=True)):
@@ -49,6 +50,9 @@ class PastTree:
                 break
             successor, old_count = version, old_count + (not version.is_latest and not version.is_marker)
         path = paths.normalise(f"{self.target}/{version.path.removeprefix(self.source)}")
+        if successor is not None and successor.stamp and 0 < successor.stamp.since_us // 1000 <= self.at_ms:
+            then = successor
+            self.inexact.append(path)
         if then is not None:
             self._older.add(paths.parent(path))
         if then is not None and then.status is not None:
@@ -56,9 +60,10 @@ class PastTree:
         elif successor is not None and (then is not None or not _may_be_older(successor, old_count, self._settings)):
             self.added.add(path)
 
-    def directories(self) -> set[str]:
-        """Return the directories that `files` need."""
-        return self._with_ancestors(map(paths.parent, self.files))
+    def directories(self) -> dict[str, FileStatus]:
+        """Return the directories that `files` need, each with one of the files below it."""
+        parents = {paths.parent(path): file for path, file in self.files.items()}
+        return {it: file for path, file in parents.items() for it in self._with_ancestors([path])}
 
     def added_directories(self) -> set[str]:
         """Return the directories whose first file came later. Directories themselves have no versions."""
@@ -69,9 +74,8 @@ class PastTree:
 
 
 def _may_be_older(first: Version, old_count: int, settings: m.VersioningSettings) -> bool:
-    """Whether a file may have existed before its first version, with content that was not kept or has expired."""
-    stamp = first.stamp
-    if stamp is not None and (stamp.is_null or stamp.written in (Written.EXTENDED, Written.CONTINUED)):
+    """Whether a file may have existed before its first version: it predates versioning, or a version has expired."""
+    if first.stamp is not None and first.stamp.is_null:
         return True
     return settings.is_due(first.time_ms, old_count, int(time.time() * 1000))
 
@@ -88,6 +92,7 @@ class TreeRestore:
             self._present[past.target] = top
             self._present.update(client.walk(past.target) if top.kind is Kind.DIRECTORY else ())
 
+    @advising_on_quotas()
     def run(self) -> VersionsReport:
         past, report = self._past, self._report
         is_in_place = past.source == past.target
@@ -95,11 +100,14 @@ class TreeRestore:
             self._delete_added()
             self._delete_directories()
         if past.target not in self._present:
-            self._client.make_directory(paths.parent(past.target), parents=True)
+            report.directory_count += make_missing(
+                self._client, paths.parent(past.target), next(iter(past.files.values()))
+            )
         self._make_directories()
         changes = self._each(self._restore, (it for it in past.files if paths.parent(it) not in self._blocked))
         report.restored_count, report.unchanged_count = changes.count(True), changes.count(False)
         report.skipped = [path for path, entry in self._present.items() if is_in_place and self._is_newer(entry)]
+        report.inexact = past.inexact
         return report
 
     def _each(self, work: Callable[[str], T], names: Iterable[str]) -> list[T]:
@@ -137,7 +145,7 @@ class TreeRestore:
         return reply.size
 
     def _make_directories(self) -> None:
-        for path in sorted(self._past.directories()):
+        for path, file in sorted(self._past.directories().items()):
             if (entry := self._present.get(path)) is not None and entry.kind is Kind.DIRECTORY:
                 continue
             self._blocked.add(path)
@@ -147,9 +155,8 @@ class TreeRestore:
                 if entry is not None:
                     check_replaceable(entry, is_kept=self._is_kept, force=self._force)
                     self._delete(path)
-                self._client.make_directory(path)
+                self._report.directory_count += make_missing(self._client, path, file)
                 self._blocked.remove(path)
-                self._report.directory_count += 1
 
     def _restore(self, path: str) -> bool:
         """Return whether the file had to be changed."""

@@ -478,7 +478,10 @@ class ChunkLocator:
         parts = self._state.parts
         if not (size := parts.versioned.usage("/", parts.namespace.root)[1]):
             return ""
-        return f". Old file versions take {size_text(size)} with replicas, which `dfs versions rm --skip-trash` frees"
+        return (
+            f". Old file versions take {size_text(size)} with replicas, which `dfs versions rm --skip-trash PATH` "
+            "frees unless the trash has the same files"
+        )
 
     def _unlinked_hint(self) -> str:
         if not (size := self._state.parts.unlinked.totals.size):

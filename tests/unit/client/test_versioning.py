@@ -16,7 +16,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DefaultRetention, DfsClient, Kind, LockMode, VersioningState, VersionsReport
 from dfs.client.rpc.connections import ClusterAccess
-from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, NotFound
+from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, NotFound, QuotaExceeded
 from dfs.fsspec import DfsFileSystem
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
@@ -435,6 +435,7 @@ def test_fsck_and_explain_give_advice_that_works_for_an_old_version(tmp_path):
 
 def test_a_restore_to_a_time_leaves_files_whose_version_of_that_time_is_unknown(client, root):
     client.versioning.set(root, keep_count=1)
+    client.touch(f"{root}/empty")
     client.touch(f"{root}/log")
     client.write_at(f"{root}/log", 0, b"a")
     put(client, f"{root}/saved", b"1")
@@ -446,5 +447,29 @@ def test_a_restore_to_a_time_leaves_files_whose_version_of_that_time_is_unknown(
     put(client, f"{root}/added", b"junk")
     *_, oldest = client.versioning.history(f"{root}/saved")
     client.versioning.remove(oldest.path, oldest.version_id)  # as the leader would
-    assert client.versioning.restore_at(root, at_ms).skipped == [f"{root}/log", f"{root}/saved"]
-    assert tree(client, root) == {"log": b"ab", "same": b"same", "saved": b"3"}
+    client.delete(f"{root}/empty")
+    report = client.versioning.restore_at(root, at_ms)
+    assert (report.inexact, report.skipped) == ([f"{root}/log"], [f"{root}/saved"])
+    assert tree(client, root) == {"empty": b"", "log": b"ab", "same": b"same", "saved": b"3"}
+
+
+@pytest.mark.parametrize(("skip_trash", "mode"), [(False, 0o750), (True, 0o700)])
+def test_a_restored_file_is_not_exposed_by_its_new_directory(client, root, skip_trash, mode):
+    put(client, path := f"{root}/private/f", b"secret")
+    client.chmod(f"{root}/private", 0o750)
+    client.delete(f"{root}/private", recursive=True, skip_trash=skip_trash)
+    client.versioning.restore(client.versioning.find(path))
+    assert (read(client, path), client.stat(f"{root}/private").mode & 0o777) == (b"secret", mode)
+
+
+def test_a_restore_beyond_a_quota_does_not_advise_deleting_versions(admin, root):
+    put(admin, path := f"{root}/f", b"good", b"junk")
+    admin.quotas.set(root, stored_size=8)
+    with pytest.raises(QuotaExceeded, match="the restore is incomplete") as refusal:
+        admin.versioning.restore(admin.versioning.find(path))
+    assert "versions rm" not in str(refusal.value)
+
+
+def test_keep_refuses_a_unit_that_could_mean_months():
+    result = CliRunner().invoke(cli, ["versions", "set", "--keep", "6m"])
+    assert (result.exit_code, "minutes or months" in result.output) == (2, True)

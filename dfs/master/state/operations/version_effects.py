@@ -54,7 +54,8 @@ class _Before(NamedTuple):
     identity: tuple[int, int] | None
     is_directory: bool
     copy: File | None
-    written: Written  # for the next content
+    written: Written  # this and `since_us` are for the stamp of the next content
+    since_us: int
 
 
 @contextmanager
@@ -98,8 +99,8 @@ def _identity(node: Node | None) -> tuple[int, int] | None:
 def _before(keeper: Keeper, path: str, effect: Effect) -> _Before:
     node = keeper.node(path)
     copy, file = keeper.copy_to_keep(path, node, effect), as_regular(node)
-    unkept = stamp_in(file) if copy is None and file is not None and file.size else None
-    return _Before(_identity(node), isinstance(node, Directory), copy, rule.written_by(effect, unkept, keeper.now_us))
+    following = rule.succession(effect, file and stamp_in(file), keeper.now_us, was_kept=copy is not None)
+    return _Before(_identity(node), isinstance(node, Directory), copy, *following)
 
 
 def kept_usage(parts: StateParts, effects: Effects) -> dict[str, tuple[str, int, int]]:
@@ -139,7 +140,7 @@ def _record(
             sweeps.append(Sweep(old.identity[0], path, has_left=True, time_us=keeper.now_us))
     for path, node in changed.items():
         if as_regular(node) is not None:
-            keeper.stamp(path, before[path].written, changed, lock)
+            keeper.stamp(path, before[path].written, changed, lock, before[path].since_us)
             continue
         keeper.record_absence(path)
         if isinstance(node, Directory):

@@ -110,7 +110,9 @@ class Keeper(NamedTuple):
 
     # --- the new content of a name
 
-    def stamp(self, path: str, written: Written, changed: Collection[str], lock: VersionLock = UNLOCKED) -> None:
+    def stamp(
+        self, path: str, written: Written, changed: Collection[str], lock: VersionLock = UNLOCKED, since_us: int = 0
+    ) -> None:
         """Make the file that has arrived at `path` a new version, or remove its stamp if it has no versioned name.
 
         Hard links share the stamp. Those that are not at or below the `changed` paths first keep their version.
@@ -132,7 +134,8 @@ class Keeper(NamedTuple):
         if not lock.mode:
             defaults = [rule.default_lock(self.settings(it).retention, self.now_us // 1000) for it in names.values()]
             lock = replace(max(defaults, key=lambda it: (it.mode, it.until_ms)), is_held=lock.is_held)
-        self.set_stamp(self.namespace.force(path), self._next_stamp(names)._replace(written=written, lock=lock))
+        stamp = self._next_stamp(names)._replace(written=written, lock=lock, since_us=since_us)
+        self.set_stamp(self.namespace.force(path), stamp)
 
     def set_stamp(self, resolved: ResolvedPath, stamp: Stamp | None) -> None:
         assert resolved.node is not None, "the path does not exist"

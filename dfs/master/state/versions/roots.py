@@ -69,7 +69,7 @@ class RootTable(dict[str, bool]):
         names, stored_size = self.usage(path, directory) if self else (0, 0)
         if names <= len(self.below(path)):
             return ""
-        return f". Old versions take {size_text(stored_size)} and {names} entries, which `dfs versions rm` frees"
+        return f". Old versions take {size_text(stored_size)} and {names} entries, which only `dfs versions rm` frees"
 
     def check_invariants(self) -> None:
         for path in self:

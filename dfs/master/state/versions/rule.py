@@ -32,31 +32,34 @@ def is_kept(effect: Effect, old: Stamp, size: int, settings: VersioningSettings,
     is_locked = old.lock.is_active(now_ms)
     if old.is_null and settings.state is VersioningState.SUSPENDED:
         return is_locked
-    if old.written is Written.WHOLE:
+    if old.written is Written.WHOLE or effect in (Effect.PUT, Effect.DELETE):
         return True
-    if not size:
+    if not size and effect is not Effect.MOVE:  # a program creates or truncates a file before it writes
         return False
-    if effect in (Effect.PUT, Effect.DELETE, Effect.REWRITE):
+    if effect is Effect.REWRITE:
         return True
     if effect is Effect.OVERWRITE:
         return is_locked or _is_settled(old, now_us)
-    if _is_settled(old, now_us):
-        return is_locked or effect is Effect.MOVE
+    if effect is Effect.MOVE and _is_settled(old, now_us):
+        return True
+    if now_us - old.time_us >= SETTLE_US:  # a log gets one version, not one for each entry
+        return is_locked or old.written is Written.IN_PLACE
     # The bytes remain in the new version, which suffices if that is locked as well.
     return _weakens(old.lock, default_lock(settings.retention, now_ms), now_ms)
 
 
-def written_by(effect: Effect, unkept: Stamp | None, now_us: int) -> Written:
-    """Return how the new content was written. `unkept` is the stamp of the old one, unless that was kept or empty."""
+def succession(effect: Effect, old: Stamp | None, now_us: int, *, was_kept: bool) -> tuple[Written, int]:
+    """Return `written` and `since_us` for the stamp of the content that follows `old`."""
     if effect in (Effect.PUT, Effect.MOVE):
-        return Written.WHOLE
-    if unkept is None:
-        return Written.IN_PLACE
-    return Written.EXTENDED if effect is Effect.APPEND and _is_settled(unkept, now_us) else Written.CONTINUED
+        return Written.WHOLE, 0
+    if old is None or old.written is Written.WHOLE:
+        return Written.IN_PLACE, 0
+    is_extended = effect is Effect.APPEND and _is_settled(old, now_us)
+    return Written.EXTENDED if is_extended else Written.IN_PLACE, 0 if was_kept else old.since_us or old.time_us
 
 
 def _is_settled(stamp: Stamp, now_us: int) -> bool:
-    return stamp.written in (Written.WHOLE, Written.EXTENDED) or now_us - stamp.time_us >= SETTLE_US
+    return stamp.written is Written.EXTENDED or now_us - stamp.time_us >= SETTLE_US
 
 
 # --- locks

@@ -62,7 +62,7 @@ def expire(master):
     [
         ("whole", ""),
         ("fresh", "overwrite rename append"),
-        ("settled", "append"),
+        ("settled", ""),
         ("fresh locked", "rename append"),
         ("settled locked", ""),
     ],
@@ -77,13 +77,14 @@ def test_what_each_change_keeps(kind, unkept):
         assert (version_id in master.ids("/v/f")) == (name not in unkept.split()), name
 
 
-def test_an_append_does_not_expose_settled_content_to_an_overwrite(master):
+def test_a_log_gets_one_version_and_appends_do_not_expose_it_to_an_overwrite(master):
     master.write("/v/f", 10)
     master.now_ms += 61_000
     master.append("/v/f", 1)
+    master.now_ms += 61_000
     master.append("/v/f", 1)
     master.do(m.WriteRange, "/v/f", 1, *master.content(19))
-    assert master.sizes("/v/f") == [20, 12]
+    assert master.sizes("/v/f") == [20, 12, 10]
 
 
 def test_temporary_files_leave_nothing(master):
