@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from stat import S_ISREG
 
-from dfs import acl, paths
+from dfs import paths
 from dfs.client.calls.versions import Version
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.versioning.lookup import entry_at, root_of
@@ -34,23 +34,13 @@ def check_replaceable(entry: FileStatus, *, is_kept: bool, force: bool) -> None:
         )
 
 
-def make_missing(client: NamespaceCalls, path: str, file: FileStatus) -> int:
-    """Create a directory and its missing parents for a restored file, without exposing it.
-
-    Each gets the permissions that it has in the trash or a snapshot. Otherwise it may have been private, so only the
-    file's owner can enter it. Return the number of those.
-    """
+def make_missing(client: NamespaceCalls, path: str) -> int:
+    """Create a directory and its missing parents; return their number. They may have been private, so they are."""
     if entry_at(client, path) is not None:
         return 0
-    count = make_missing(client, paths.parent(path), file)
-    old = next((it.status for it in client.versions(path) if it.status and it.status.kind is Kind.DIRECTORY), None)
-    if old is None:
-        new = NewAttributes(0o700, creator=(file.uid, file.gid))
-    else:
-        acls = tuple(it for it in old.xattrs if it[0] in (acl.ACCESS, acl.DEFAULT))
-        new = NewAttributes(old.mode, old.uid, old.gid, xattrs=acls, drops_xattrs=True)
-    client.make_directory(path, parents=True, attributes=new)
-    return count + (old is None)
+    count = make_missing(client, paths.parent(path))
+    client.make_directory(path, parents=True, attributes=NewAttributes(mode=0o700))
+    return count + 1
 
 
 @contextmanager
@@ -76,10 +66,10 @@ def restore_version(client: NamespaceCalls, version: Version, target: str, *, fo
     if current is None and entry is not None and entry.path == version.path == target:
         return client.undelete(target, trash_id=entry.trash_id)
     source = _source(client, version)
-    is_regular = S_ISREG((status := client.lstat(source)).mode)  # fails before anything has changed
+    is_regular = S_ISREG(client.lstat(source).mode)  # fails before anything has changed
     overwrite = False
     if current is None:
-        make_missing(client, paths.parent(target), status)
+        make_missing(client, paths.parent(target))
     else:
         check_replaceable(current, is_kept=keeps_versions(root_of(client, target)), force=force)
         if not (overwrite := is_regular and S_ISREG(current.mode)):

@@ -60,10 +60,9 @@ class PastTree:
         elif successor is not None and (then is not None or not _may_be_older(successor, old_count, self._settings)):
             self.added.add(path)
 
-    def directories(self) -> dict[str, FileStatus]:
-        """Return the directories that `files` need, each with one of the files below it."""
-        parents = {paths.parent(path): file for path, file in self.files.items()}
-        return {it: file for path, file in parents.items() for it in self._with_ancestors([path])}
+    def directories(self) -> set[str]:
+        """Return the directories that `files` need."""
+        return self._with_ancestors(map(paths.parent, self.files))
 
     def added_directories(self) -> set[str]:
         """Return the directories whose first file came later. Directories themselves have no versions."""
@@ -75,9 +74,9 @@ class PastTree:
 
 def _may_be_older(first: Version, old_count: int, settings: m.VersioningSettings) -> bool:
     """Whether a file may have existed before its first version: it predates versioning, or a version has expired."""
-    if first.stamp is not None and first.stamp.is_null:
-        return True
-    return settings.is_due(first.time_ms, old_count, int(time.time() * 1000))
+    assert first.stamp is not None, "not a file version"
+    began_ms = first.stamp.since_us // 1000 or first.time_ms
+    return first.stamp.is_null or settings.is_due(began_ms, old_count, int(time.time() * 1000))
 
 
 class TreeRestore:
@@ -100,9 +99,7 @@ class TreeRestore:
             self._delete_added()
             self._delete_directories()
         if past.target not in self._present:
-            report.directory_count += make_missing(
-                self._client, paths.parent(past.target), next(iter(past.files.values()))
-            )
+            report.directory_count += make_missing(self._client, paths.parent(past.target))
         self._make_directories()
         changes = self._each(self._restore, (it for it in past.files if paths.parent(it) not in self._blocked))
         report.restored_count, report.unchanged_count = changes.count(True), changes.count(False)
@@ -145,7 +142,7 @@ class TreeRestore:
         return reply.size
 
     def _make_directories(self) -> None:
-        for path, file in sorted(self._past.directories().items()):
+        for path in sorted(self._past.directories()):
             if (entry := self._present.get(path)) is not None and entry.kind is Kind.DIRECTORY:
                 continue
             self._blocked.add(path)
@@ -155,7 +152,7 @@ class TreeRestore:
                 if entry is not None:
                     check_replaceable(entry, is_kept=self._is_kept, force=self._force)
                     self._delete(path)
-                self._report.directory_count += make_missing(self._client, path, file)
+                self._report.directory_count += make_missing(self._client, path)
                 self._blocked.remove(path)
 
     def _restore(self, path: str) -> bool:

@@ -453,13 +453,12 @@ def test_a_restore_to_a_time_leaves_files_whose_version_of_that_time_is_unknown(
     assert tree(client, root) == {"empty": b"", "log": b"ab", "same": b"same", "saved": b"3"}
 
 
-@pytest.mark.parametrize(("skip_trash", "mode"), [(False, 0o750), (True, 0o700)])
-def test_a_restored_file_is_not_exposed_by_its_new_directory(client, root, skip_trash, mode):
+def test_a_restored_file_is_not_exposed_by_its_new_directory(client, root):
     put(client, path := f"{root}/private/f", b"secret")
     client.chmod(f"{root}/private", 0o750)
-    client.delete(f"{root}/private", recursive=True, skip_trash=skip_trash)
+    client.delete(f"{root}/private", recursive=True)
     client.versioning.restore(client.versioning.find(path))
-    assert (read(client, path), client.stat(f"{root}/private").mode & 0o777) == (b"secret", mode)
+    assert (read(client, path), client.stat(f"{root}/private").mode & 0o777) == (b"secret", 0o700)
 
 
 def test_a_restore_beyond_a_quota_does_not_advise_deleting_versions(admin, root):

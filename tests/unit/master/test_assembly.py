@@ -28,8 +28,8 @@ def test_observers_are_called_in_a_fixed_order() -> None:
         return [getattr(it, hook).__qualname__.split(".")[0] for it in components if getattr(it, hook)]
 
     assert owners("on_applied") == [
-        *("RecentChanges", "TimeReset", "RollbackGuard", "Pins", "Recalls", "LockQueues", "RecentRelocations"),
-        *("Reports", "AccessControl", "SpaceReclaimer", "InlineChunks"),
+        *("RecentChanges", "TimeReset", "RollbackGuard", "Pins", "Recalls", "LockQueues", "SweepDriver"),
+        *("RecentRelocations", "Reports", "AccessControl", "SpaceReclaimer", "InlineChunks"),
     ]
     assert owners("on_inode_change") == ["RecentChanges", "AccessControl"]
     assert owners("on_leadership") == [
