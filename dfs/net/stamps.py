@@ -10,6 +10,7 @@ import enum
 import re
 import struct
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from dfs.errors import InvalidArgument
@@ -98,6 +99,7 @@ def stored_stamp(xattrs: Iterable[tuple[str, bytes]]) -> Stamp | None:
     return None
 
 
+@lru_cache(maxsize=64)  # a command reads each stamp several times
 def _decoded(value: bytes) -> Stamp:
     (time_us, flags), offset, since_us, lock = _HEAD.unpack_from(value), _HEAD.size, 0, UNLOCKED
     if flags & _HAS_SINCE:

@@ -328,6 +328,11 @@ class StateParts:
         areas = self.namespace.root, self.trash.totals, self.unlinked.totals
         return sum([totals.file_count + totals.directory_count for totals in areas])
 
+    @property
+    def may_lack_room_for_versions(self) -> bool:
+        """False spares a command the count of what it keeps, which is at most two entries for each existing one."""
+        return bool(self.quotas) or 3 * self.node_count > NODES_MAX
+
     def find(self, path: str) -> Node:
         """Return the node at a live, snapshot or version path, for reading only; raise an error such as `NotFound`."""
         in_snapshot = self.namespace.split_snapshot(path) if SNAPSHOTS_MARK in path else None

@@ -71,9 +71,9 @@ def keeping_versions(parts: StateParts, effects: Effects, lock: VersionLock | No
     if not any(map(parts.versioned.governing, effects)):
         yield
         return
-    usage = kept_usage(parts, effects)
-    # The seal of a tail must not fail either. Appends keep at most one version a minute.
-    parts.require_total(sum(usage[it][1] for it in usage if effects[it] not in (Effect.DELETE, Effect.APPEND)), 0)
+    if usage := kept_usage(parts, effects):
+        # The seal of a tail must not fail either. Appends keep at most one version a minute.
+        parts.require_total(sum(usage[it][1] for it in usage if effects[it] not in (Effect.DELETE, Effect.APPEND)), 0)
     before = {path: _before(keeper, path, effect) for path, effect in effects.items() if not is_detached(path)}
     try:
         with parts.quotas.keeping(usage):
@@ -106,11 +106,11 @@ def _before(keeper: Keeper, path: str, effect: Effect) -> _Before:
 def kept_usage(parts: StateParts, effects: Effects) -> dict[str, tuple[str, int, int]]:
     """Return, for each path, the root whose usage grows if it changes, and by how many names and stored bytes."""
     usage, keeper = {}, parts.keeper
-    for path, effect in effects.items():
+    for path, effect in effects.items() if parts.may_lack_room_for_versions else ():
         node = keeper.node(path) if (root := keeper.roots.governing(path)) else None
         if root and node and (isinstance(node, Directory) or keeper.would_keep(path, node, effect)):
             files = node.file_count if isinstance(node, Directory) else 1
-            directories = count_nodes(node) if files and keeper.name(path).past is None else 0
+            directories = count_nodes(node) if files and keeper.past(path).past is None else 0
             usage[path] = root, files + directories, stored_size_of(node)
     return usage
 

@@ -81,7 +81,10 @@ class Name(NamedTuple):
         yield from self.old_versions()
 
     def newest_old(self) -> Stamp | None:
-        newest = next(self.old_versions(), None)
+        if self.past is None or (first := self.past.entries.first()) is None:
+            return None
+        is_first = not self.past.directory_count and self.past.entries.last_name() != NULL_NAME  # a fast path
+        newest = as_regular(first[1]) if is_first else next(self.old_versions(), None)
         return None if newest is None else stamp_in(newest)
 
 

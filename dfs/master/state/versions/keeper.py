@@ -43,10 +43,17 @@ class Keeper(NamedTuple):
 
     def locate_old(self, path: str, version_id: str) -> ResolvedPath:
         """Resolve the place of a version in the history, for writing."""
+        return self.namespace.force(f"{self._in_history(path)}/{entry_name(version_id)}", parents=True)
+
+    def past(self, path: str) -> Name:
+        """Return only the old versions of a versioned path, which takes less than half the time of `name`."""
+        found = self.node(self._in_history(path))
+        return Name(None, found if isinstance(found, Directory) else None)
+
+    def _in_history(self, path: str) -> str:
         root = self.roots.above(path)
         assert root is not None, "the path is in no versioned directory"
-        stored = f"{join(root, HISTORY)}{path[len(root.rstrip('/')) :]}/{entry_name(version_id)}"
-        return self.namespace.force(stored, parents=True)
+        return join(root, HISTORY) + path[len(root.rstrip("/")) :]
 
     # --- the old content of a name
 
@@ -71,7 +78,7 @@ class Keeper(NamedTuple):
         """Add the result of `copy_to_keep` to the history."""
         if copy is None:
             return
-        name, stamp = self.name(path), stamp_in(copy)
+        name, stamp = self.past(path), stamp_in(copy)
         # A file that was changed while its directory was mirrored has no stamp, although it has older versions.
         is_null = stamp.is_null and name.find_old(NULL_ID) is None
         stamp = stamp._replace(time_us=_after(name, stamp.time_us), is_null=is_null, is_marker=False)
@@ -86,7 +93,7 @@ class Keeper(NamedTuple):
                 self.add_marker(path)
 
     def add_marker(self, path: str) -> Stamp:
-        stamp = self._next_stamp([path])._replace(is_marker=True)
+        stamp = self._next_stamp([path], [self.settings(self.roots.above(path))])._replace(is_marker=True)
         marker = File(0, 0, self.now_us, self.now_us, with_stamp(plain(FILE_MODE, 0, 0, 1), stamp), 0, extents.EMPTY)
         self.namespace.create_file(self.locate_old(path, stamp.version_id), marker, self.now_us)
         return stamp
@@ -126,15 +133,16 @@ class Keeper(NamedTuple):
             self.set_stamp(self.namespace.force(path), None)
         if path not in names:
             return
-        if len(names) > 1 and old is not None and old.time_us >= _after(self.name(path), self.now_us):
+        if len(names) > 1 and old is not None and old.time_us >= _after(self.past(path), self.now_us):
             return  # this command has stamped it under another name
         for name in names:
             if name not in changed and not any(is_below(name, one) for one in changed):
                 self.keep(name, self.copy_to_keep(name, file, Effect.PUT))
+        settings = [self.settings(root) for root in names.values()]
         if not lock.mode:
-            defaults = [rule.default_lock(self.settings(it).retention, self.now_us // 1000) for it in names.values()]
+            defaults = [rule.default_lock(it.retention, self.now_us // 1000) for it in settings]
             lock = replace(max(defaults, key=lambda it: (it.mode, it.until_ms)), is_held=lock.is_held)
-        stamp = self._next_stamp(names)._replace(written=written, lock=lock, since_us=since_us)
+        stamp = self._next_stamp(names, settings)._replace(written=written, lock=lock, since_us=since_us)
         self.set_stamp(self.namespace.force(path), stamp)
 
     def set_stamp(self, resolved: ResolvedPath, stamp: Stamp | None) -> None:
@@ -142,12 +150,12 @@ class Keeper(NamedTuple):
         resolved.node.attributes = with_stamp(resolved.node.attributes, stamp)
         self.namespace.changed(resolved)
 
-    def _next_stamp(self, paths: Collection[str]) -> Stamp:
+    def _next_stamp(self, paths: Collection[str], settings: Collection[VersioningSettings]) -> Stamp:
         """Return a stamp that follows all versions of these names. A new version `null` replaces the previous one."""
-        time_us = max([_after(self.name(path), self.now_us) for path in paths])
-        if any(self.settings(self.roots.above(path)).state is not VersioningState.SUSPENDED for path in paths):
+        time_us = max([_after(self.past(path), self.now_us) for path in paths])
+        if any(it.state is not VersioningState.SUSPENDED for it in settings):
             return Stamp(time_us)
-        nulls = {path: null for path in paths if (null := self.name(path).find_old(NULL_ID)) is not None}
+        nulls = {path: null for path in paths if (null := self.past(path).find_old(NULL_ID)) is not None}
         if any(stamp_in(null).lock.is_active(self.now_us // 1000) for null in nulls.values()):
             return Stamp(time_us)  # it was locked through a hard link in another directory
         for path in nulls:
