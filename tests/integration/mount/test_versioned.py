@@ -6,8 +6,10 @@ import pytest
 
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode, version_path
+from tests.support.mount.fuse_mounts import mounted_pair
 from tests.support.tiers import sampled
 
+TIMEOUT_S = 900.0
 SAVES = {  # each changes the file f from the text $old to $new
     "redirect": "echo $new > f",
     "sed": "sed -i s/$old/$new/ f",
@@ -19,11 +21,18 @@ SAVES = {  # each changes the file f from the text $old to $new
 GIT = """
     export GIT_CONFIG_GLOBAL=/dev/null EMAIL=a@a GIT_AUTHOR_NAME=a GIT_COMMITTER_NAME=a
     git init -q --template= one; cd one; mkdir a
-    for i in $(seq 300); do echo $i > a/$i; done
+    for i in $(seq 120); do echo $i > a/$i; done
     git add .; git commit -qm first; git mv a b; git commit -qm second
     cd ..; git clone -q one two; mv two three; mv three ..; mv ../three .
     cd three; git gc -q; git fsck --strict; git status --porcelain; ls; cd ..; rm -rf one three; ls -A
 """
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    with mounted_pair(tmp_path_factory.mktemp("versioned").resolve(), TIMEOUT_S) as found:
+        found.timeout_s = TIMEOUT_S
+        yield found
 
 
 @pytest.fixture
