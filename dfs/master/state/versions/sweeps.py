@@ -24,7 +24,7 @@ from dfs.master.state.versions.rule import Effect
 from dfs.net.stamps import Written
 from dfs.paths import is_below, join, shown
 
-STEP_MAX = 200  # entries per step, which takes about 20 ms
+STEP_MAX = 200  # entries per step, which takes about 50 ms
 _EXTENTS_PER_ENTRY: Final = 64  # referencing this many extents takes as long as one entry
 
 
