@@ -8,10 +8,11 @@ import itertools
 import math
 import os
 import shutil
+import signal
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -66,6 +67,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput") and can_isolate():
         isolate()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer() -> Generator[None, bool, bool]:
+    """Repeat a timeout. A command that runs in this process reports it as an error, and the test could hang again."""
+    is_set = yield
+    timeout_s, _ = signal.getitimer(signal.ITIMER_REAL)
+    signal.setitimer(signal.ITIMER_REAL, timeout_s, timeout_s)
+    return is_set
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

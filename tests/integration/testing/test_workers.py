@@ -1,6 +1,7 @@
-"""tests/conftest.py isolates the workers of pytest, and summarizes the skipped tests."""
+"""tests/conftest.py isolates the workers of pytest, repeats timeouts, and summarizes the skipped tests."""
 
 import os
+import signal
 import socket
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,6 +20,11 @@ def test_worker_has_its_own_ports_and_mounts(worker_id):
     assert os.path.ismount("/run/netns")
     with socket.create_server(("127.0.0.1", 0)) as server:
         socket.create_connection(server.getsockname()).close()
+
+
+def test_a_timeout_repeats_if_the_code_under_test_catches_it():
+    left_s, interval_s = signal.getitimer(signal.ITIMER_REAL)
+    assert 0 < left_s <= interval_s
 
 
 def test_each_reason_for_skipping_gets_one_line():
