@@ -133,7 +133,7 @@ def test_a_name_that_came_and_went_conflicts_also_under_a_new_leader(name):
 
 def test_data_that_the_masters_hold_for_a_mount_moves_to_the_servers_when_they_return(monkeypatch):
     monkeypatch.setattr(servers, "report_of", lambda handle, length: ReplicaReport(handle, length, crc32c(b"data")))
-    monkeypatch.setattr(Files, "check", lambda *_: None)  # its model has neither deferred changes nor inline chunks
+    monkeypatch.setattr(Files, "compare", lambda *_: None)  # its model has neither deferred changes nor inline chunks
     SimCluster("abc", replicas_min=3).run(hold_and_move)
 
 

@@ -109,7 +109,7 @@ class Files:
             if not isinstance(reply, m.ErrorReply):
                 versions.apply(command, reply)
             versions.compare()
-            self._compare(replication, when)
+            self.compare(replication, when)
         replication.lineage.was_blocked = replication.parts.is_blocked
 
     def _is_forced_out(self, server_id: ServerId) -> bool:
@@ -131,9 +131,9 @@ class Files:
         versions = VersionCheck(self._cluster, replication, self._read, when)
         versions.compare()
         versions.compare_snapshots()
-        self._compare(replication, when)
+        self.compare(replication, when)
 
-    def _compare(self, replication: Replication, when: str) -> None:
+    def compare(self, replication: Replication, when: str) -> None:
         """Compare all files, including those in snapshots and in the trash entries that have not expired."""
         parts, model = replication.parts, replication.lineage.files
         roots = dict(_roots(parts))
