@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from dfs.errors import InvalidName
 from dfs.inheritance import Inheritance
-from dfs.master.state.tree.file_walk import has_history, visible_in, without_history
+from dfs.master.state.tree.file_walk import has_history, has_old_versions, visible_in, without_history
 from dfs.master.state.tree.namespace import Namespace
 from dfs.master.state.tree.nodes import Directory, File, Node, account
 from dfs.master.state.tree.sharing import take_totals
@@ -23,9 +24,14 @@ def is_linked(node: Node) -> bool:
 
 
 def without_histories(tree: Node) -> Node:
-    """Return a read-only view of a tree that lacks the old versions of its versioned directories."""
+    """Return a read-only view of a tree that lacks the old versions of its versioned directories.
+
+    Raise `InvalidName` for a part of a history. In the live tree, its names would collide with those of new versions.
+    """
     order = [tree] if isinstance(tree, Directory) else []
     for directory in order:
+        if has_old_versions(directory):
+            raise InvalidName("old file versions can be copied only one at a time; see `dfs versions restore`")
         order += [child for _, child in without_history(directory, directory.directories())]
     views: dict[int, Node] = {}
     for directory in reversed(order) if any(map(has_history, order)) else ():

@@ -16,7 +16,7 @@ from dfs.master.state.content.extent_pages import PageTable
 from dfs.master.state.content.extent_tree import window
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below
 from dfs.master.state.views import Extent
-from dfs.net.stamps import HISTORY
+from dfs.net.stamps import HISTORY, HISTORY_MARK
 
 PATHS_SIZE_MAX = 1024 * 1024  # total characters of the paths in a page, so that the reply fits in a frame
 _PEEK, _PEEK_MAX = 16, 256  # initial and maximum number of entries fetched from a directory per batch
@@ -108,6 +108,11 @@ def without_history(directory: Directory, entries: Iterator[tuple[str, FoundT]])
 
 def has_history(directory: Directory) -> bool:
     return bool(directory.directory_count) and directory.entries.get(HISTORY) is not None
+
+
+def has_old_versions(directory: Directory) -> bool:
+    """Whether a directory is the place of a name in a history. The names of versions sort before `HISTORY`."""
+    return any(name < HISTORY for name, _ in directory.entries.page(HISTORY_MARK, 1)[0])
 
 
 def walk_after(

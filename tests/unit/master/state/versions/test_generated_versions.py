@@ -10,6 +10,7 @@ import pytest
 from dfs.key_order import common_prefix
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, PinInodes
 from dfs.master.state.queries.listings import list_tree
+from dfs.master.state.tree.file_walk import entries_after
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
@@ -45,6 +46,13 @@ class History:
             return rng.choice(list(self.versions))[0]
         return "/".join([rng.choice([*ROOTS, *ROOTS, "/t/plain"]), *rng.choices(NAMES, k=rng.choice([1, 1, 2, 3]))])
 
+    def hidden_paths(self):
+        """Return each way to address the entries of the histories."""
+        parts, found = self.master.state.parts, []
+        for name, node in entries_after(parts.find("/t"), ""):
+            found += [f"/t/{name}", f"/t/.snapshot/t/{name}", at_inode(node.inode)] if HISTORY_MARK in name else []
+        return found
+
     def send(self, kind, *arguments, **keywords):
         reply = self.master.send(kind, *arguments, **keywords)
         self.accepted[kind] += not isinstance(reply, m.ErrorReply) and not getattr(reply, "failures", ())
@@ -54,6 +62,8 @@ class History:
 
     def act(self):
         rng, master, send, one, two = self.rng, self.master, self.send, self.path(0.75), self.path()
+        if rng.random() < 0.2 and (hidden := self.hidden_paths()):
+            one, two = rng.choice([(rng.choice(hidden), two)] * 3 + [(one, rng.choice(hidden))])
         chunks, extents = master.content(rng.randint(1, 5))
         flag, opened = rng.random() < 0.5, rng.choice([one, at_inode(rng.choice(self.inodes[-8:]))])
         files, top = (PackedFile(one, extents), PackedFile(two, extents)), rng.choice([*ROOTS, "/t"])
@@ -126,7 +136,7 @@ class History:
         files = [
             (path, stamp_of(it) if is_latest else stamp_of(it)._replace(written=Written.WHOLE))
             for path, it, is_latest in listed
-            if path.startswith(ROOTS) and not path.endswith("/")
+            if self.master.state.parts.versioned.above(path) and not path.endswith("/")  # an empty root can be deleted
         ]
         versions = {(path, stamp.version_id): stamp for path, stamp in files}
         assert len(versions) == len(files), "an ID is listed twice"
