@@ -99,7 +99,8 @@ def _identity(node: Node | None) -> tuple[int, int] | None:
 def _before(keeper: Keeper, path: str, effect: Effect) -> _Before:
     node = keeper.node(path)
     copy, file = keeper.copy_to_keep(path, node, effect), as_regular(node)
-    following = rule.succession(effect, stamp_in(file) if file else None, keeper.now_us, was_kept=copy is not None)
+    old, paused = (stamp_in(file), keeper.has_paused(file)) if file else (None, False)
+    following = rule.succession(effect, old, paused=paused, was_kept=copy is not None)
     return _Before(_identity(node), isinstance(node, Directory), copy, *following)
 
 

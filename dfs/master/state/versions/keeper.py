@@ -59,7 +59,13 @@ class Keeper(NamedTuple):
 
     def would_keep(self, path: str, file: File, effect: Effect) -> bool:
         root = self.roots.governing(path) if file.attributes.is_regular else None
-        return bool(root) and rule.is_kept(effect, stamp_in(file), file.size, self.settings(root), self.now_us)
+        if root is None:
+            return False
+        paused = self.has_paused(file)
+        return rule.is_kept(effect, stamp_in(file), file.size, self.settings(root), self.now_us, paused=paused)
+
+    def has_paused(self, file: File) -> bool:
+        return rule.has_paused(stamp_in(file), file.ctime_us, self.now_us)
 
     def kept_by_records(self, resolved: ResolvedPath) -> int:
         """Return the stored bytes that sealing a new tail may keep. The file can have settled by then."""

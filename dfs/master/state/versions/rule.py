@@ -26,7 +26,15 @@ class Effect(enum.Enum):
     MOVE = enum.auto()  # gives the content to another name of the same versioned directory
 
 
-def is_kept(effect: Effect, old: Stamp, size: int, settings: VersioningSettings, now_us: int) -> bool:
+def has_paused(stamp: Stamp, ctime_us: int, now_us: int) -> bool:
+    """Whether a content has been unchanged for `SETTLE_US`.
+
+    After a reset of the cluster time, the stamps of a name stay in the future, and its ctime until the next change.
+    """
+    return abs(now_us - min(stamp.time_us, ctime_us)) >= SETTLE_US
+
+
+def is_kept(effect: Effect, old: Stamp, size: int, settings: VersioningSettings, now_us: int, *, paused: bool) -> bool:
     """Decide whether a change keeps the content that it replaces as a version."""
     now_ms = now_us // 1000
     is_locked = old.lock.is_active(now_ms)
@@ -39,27 +47,27 @@ def is_kept(effect: Effect, old: Stamp, size: int, settings: VersioningSettings,
     if effect is Effect.REWRITE:
         return True
     if effect is Effect.OVERWRITE:
-        return is_locked or _is_settled(old, now_us)
-    if effect is Effect.MOVE and _is_settled(old, now_us):
+        return is_locked or _is_settled(old, paused)
+    if effect is Effect.MOVE and _is_settled(old, paused):
         return True
-    if now_us - old.time_us >= SETTLE_US:  # a log gets one version, not one for each entry
+    if paused:  # a log gets one version, not one for each entry
         return is_locked or old.written is Written.IN_PLACE
     # The bytes remain in the new version, which suffices if that is locked as well.
     return _weakens(old.lock, default_lock(settings.retention, now_ms), now_ms)
 
 
-def succession(effect: Effect, old: Stamp | None, now_us: int, *, was_kept: bool) -> tuple[Written, int]:
+def succession(effect: Effect, old: Stamp | None, *, paused: bool, was_kept: bool) -> tuple[Written, int]:
     """Return `written` and `since_us` for the stamp of the content that follows `old`."""
     if effect in (Effect.PUT, Effect.MOVE):
         return Written.WHOLE, 0
     if old is None or old.written is Written.WHOLE:
         return Written.IN_PLACE, 0
-    is_extended = effect is Effect.APPEND and _is_settled(old, now_us)
+    is_extended = effect is Effect.APPEND and _is_settled(old, paused)
     return Written.EXTENDED if is_extended else Written.IN_PLACE, 0 if was_kept else old.since_us or old.time_us
 
 
-def _is_settled(stamp: Stamp, now_us: int) -> bool:
-    return stamp.written is Written.EXTENDED or now_us - stamp.time_us >= SETTLE_US
+def _is_settled(stamp: Stamp, paused: bool) -> bool:
+    return stamp.written is Written.EXTENDED or paused
 
 
 # --- locks

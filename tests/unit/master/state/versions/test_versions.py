@@ -5,7 +5,7 @@ from itertools import islice
 import pytest
 
 from dfs import errors
-from dfs.master.state.commands import BeginTail, CommitTail, ExpireVersions
+from dfs.master.state.commands import BeginTail, CommitTail, ExpireVersions, SetCalendar
 from dfs.master.state.handlers.put_checks import check_put
 from dfs.master.state.operations.levels import in_logged_form, require_level
 from dfs.master.state.operations.request_paths import followed
@@ -17,6 +17,7 @@ from dfs.net import messages as m
 from dfs.net.parts import CallId, NewAttributes, PackedFile
 from dfs.net.stamps import (
     HISTORY,
+    HISTORY_MARK,
     STAMP_XATTR,
     LockMode,
     VersionLock,
@@ -87,6 +88,18 @@ def test_a_log_gets_one_version_and_appends_do_not_expose_it_to_an_overwrite(mas
     assert master.sizes("/v/f") == [20, 12, 10]
 
 
+def test_content_settles_although_its_name_has_versions_from_a_time_that_was_reset(master):
+    real_ms = master.now_ms
+    master.now_ms += m.DAY_MS
+    master.put("/v/f", 1)
+    master.do(m.WriteRange, "/v/f", 0, *master.content(2))
+    master.apply(SetCalendar(real_ms))
+    for size, pause_ms in (3, 0), (4, 0), (5, 61_000):
+        master.now_ms += pause_ms
+        master.do(m.WriteRange, "/v/f", 0, *master.content(size))
+    assert master.sizes("/v/f") == [5, 4, 2, 1]
+
+
 def test_temporary_files_leave_nothing(master):
     master.write("/v/.f.XYZ", 5)
     master.put("/v/.dfs-cp-0123abcd/g")
@@ -142,6 +155,18 @@ def test_the_history_is_hidden_and_read_only_and_reserves_no_ordinary_name(maste
     for name in (stored, version_path(path, old), at_inode(master.stat(stored).inode)):
         assert all([master.error(m.Truncate, name, 0), master.error(m.Delete, name), master.error(m.Link, name, "/x")])
     assert master.sizes(path) == [2, 1]
+
+
+@pytest.mark.guarantee("A locked version cannot be removed")
+@pytest.mark.parametrize("kind", [m.Copy, m.CopyStep])
+def test_a_copy_of_a_history_brings_no_reserved_name_into_the_live_tree(master, kind):
+    master.put("/v/d/f", 1)
+    master.do(m.Delete, "/v/d/f")
+    master.do(m.CreateSnapshot, "/v", "s")
+    inside = f"/v/{HISTORY}/d/f"
+    for number, source in enumerate([inside, at_inode(master.stat(inside).inode), f"/v/.snapshot/s/{HISTORY}"]):
+        master.send(kind, source, f"/v/copy{number}", kind is m.Copy or 0)
+    assert not [it for it in listings.list_tree(master.state.parts, "/v", "", 100)[0] if HISTORY_MARK in it.path]
 
 
 def test_a_suspended_directory_has_one_null_version_per_name():
