@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from dfs import errors, paths
 from dfs.checksum import BLOCK_SIZE, crc32c
+from dfs.client.calls.versioning import list_roots
 from dfs.client.local_files import PIECE_SIZE, SourceFile, StreamChunk, open_source
 from dfs.client.parallel import Cancellation, Meter, in_order
 from dfs.client.plan import backoff_s, split_source
@@ -419,18 +420,22 @@ class Upload(Caller):
         for quota in reply.entries:
             if is_new and 0 < quota.names <= quota.names_used:
                 raise errors.QuotaExceeded(
-                    f"the name quota of {quota.path!r} has no room for {name}. Remove some files, "
-                    f"or have the quota raised: dfs quota set --names N {shell_quote(quota.path)}",
+                    f"the name quota of {quota.path!r} has no room for {name}{self._versions_text(quota.path)}. "
+                    f"Remove some files, or have the quota raised: dfs quota set --names N {shell_quote(quota.path)}",
                     directory=quota.path,
                 )
             if 0 < quota.stored_size < quota.stored_size_used + growth:
                 raise errors.QuotaExceeded(
                     f"the quota of {quota.path!r} is {size_text(quota.stored_size)} including replicas; "
                     f"{size_text(quota.stored_size_used)} are used, and {name} needs at least "
-                    f"{size_text(growth)} more. Remove some files, "
+                    f"{size_text(growth)} more{self._versions_text(quota.path)}. Remove some files, "
                     f"or have the quota raised: dfs quota set --bytes SIZE {shell_quote(quota.path)}",
                     directory=quota.path,
                 )
+
+    def _versions_text(self, directory: str) -> str:
+        roots = [root for root in list_roots(self._ask, directory, is_effective=False) if root.version_count]
+        return m.old_versions_text(sum(it.names for it in roots), sum(it.stored_size for it in roots)) if roots else ""
 
     def _find(self, path: str) -> FileStatus | None:
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 from typing import Final
 
+from dfs.formatting import size_text
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
 from dfs.net.messages.names import CommitManyReply
@@ -70,6 +71,14 @@ class VersioningStatus(p.Part, frozen=True, array_like=True, gc=False):
     names: int = 0  # as in a quota
     size: int = 0
     stored_size: int = 0
+
+
+def old_versions_text(names: int, stored_size: int) -> str:
+    """Return the sentence about old versions that continues the error of an exceeded quota."""
+    return (
+        f". Old versions take {size_text(stored_size)} and {names} entries; a deleted versioned file is one too, and "
+        "only `dfs versions rm` frees them"
+    )
 
 
 @message(0x0E00)

@@ -11,11 +11,10 @@ from typing import Final
 
 import msgspec
 
-from dfs.formatting import size_text
 from dfs.master.state.table import UNCHANGED, Table
 from dfs.master.state.tree.detached import components, is_detached
 from dfs.master.state.tree.nodes import Directory, Node, count_nodes, node_below
-from dfs.net.messages import VersioningSettings, VersioningState
+from dfs.net.messages import VersioningSettings, VersioningState, old_versions_text
 from dfs.net.stamps import HISTORY
 from dfs.paths import ROOT, is_below, parent
 from dfs.upload_names import UPLOADS
@@ -67,9 +66,7 @@ class RootTable(dict[str, bool]):
     def quota_advice(self, path: str, directory: Directory) -> str:
         """Return what the error of an exceeded quota says about old versions."""
         names, stored_size = self.usage(path, directory) if self else (0, 0)
-        if names <= len(self.below(path)):
-            return ""
-        return f". Old versions take {size_text(stored_size)} and {names} entries, which only `dfs versions rm` frees"
+        return old_versions_text(names, stored_size) if names > len(self.below(path)) else ""
 
     def check_invariants(self) -> None:
         for path in self:
