@@ -93,7 +93,9 @@ def previous(client: NamespaceCalls, path: str) -> Version:
             if version.stamp is not None:
                 break  # all others are older
     if not candidates:
-        raise NotFound(f"{shown(path)} has no earlier version")
+        raise NotFound(
+            f"{shown(path)} {'' if current else 'does not exist in the cluster, and '}has no earlier version"
+        )
     return max(candidates, key=lambda it: (_written_us(it), it.stamp is not None))
 
 
@@ -114,7 +116,8 @@ def at_time(client: NamespaceCalls, path: str, at_ms: int) -> Version:
     found = client.versions(path, with_trash=False, with_absent=True, with_history=True)
     version = next((it for it in found if it.time_ms <= at_ms), None)
     if version is None:
-        raise NotFound(f"{shown(path)} has no version from {utc_time(at_ms)} or earlier")
+        what = "has no version" if root_of(client, path) else "is not versioned, and has no snapshot"
+        raise NotFound(f"{shown(path)} {what} from {utc_time(at_ms)} or earlier")
     if version.status is None:
         raise NotFound(f"{shown(path)} did not exist at {utc_time(at_ms if version.is_marker else version.time_ms)}")
     return version

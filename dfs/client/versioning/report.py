@@ -28,7 +28,7 @@ class VersionsReport:
     removed_size: int = 0
     directory_count: int = 0  # missing directories that got the mode 0700, because their own is unknown
     snapshot: SnapshotStatus | None = None  # the source of a restore that found no file versions
-    skipped: list[str] = field(default_factory=list)  # newer entries that stay, because deleting them could lose data
+    skipped: list[str] = field(default_factory=list)  # paths that stay as they are, because their state then is unknown
     inexact: list[str] = field(default_factory=list)  # files that got a later content, because theirs was not kept
     failures: list[tuple[str, DfsError]] = field(default_factory=list)  # with their paths
 

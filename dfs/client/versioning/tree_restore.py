@@ -36,6 +36,7 @@ class PastTree:
         self.files: dict[str, FileStatus] = {}  # `path` is that of the version
         self.added: set[str] = set()  # the names that had no file then, but got one later
         self.inexact: list[str] = []  # the files that get their next content, because that one was not kept
+        self.unknown: set[str] = set()  # the names that may have had a file then, of which no version tells
         self._older: set[str] = set()  # directories that have had files before
         self._settings = root.settings if (root := root_of(client, source)) else m.VersioningSettings()
         for versions in by_name(history(client, source, recursive=True)):
@@ -57,8 +58,9 @@ class PastTree:
             self._older.add(paths.parent(path))
         if then is not None and then.status is not None:
             self.files[path] = then.status
-        elif successor is not None and (then is not None or not _may_be_older(successor, old_count, self._settings)):
-            self.added.add(path)
+        elif successor is not None:
+            is_unknown = then is None and _may_be_older(successor, old_count, self._settings)
+            (self.unknown if is_unknown else self.added).add(path)
 
     def directories(self) -> set[str]:
         """Return the directories that `files` need."""
@@ -103,8 +105,8 @@ class TreeRestore:
         self._make_directories()
         changes = self._each(self._restore, (it for it in past.files if paths.parent(it) not in self._blocked))
         report.restored_count, report.unchanged_count = changes.count(True), changes.count(False)
-        report.skipped = [path for path, entry in self._present.items() if is_in_place and self._is_newer(entry)]
-        report.inexact = past.inexact
+        newer = (path for path, entry in self._present.items() if is_in_place and self._is_newer(entry))
+        report.skipped, report.inexact = sorted(past.unknown.union(newer)), past.inexact
         return report
 
     def _each(self, work: Callable[[str], T], names: Iterable[str]) -> list[T]:

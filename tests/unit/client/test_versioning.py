@@ -453,12 +453,36 @@ def test_a_restore_to_a_time_leaves_files_whose_version_of_that_time_is_unknown(
     assert tree(client, root) == {"empty": b"", "log": b"ab", "same": b"same", "saved": b"3"}
 
 
+def test_a_tree_restore_reports_the_deleted_files_whose_state_is_unknown(client, home):
+    put(client, f"{home}/d/touched", b"from before versioning")
+    client.versioning.set(home, VersioningState.ENABLED)
+    put(client, f"{home}/d/f", b"1")
+    at_ms = now(client, home)
+    client.touch(f"{home}/d/touched")
+    client.delete(f"{home}/d/touched")
+    assert client.versioning.restore_at(home, at_ms).skipped == [f"{home}/d/touched"]
+    assert client.versioning.restore_at(f"{home}/d", at_ms, target=f"{home}/e").skipped == [f"{home}/e/touched"]
+
+
+def test_a_restore_elsewhere_says_that_a_directory_is_not_versioned(admin, home):
+    with pytest.raises(NotFound, match="is not versioned"):
+        admin.versioning.restore_at(home, now(admin, home), target=f"{home}-copy")
+
+
 def test_a_restored_file_is_not_exposed_by_its_new_directory(client, root):
     put(client, path := f"{root}/private/f", b"secret")
     client.chmod(f"{root}/private", 0o750)
     client.delete(f"{root}/private", recursive=True)
     client.versioning.restore(client.versioning.find(path))
     assert (read(client, path), client.stat(f"{root}/private").mode & 0o777) == (b"secret", 0o700)
+
+
+@pytest.mark.parametrize("size", [10, 2 << 20], ids=["by the masters", "before the upload"])
+def test_a_quota_error_shows_the_share_of_old_versions(admin, client, root, size):
+    put(client, f"{root}/f", b"old", b"new")
+    admin.quotas.set(root, stored_size=8)
+    with pytest.raises(QuotaExceeded, match=r"Old versions take 3 B.*dfs versions rm"):
+        put(client, f"{root}/g", b"x" * size)
 
 
 def test_a_restore_beyond_a_quota_does_not_advise_deleting_versions(admin, root):
