@@ -157,7 +157,10 @@ def key_rotate(cli: Cli, name: str, expires_ms: int | None, file: str | None, fo
     """Replace the secret of the key NAME and output the new key file. The old secret stops working at once.
 
     The directory, the rights and, without --expires, the expiry time stay the same. This also enables a key that an
-    import or a restore from backup has disabled.
+    import or a restore from backup has disabled. --json also prints the key's S3 credentials.
+
+    A secret that you chose for a gateway stays valid, and so do the bucket policies and lifecycle rules that the key
+    has set. Revoke a stolen key instead.
     """
     target = _checked_target(file, force=force)
     key = cli.client.keys.rotate(name, expires_ms=expires_ms)
@@ -166,6 +169,8 @@ def key_rotate(cli: Cli, name: str, expires_ms: int | None, file: str | None, fo
     except (DfsError, OSError) as error:
         raise LocalError(f"{describe(error)}; the old secret is already invalid, so rotate the key again") from None
     _report(key, "rotated", target, as_json=as_json)
+    for setting in _bucket_settings(cli, {key.key_id}, only_active=True):
+        output.notice(f"dfs: key rotate: {setting} stays in effect; to end it, revoke the key")
 
 
 @key_command.command("enable", cls=Command)

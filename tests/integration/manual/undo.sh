@@ -14,7 +14,7 @@ is_after() { [ "$(date +%s)" -gt "$1" ]; }
 before() {
     case $1 in
     before=*) wait_until is_after "$(date +%s)" ;;
-    'dfs key rotate'*)
+    'dfs key revoke'*)
         echo data | dfs --key-file backup.key put - /backups/pack
         wait_until is_after "$(date +%s)"
         before=$(date +%FT%T)

@@ -17,6 +17,7 @@ from botocore.credentials import Credentials
 
 from dfs.client import Kind
 from dfs.formatting import utc_time
+from dfs.net.messages import KeyState
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.frontends.s3 import error_code, running_gateway
 from tests.support.mount.fuse_mounts import cut, require_permission, why_not_mountable
@@ -40,7 +41,8 @@ class Site:
         self.cluster, self.client, self.gateway, self.home = cluster, client, gateway, home
 
     def credentials(self):
-        keys = [self.client.keys.key_file(it).key for it in self.client.keys.list() if it.name == "backup"]
+        active = (it for it in self.client.keys.list() if it.name == "backup" and it.state is not KeyState.REVOKED)
+        keys = [self.client.keys.key_file(it).key for it in active]
         return Credentials(keys[0].id.hex().upper(), keys[0].secret.hex()) if keys else Credentials("", "")
 
     def run(self, line, *, as_key=False, code=0):
@@ -94,6 +96,8 @@ def wipe_through_s3(site, names):
                 s3.delete_object(Bucket="backups", Key=marker["Key"], VersionId=marker["VersionId"])
         assert error_code(s3.put_bucket_versioning, Bucket="backups", VersioningConfiguration={"Status": "Suspended"})
         assert error_code(s3.delete_bucket, Bucket="backups")
+        public = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::backups/*"}
+        s3.put_bucket_policy(Bucket="backups", Policy=json.dumps({"Version": "2012-10-17", "Statement": [public]}))
 
 
 def wipe_through_a_mount(site, names):
@@ -148,9 +152,11 @@ def test_a_locked_restic_repository_is_recovered_after_its_own_key_wiped_it(site
     assert not site.files().items() & files.items()
     assert "old versions" in site.run("dfs df", as_key=True)
 
-    rotate, restore, *checks = documented("Recover backups after an attack")
-    site.run(rotate)
+    revoke, create, restore, *checks = documented("Recover backups after an attack")
+    site.run(revoke)
+    site.run(create)
     site.run(restore.replace("$before", before), as_key=True)
+    assert site.gateway.send("GET", "/backups/config")[0] == 403
     assert site.files().items() >= files.items() if wipe is wipe_through_s3 else site.files() == files
     assert b"junk" not in site.files().values()
     assert "no errors were found" in [site.run(line) for line in checks][-1]

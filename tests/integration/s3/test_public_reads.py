@@ -127,6 +127,8 @@ def test_revoking_the_key_ends_anonymous_access(cluster, gateway, s3, client, bu
     assert gateway.send("GET", f"/{bucket}/pub/a")[0] == 200
     assert is_public()
     assert f"public access to /{bucket} is in effect" in cluster.run_cli("key", "enable", bucket).stderr.decode()
+    notice = cluster.run_cli("key", "rotate", bucket).stderr.decode()
+    assert f"public access to /{bucket} stays in effect; to end it, revoke the key" in notice
     notice = cluster.run_cli("key", "revoke", bucket).stderr.decode()
     assert f"public access to /{bucket} depended on this key" in notice
     status, _, answer = gateway.send("GET", f"/{bucket}/pub/a")  # at once, because the masters refuse the key
