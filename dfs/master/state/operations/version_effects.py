@@ -144,7 +144,7 @@ def _record(
             keeper.stamp(path, before[path].written, changed, lock, before[path].since_us)
             continue
         keeper.record_absence(path)
-        if isinstance(node, Directory):
+        if isinstance(node, Directory) and not keeper.roots.below(path):  # a root keeps its stamps when it moves
             sweeps.append(Sweep(node.inode, path, has_left=False, time_us=keeper.now_us))
     sweeps.step(keeper)
     parts.sweeps += sweeps

@@ -30,6 +30,7 @@ class History:
         self.seen, self.versions, self.inodes, self.accepted = {}, {}, [1], Counter()
         self.waived = set()  # the versions that the last commands could delete or unlock
         self.master.put("/t/plain/b")
+        self.master.do(m.Link, "/t/plain/b", "/u")
         for root in ROOTS:
             self.master.put(f"{root}/a/a")
             self.master.do(m.Link, "/t/plain/b", f"{root}/b")
@@ -84,6 +85,7 @@ class History:
                 lambda: send(m.SetAttributes, opened, NewAttributes(mode=0o600, drops_xattrs=True)),
                 *[lambda: send(m.Rename, one, two, True)] * 3,
                 lambda: send(m.Exchange, one, two),
+                lambda: self.move_and_return(top, rng.choice([one, two, "/t/plain/b", "/u"])),
                 lambda: send(m.Link, opened, two, True),
                 lambda: send(m.CreateTemporary, top),
                 lambda: send(m.Copy, rng.choice([one, one, ROOTS[1]]), two, True, True, flag),
@@ -103,6 +105,14 @@ class History:
                 *[lambda: self.change_version(lock)] * 4,
             ]
         )()
+
+    def move_and_return(self, directory, other):
+        """A versioned directory takes its versions and locks along."""
+        kind = self.rng.choice([m.Exchange, m.Exchange, m.Rename])
+        self.master.settle()
+        if other.startswith("/") and not isinstance(self.send(kind, directory, other), m.ErrorReply):
+            self.master.settle()
+            self.master.do(kind, other, directory)
 
     def append_records(self, path, handle):
         self.master.settle()
