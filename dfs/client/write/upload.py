@@ -434,7 +434,10 @@ class Upload(Caller):
                 )
 
     def _versions_text(self, directory: str) -> str:
-        roots = [root for root in list_roots(self._ask, directory, is_effective=False) if root.version_count]
+        try:
+            roots = [root for root in list_roots(self._ask, directory, is_effective=False) if root.version_count]
+        except errors.DfsError:  # as for a key without the list right; the caller must get the quota error
+            return ""
         return m.old_versions_text(sum(it.names for it in roots), sum(it.stored_size for it in roots)) if roots else ""
 
     def _find(self, path: str) -> FileStatus | None:

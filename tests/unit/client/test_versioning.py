@@ -485,6 +485,12 @@ def test_a_quota_error_shows_the_share_of_old_versions(admin, client, root, size
         put(client, f"{root}/g", b"x" * size)
 
 
+def test_a_key_that_cannot_list_versions_gets_the_quota_error(admin, home):
+    admin.quotas.set(home, stored_size=8)
+    with key_client(admin, home, "write") as client, pytest.raises(QuotaExceeded):
+        put(client, f"{home}/f", b"x" * (2 << 20))
+
+
 def test_a_restore_beyond_a_quota_does_not_advise_deleting_versions(admin, root):
     put(admin, path := f"{root}/f", b"good", b"junk")
     admin.quotas.set(root, stored_size=8)
