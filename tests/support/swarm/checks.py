@@ -333,7 +333,7 @@ class _Checker:
                     one.ended_s - one.begun_s >= TIMEOUT_S
                     or self._is_during_outage(one)
                     or self._reports_lost_changes(one)
-                    or (one.via in ("s3", ANONYMOUS) and one.name == "read" and self._is_changing(one))
+                    or (one.via in ("s3", "web", ANONYMOUS) and one.name == "read" and self._is_changing(one))
                 )
         return False
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from dfs.client import DfsClient
 from dfs.errors import DeadlineExceeded, DfsError
 from dfs.mount import device
+from dfs.mount.handover.saved import STATE
 from dfs.net.parts import Kind
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos.mounts import Mount
@@ -151,7 +152,8 @@ class _Round:
         if is_shutdown:
             self._mount("a", 0, "next").wait_started(wait_s=WAIT_S)
         self._first.process.wait(WAIT_S)
-        wait_until(lambda: not any(self._base.glob("dfs/unsent/*/")), WAIT_S, "the saved changes are sent")
+        # The directory stays if it has a report of rejected changes.
+        wait_until(lambda: not any(self._base.glob(f"dfs/unsent/*/{STATE}*")), WAIT_S, "the saved changes are sent")
 
     def _lazy_umount(self) -> None:
         """A program keeps the old daemon running until there is a new mount, which must outlive it."""

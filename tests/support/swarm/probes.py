@@ -92,11 +92,15 @@ def observe_queue(module: ModuleType, name: str, argument: None) -> None:
 
 
 def allow_cuts(module: ModuleType, name: str, argument: None) -> None:
-    """Hold requests and replies during a cut, as TCP does. One whose deadline passes meanwhile is lost."""
+    """Hold requests and replies during a cut, as TCP does. One whose deadline passes meanwhile is lost.
+
+    Of a read, only the reply is held. Its request has a long deadline, and TCP would accept it at once.
+    """
     if POINT_VARIABLE not in os.environ:
         return
     from dfs.clock import Deadline
     from dfs.errors import DeadlineExceeded
+    from dfs.net.messages import ReadChunk, ReadRanges
 
     flag, channel = MountProbe(Path(os.environ[POINT_VARIABLE])).cut, getattr(module, name)
 
@@ -110,7 +114,8 @@ def allow_cuts(module: ModuleType, name: str, argument: None) -> None:
     def held(transfer: Callable[..., Any]) -> Callable[..., Any]:
         def transfer_later(self: Any, *arguments: Any, **keywords: Any) -> Any:
             deadline = next(one for one in (*arguments, *keywords.values()) if isinstance(one, Deadline))
-            wait(self, deadline)
+            if not (arguments and isinstance(arguments[0], ReadChunk | ReadRanges)):
+                wait(self, deadline)
             if (reply := transfer(self, *arguments, **keywords)) is not None:
                 wait(self, deadline)
             return reply

@@ -477,11 +477,13 @@ def sync_after_failed_close(actor: Actor) -> None:
                 client.write_at(f"{ROOT}/{path}", 0, head[:1])
             client.quotas.set(f"{ROOT}/{directory}", stored_size=1 << 20)
             # RELEASE is asynchronous, and the changes of a file that is still open are not superseded.
-            is_superseded = later and error_of(mount.sync, path, errno.EIO)
+            # If the mount held any lock at the failure, they also yield to a version that does not conflict.
+            may_yield = later or (head and "locks" in actor.configuration.features)
+            is_superseded = may_yield and error_of(mount.sync, path, errno.EIO)
             mount.sync(path)
             found = bytes(client.read_file(f"{ROOT}/{path}")[1])
             start = len(head) if later else 0  # the later version has replaced the head
-            _require_equal(*((found, later) if is_superseded else (found[start:], draft[start:])))
+            _require_equal(*((found, later or head) if is_superseded else (found[start:], draft[start:])))
         finally:
             shutil.rmtree(mount.point / directory)
 
