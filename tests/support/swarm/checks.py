@@ -333,9 +333,17 @@ class _Checker:
                     one.ended_s - one.begun_s >= TIMEOUT_S
                     or self._is_during_outage(one)
                     or self._reports_lost_changes(one)
+                    or self._meets_revoked_policy(one)
                     or (one.via in ("s3", "web", ANONYMOUS) and one.name == "read" and self._is_changing(one))
                 )
         return False
+
+    def _meets_revoked_policy(self, one: Operation) -> bool:
+        """The gateway cannot admit an anonymous write again once the masters have refused its cached key."""
+        return "key of the bucket policy has changed" in one.message and any(
+            other.name == "revoke key" and one.path.startswith(f"{other.path}/") and other.begun_s < one.ended_s
+            for other in self._operations
+        )
 
     def _is_hard(self, mount: str) -> bool:
         return "hard" in self._configuration.mounts[mount].options

@@ -264,7 +264,8 @@ class CommandLine(Interface):
         directory, name = path.split("/")
         (local := self._local(name)).write_bytes(content)
         if style == "sync":
-            options = ["--checksum", *["--xattrs"] * (len(content) % 2)]
+            # Without the read right, --xattrs stores the file and then fails for its directory.
+            options = ["--checksum", *["--xattrs"] * (len(content) % 2 and "read" in self.rights)]
             self._run("sync", *options, f"{self._scratch}/", f"dfs:{ROOT}/{directory}")
         else:
             source = "-" if style == "stdin" else local
