@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import select
 import signal
@@ -17,6 +16,7 @@ from typing import Final
 from dfs.clock import Deadline
 from dfs.errors import ConfigError, DfsError
 from dfs.log import get_logger
+from dfs.system.parent_death import die_with
 
 RESTART_DELAY_MIN_S: Final = 0.25
 RESTART_DELAY_MAX_S: Final = 30.0
@@ -24,8 +24,6 @@ STABLE_AFTER_S: Final = 10.0  # a child that has run this long is restarted with
 POLL_EVERY_S: Final = 0.25
 _STOP_POLL_S: Final = 0.02
 _KILL_WAIT_S: Final = 5.0
-_PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
-_prctl = ctypes.CDLL(None).prctl
 
 log = get_logger(__name__)
 
@@ -115,7 +113,7 @@ class Supervisor:
             stdout=subprocess.PIPE,
             bufsize=0,
             start_new_session=True,  # Ctrl-C must reach only this process, which stops the children in order
-            preexec_fn=partial(_die_with, os.getpid()),  # noqa: PLW1509 - it takes no lock
+            preexec_fn=partial(die_with, os.getpid()),  # noqa: PLW1509 - it takes no lock
         )
         child.changed_s = time.monotonic()
         log.info("child_started", child=name, pid=child.process.pid)
@@ -146,10 +144,3 @@ class Supervisor:
                 else:
                     os.waitpid(exited.si_pid, 0)
         return codes
-
-
-def _die_with(parent: int) -> None:
-    """Have the kernel kill this new process when its parent dies, even by SIGKILL."""
-    _prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-    if os.getppid() != parent:
-        os._exit(1)
