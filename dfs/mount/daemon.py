@@ -59,6 +59,7 @@ from dfs.system.signals import handled
 READY: Final = b"ready"
 RETRY_INTERVAL_S: Final = 1.0  # between attempts to reach the cluster, with the option `wait`
 CLOSE_S: Final = 3.0  # after the unmount, changes that take longer to store are saved to disk first
+LEAVE_S: Final = 5.0  # for the commits of a hosted mount's daemon that is stopped; its successor gets the rest
 LOG_INTERVAL_S: Final = 60.0  # between log entries about these attempts
 _TRANSIENT: Final = (ConnectionFailed, DeadlineExceeded, NoQuorum, NotLeader, Overloaded)
 
@@ -150,6 +151,18 @@ def _supervise(
 ) -> int:
     access = pinned(task.access, task.key_id)
     task = task._replace(access=access, key_id=b"" if access.key is None else access.key.id)
+    if not (status := new_supervisor(task, held, ready, prepare).run(leave)) or held.is_first:
+        return status
+    os.close(held.device)  # programs that still use the mount get an error
+    has_given_up = status != UNSENT_STATUS
+    held.is_ending |= has_given_up  # as after a signal, so that a service manager can mount again
+    return unsent.keep_sending(task, held) or int(has_given_up)
+
+
+def new_supervisor(
+    task: Task, held: Held, ready: Callable[[], None], prepare: Callable[[MountClient, Task], None]
+) -> Supervisor:
+    """Return a supervisor of these daemons. The first one calls `prepare` before it mounts, and `ready` after."""
 
     def work(held: Held) -> None:
         try:
@@ -159,13 +172,7 @@ def _supervise(
                 log.exception("mount_server_failed")
             raise
 
-    supervisor = Supervisor(work, lambda held: [*python("dfs.mount.daemon"), task.to_text(held)], held)
-    if not (status := supervisor.run(leave)) or held.is_first:
-        return status
-    os.close(held.device)  # programs that still use the mount get an error
-    has_given_up = status != UNSENT_STATUS
-    held.is_ending |= has_given_up  # as after a signal, so that a service manager can mount again
-    return unsent.keep_sending(task, held) or int(has_given_up)
+    return Supervisor(work, lambda held: [*python("dfs.mount.daemon"), task.to_text(held)], held)
 
 
 def _wait_for_cluster(client: MountClient, *, is_patient: bool, waiting: Callable[[DfsError], None]) -> None:
@@ -230,7 +237,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
                 features=features,
                 sizes=InodeSizes(fd, mount_point),
             )
-            server = Server(fd, filesystem, restart=restart if can_resend else None)
+            server = Server(fd, filesystem, restart=restart if can_resend and not held.is_hosted else None)
             gc.freeze()
             gc.enable()
             readahead.follow(reader.efficient_size)
@@ -257,6 +264,8 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
             while not server.run(TICK_S):
                 readahead.follow(reader.efficient_size)
         except SystemExit:
+            if held.is_hosted:
+                _leave(filesystem)
             with contextlib.suppress(OSError):
                 detach_own(mount_point, fd, device)
             if not server.run(UNMOUNT_WAIT_S) and os.getppid() == supervisor:
@@ -264,6 +273,14 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
         client.core.masters.fails_early = True
         _close(filesystem, is_supervised=os.getppid() == supervisor)
         log.info("unmounted", folder=mount_point)  # keep the device open: threads still use its descriptor number
+
+
+def _leave(filesystem: Filesystem) -> NoReturn:
+    """Commit what can be committed soon, and exit without unmounting."""
+    committing = threading.Thread(target=filesystem.commit_quietly, name="dfs-mount-leave", daemon=True)
+    committing.start()
+    committing.join(LEAVE_S)
+    os._exit(UNSENT_STATUS)  # programs can write until this moment, at which the handover state is valid
 
 
 def _close(filesystem: Filesystem, *, is_supervised: bool) -> None:

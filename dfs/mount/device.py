@@ -14,6 +14,7 @@ import select
 import shutil
 import socket
 import subprocess
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -24,7 +25,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.errors import ConfigError, InvalidArgument, LocalFileError, Unsupported
-from dfs.mount.options import DEFAULT_LABEL, MountOptions, split_source
+from dfs.mount.options import DEFAULT_LABEL, MountOptions, parse_options, split_source, without_unknown
 
 DEVICE: Final = Path("/dev/fuse")
 FILE_SYSTEM_TYPE: Final = "fuse.dfs"  # the file system type in /proc/mounts
@@ -45,7 +46,10 @@ MS_NODEV: Final = 4
 MS_NOEXEC: Final = 8
 MS_REMOUNT: Final = 32
 MS_NOSYMFOLLOW: Final = 256
+MS_BIND: Final = 4096
+MNT_FORCE: Final = 1
 MNT_DETACH: Final = 2
+UMOUNT_NOFOLLOW: Final = 8
 CLONE_NEWNS: Final = 0x20000
 DEFAULTS: Final = MountOptions()
 APPARMOR: Final = Path("/etc/apparmor.d/fusermount3")  # the profile of Ubuntu 25.04 and later
@@ -72,6 +76,10 @@ class Mount:
     def path(self) -> str:
         """The mounted directory of the cluster."""
         return paths.normalise(split_source(self.source)[1])
+
+    @property
+    def is_read_only(self) -> bool:
+        return "ro" in self.options.split(",")
 
     def may_belong_to(self, cluster: str) -> bool:
         """Return false if the source names another cluster. A source from /etc/fstab often names none."""
@@ -109,10 +117,51 @@ def device_at(mount_point: Path) -> str:
 
 def detach_own(mount_point: Path, fd: int, device: str) -> None:
     """Detach the file system that `fd` serves, whose number is `device`, unless another one has taken its place."""
-    poll = select.poll()
-    poll.register(fd, select.POLLERR)  # after the unmount, another file system can get its number
-    if device_at(mount_point) == device and not poll.poll(0):
+    if device_at(mount_point) == device and is_connected(fd):  # afterwards, another file system can get its number
         detach(mount_point)
+
+
+def is_connected(fd: int) -> bool:
+    """Return whether the file system of a FUSE device is neither unmounted nor aborted."""
+    poll = select.poll()
+    poll.register(fd, select.POLLERR)
+    return not poll.poll(0)
+
+
+def bind(source: Mount, target: Path, *, is_read_only: bool) -> None:
+    """Bind-mount `source` on `target` as root, without a request to its daemon.
+
+    A remount does not propagate to other namespaces, so a read-only mount is prepared elsewhere and then bound.
+    """
+    if not is_read_only:
+        _bind(source.mount_point, target)
+        return
+    flags = _flags(parse_options(without_unknown(source.options) + ",ro", DEFAULTS))
+    draft = Path(tempfile.mkdtemp(prefix="dfs-bind-"))
+    try:
+        _bind(source.mount_point, draft)
+        _bind(draft, draft, MS_REMOUNT | sum(flags.values()))
+        _bind(draft, target)
+    finally:
+        detach_all(draft)
+        draft.rmdir()
+
+
+def _bind(source: Path, target: Path, flags: int = 0) -> None:
+    arguments = os.fsencode(source), os.fsencode(target), None, ctypes.c_ulong(MS_BIND | flags), None
+    if ctypes.CDLL(None, use_errno=True).mount(*arguments):
+        raise _error(ctypes.get_errno(), "mount", target)
+
+
+def detach_all(mount_point: Path, *, aborts: bool = False) -> None:
+    """Detach everything that is mounted on a path as root, without a request to a daemon. The path may be missing.
+
+    With `aborts`, the file systems also end wherever else they are mounted.
+    """
+    while not (number := _unmount(mount_point, MNT_DETACH | UMOUNT_NOFOLLOW | (MNT_FORCE if aborts else 0))):
+        pass
+    if number not in (errno.EINVAL, errno.ENOENT) or device_at(mount_point):
+        raise _error(number, "unmount", mount_point)
 
 
 def mount_point_names() -> set[str]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
-from dfs.errors import InvalidArgument, NotFound
+from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.cache.eviction import Evictor
 from dfs.mount.cache.nodes import Node, Nodes
@@ -254,6 +254,14 @@ class Filesystem:
     def commit_due(self) -> None:
         """Start background commits of old dirty data."""
         self._files.commit_due()
+
+    def commit_quietly(self) -> None:
+        """Try to store all changes, without ending any lock or lease. What fails stays in the handover state."""
+        for content in tuple(self._contents.values()):
+            if content.is_dirty:
+                content.commit_quietly()
+        with suppress(DfsError):
+            self._write_back.flush()
 
     def unsent_paths(self) -> list[str]:
         """Return the cluster paths of the files and deferred changes that the masters do not have."""

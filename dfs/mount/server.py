@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 import math
 import os
-import select
 import sys
 import threading
 import time
@@ -22,7 +21,7 @@ from typing import Final
 from dfs import __version__
 from dfs.errors import DfsError, ProtocolError, is_out_of_space
 from dfs.log import get_logger
-from dfs.mount.device import ASKING_THREAD, RESTART, UNMOUNTERS
+from dfs.mount.device import ASKING_THREAD, RESTART, UNMOUNTERS, is_connected
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
@@ -71,11 +70,9 @@ def notify(fd: int, parts: list[bytes | bytearray | memoryview]) -> None:
     try:
         os.writev(fd, parts)
     except OSError as error:
-        if error.errno not in (errno.ENOENT, *_ENDED):  # ENOENT: the kernel has nothing cached
-            poll = select.poll()
-            poll.register(fd, select.POLLERR)
-            if not poll.poll(0):  # after the unmount, some kernels return EINVAL
-                raise
+        # ENOENT: the kernel has nothing cached. After the unmount, some kernels return EINVAL.
+        if error.errno not in (errno.ENOENT, *_ENDED) and is_connected(fd):
+            raise
 
 
 class Server:

@@ -47,6 +47,7 @@ class Held:
     can_resend: bool = False
     crash_count: int = 0  # consecutive crashes
     is_ending: bool = False  # the next daemon only commits dirty data and unmounts
+    is_hosted: bool = False  # other processes hold the descriptors too, so a stop does not unmount (dfs.mount.hosted)
     channel: socket.socket | None = None  # from the first daemon to the supervisor
 
     @property
@@ -73,10 +74,11 @@ class Supervisor:
         self._is_restarting = False
         self._can_exec = False  # the trial run succeeded, so the restart executes the installed version
 
-    def run(self, leave: Callable[[], None] = lambda: None) -> int:
+    def run(self, leave: Callable[[], None] = lambda: None, mounted: Callable[[], None] = lambda: None) -> int:
         """Supervise until the unmount and return the exit status. In a forked daemon, return 0 when it finishes.
 
-        `leave` is called after the first fork: from then on the daemon reports errors.
+        `leave` is called after the first fork: from then on the daemon reports errors. `mounted` is called once the
+        first daemon has sent the device.
         """
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard exit statuses
         before = {number: signal.getsignal(number) for number in SIGNALS}
@@ -99,7 +101,8 @@ class Supervisor:
             if self._held.is_first:
                 leave()
                 self._held.channel.close()
-                self._receive(ours)
+                if self._receive(ours):
+                    mounted()
             self._wait()
             signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # never forward a signal to a PID that may be reused
             status = os.waitstatus_to_exitcode(self._reap())
@@ -149,12 +152,13 @@ class Supervisor:
         log.warning("mount_server_hangs", pid=self._daemon_pid)
         return int(self._stat()[-1])
 
-    def _receive(self, channel: socket.socket) -> None:
-        """Receive the device descriptor. None arrives if the first daemon exits before it has mounted."""
+    def _receive(self, channel: socket.socket) -> bool:
+        """Receive the device descriptor. Return False if the first daemon exits before it has mounted."""
         word, descriptors, _, _ = socket.recv_fds(channel, 16, 1)
         if descriptors:
             self._held.device, self._held.can_resend = descriptors[0], word == CAN_RESEND
             os.set_inheritable(descriptors[0], False)
+        return bool(descriptors)
 
     def _should_restart(self, status: int, uptime_s: float) -> bool:
         """Decide whether to restart a daemon that died, and back off after repeated crashes."""
@@ -177,7 +181,7 @@ class Supervisor:
 
     def _restart(self, _number: int, _frame: object) -> None:
         """Kill the daemon so that a new one takes over, of the installed version if its trial run succeeds."""
-        if self._held.is_first or not self._held.can_resend or not self._daemon_pid:
+        if self._held.is_first or not self._held.can_resend or self._held.is_hosted or not self._daemon_pid:
             return
         load = [*self._command(self._held), TRIAL]
         try:

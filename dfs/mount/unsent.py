@@ -93,6 +93,7 @@ class _Retries:
             self._saved = self._saved or SavedState.create()
             self._saved.write(self._task.to_text(Held(-1)), self._held.memory)
             self._was_saved = True
+            self._saved.set_mounted(is_mounted=False)  # the changes no longer depend on any process
             self._saved.set_outdated(is_outdated=self._is_outdated)
         except OSError as error:
             if self._saved is not None and self._was_saved and not self._saved.is_outdated:

@@ -1,7 +1,8 @@
 """A handover state on disk, which outlives a shutdown.
 
 Each has a directory of its own, which the process that sends its changes keeps locked. The file in it is a gzip stream
-without compression: one line with the task of the mount, followed by the records.
+without compression: one line with the task of the mount, followed by the records. A hosted mount (dfs.mount.hosted) has
+its directory from the start.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ STATE: Final = "state"
 DRAFT: Final = "state.tmp"  # a failed write leaves it empty, to show that there are unsaved changes
 REPORT: Final = "not-applied.log"  # lists the changes that went to the trash; it stays until the user removes it
 OUTDATED: Final = "outdated"  # exists while some of the saved changes may have been stored already
+MOUNTED: Final = "mounted"  # exists while a hosted mount needs its descriptors
 
 
 def saved_directories() -> list[Path]:
@@ -69,9 +71,10 @@ def _base() -> Path:
 class SavedState:
     """One directory. It is used through a descriptor, because a later mount may hide its path."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, fd: int | None = None) -> None:
+        """`fd` is another process's descriptor of the directory, whose lock this one then shares."""
         self.directory = directory
-        self._fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        self._fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY) if fd is None else fd
 
     @classmethod
     def create(cls) -> SavedState:
@@ -87,6 +90,9 @@ class SavedState:
 
     def __exit__(self, *_error: object) -> None:
         os.close(self._fd)
+
+    def fileno(self) -> int:
+        return self._fd
 
     def lock(self) -> bool:
         """Return whether this process now has the directory for itself."""
@@ -117,12 +123,22 @@ class SavedState:
         return os.access(OUTDATED, os.F_OK, dir_fd=self._fd)
 
     def set_outdated(self, *, is_outdated: bool) -> None:
-        if is_outdated:
-            os.close(os.open(OUTDATED, os.O_WRONLY | os.O_CREAT, 0o600, dir_fd=self._fd))
+        self._mark(OUTDATED, exists=is_outdated)
+        os.fsync(self._fd)
+
+    @property
+    def is_mounted(self) -> bool:
+        return os.access(MOUNTED, os.F_OK, dir_fd=self._fd)
+
+    def set_mounted(self, *, is_mounted: bool) -> None:
+        self._mark(MOUNTED, exists=is_mounted)
+
+    def _mark(self, name: str, *, exists: bool) -> None:
+        if exists:
+            os.close(os.open(name, os.O_WRONLY | os.O_CREAT, 0o600, dir_fd=self._fd))
         else:
             with suppress(FileNotFoundError):
-                os.unlink(OUTDATED, dir_fd=self._fd)
-        os.fsync(self._fd)
+                os.unlink(name, dir_fd=self._fd)
 
     def write(self, task: str, memory: int) -> None:
         """Replace the state atomically and durably; raise `OSError`."""
@@ -174,5 +190,6 @@ class SavedState:
     def remove(self) -> None:
         """Remove the state and, unless it has a report, the directory."""
         self.clear()
+        self.set_mounted(is_mounted=False)
         with suppress(OSError):
             os.rmdir(f"../{self.directory.name}", dir_fd=self._fd)
