@@ -92,6 +92,7 @@ FULL = (
     "tests/integration/cli/test_erasure_commands.py",
     "tests/integration/cli/test_locales.py",
     "tests/integration/client/test_read_methods.py",
+    "tests/integration/csi/test_controller.py::test_a_call_that_was_killed_",
     "tests/integration/fsspec/test_data_programs.py",
     "tests/integration/local/test_named_nodes.py",
     "tests/integration/local/test_startup_progress.py",

@@ -1,0 +1,116 @@
+"""Validates the fields of CSI requests, and derives IDs from names. No I/O."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Collection, Iterable
+from typing import Any, Final
+
+from dfs import paths
+from dfs.config import REPLICATION_MAX
+from dfs.errors import ConfigError, InvalidArgument, NotFound
+from dfs.mount.options import MountOptions, parse_options
+from dfs.net.parts import SIZE_TOTAL_MAX
+
+DATA: Final = "data"  # the directory that pods see; its parent has the snapshots
+SECRET_KEY: Final = "key"  # noqa: S105 - the entry of a Kubernetes Secret that has a key file
+CAPACITY_DEFAULT: Final = 1024**3
+CAPACITY_MAX: Final = SIZE_TOTAL_MAX // REPLICATION_MAX  # bytes; the quota includes the replicas
+NAME_SIZE_MAX: Final = 128  # the specification's limit for a string
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # two of them make a snapshot ID
+_ID: Final = re.compile(rf"{_NAME.pattern}|_[0-9a-f]{{40}}")
+_ACCESS_MODES: Final = range(1, 8)
+_READER_MODES: Final = (2, 3)
+_KUBERNETES: Final = ("csi.storage.k8s.io/", "storage.kubernetes.io/")  # prefixes of keys that Kubernetes adds
+_FIXED_OPTIONS: Final = ("is_shared", "is_hard", "is_patient", "is_remount", "config", "key_file", "log")
+_DEFAULT_OPTIONS: Final = MountOptions(is_shared=True, is_hard=True)
+
+
+class OutOfRange(InvalidArgument):
+    """The driver cannot provide the requested capacity."""
+
+
+def require(request: Any, *fields: str) -> None:
+    """Raise `InvalidArgument` if one of the fields is missing or empty."""
+    present = {field.name for field, _ in request.ListFields()}
+    if missing := [field for field in fields if field not in present]:
+        raise InvalidArgument(f"the request lacks {' and '.join(missing)}")
+
+
+def id_for(name: str) -> str:
+    """Return the ID of a new volume, or the name in the cluster of a new snapshot. Kubernetes' names are unchanged."""
+    if len(name.encode()) > NAME_SIZE_MAX:
+        raise InvalidArgument(f"a name has at most {NAME_SIZE_MAX} bytes")
+    return name if _NAME.fullmatch(name) else f"_{hashlib.sha256(name.encode()).hexdigest()[:40]}"
+
+
+def volume_directory(root: str, volume_id: str) -> str:
+    """Return the directory of a volume; raise `NotFound` if no volume can have this ID."""
+    if not _ID.fullmatch(volume_id):
+        raise NotFound(f"{volume_id[:NAME_SIZE_MAX]!r} is not the ID of a volume that this driver has created")
+    return paths.join(root, volume_id)
+
+
+def split_snapshot_id(snapshot_id: str) -> tuple[str, str]:
+    """Split `VOLUME@NAME`; raise `NotFound` if no snapshot can have this ID."""
+    volume_id, _, name = snapshot_id.partition("@")
+    if not (_ID.fullmatch(volume_id) and _ID.fullmatch(name)):
+        raise NotFound(f"{snapshot_id[:NAME_SIZE_MAX]!r} is not the ID of a snapshot, which has the form VOLUME@NAME")
+    return volume_id, name
+
+
+def capacity_for(wanted: Any, used_size: int = 0) -> int:
+    """Return the capacity for a `CapacityRange` and for content of `used_size` bytes."""
+    required, limit = wanted.required_bytes, wanted.limit_bytes
+    if required < 0 or limit < 0 or 0 < limit < required:
+        raise InvalidArgument(f"invalid capacity range from {required} to {limit} bytes")
+    capacity: int = required or min(max(CAPACITY_DEFAULT, used_size), limit or CAPACITY_MAX)
+    if capacity > CAPACITY_MAX:
+        raise OutOfRange(f"a volume has at most {CAPACITY_MAX} bytes")
+    if capacity < used_size:
+        raise OutOfRange(f"the source has {used_size} bytes, which is more than the capacity of {capacity}")
+    return capacity
+
+
+def is_in_range(capacity: int, wanted: Any) -> bool:
+    return bool(wanted.required_bytes <= capacity <= (wanted.limit_bytes or capacity))
+
+
+def settings(pairs: Iterable[Any], known: Collection[str] = ()) -> dict[str, str]:
+    """Return parameters or volume attributes; raise `InvalidArgument` for one that is not `known`."""
+    found = {pair.key: pair.value for pair in pairs if not pair.key.startswith(_KUBERNETES)}
+    if unknown := sorted(found.keys() - known):
+        accepted = ", ".join(known) or "none"
+        raise InvalidArgument(f"unknown parameter {unknown[0][:NAME_SIZE_MAX]!r}; accepted here: {accepted}")
+    return found
+
+
+def option_text(capability: Any) -> str:
+    """Validate a `VolumeCapability`, and return its mount options."""
+    if not capability.HasField("mount"):
+        raise InvalidArgument("a dfs volume is a file system; block volumes are not supported")
+    if capability.access_mode.mode not in _ACCESS_MODES:
+        raise InvalidArgument(f"unknown access mode {capability.access_mode.mode}")
+    if capability.mount.fs_type not in ("", "dfs"):
+        raise InvalidArgument(f"the file system type must be empty or dfs, not {capability.mount.fs_type[:32]!r}")
+    text = ",".join(capability.mount.mount_flags)
+    mount_options(text)
+    return text
+
+
+def mount_options(text: str) -> MountOptions:
+    """Parse the mount options of a volume, which cannot name files of the node, or make the mount soft or private."""
+    try:
+        options = parse_options(f"hard,{text}", _DEFAULT_OPTIONS)
+    except ConfigError as error:
+        raise InvalidArgument(error.message) from None
+    if any(getattr(options, name) != getattr(_DEFAULT_OPTIONS, name) for name in _FIXED_OPTIONS):
+        raise InvalidArgument(
+            "a volume cannot have the mount options soft, wait, no_allow_other, remount, config=, key_file= or log="
+        )
+    return options
+
+
+def is_reader(capability: Any) -> bool:
+    return capability.access_mode.mode in _READER_MODES

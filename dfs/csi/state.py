@@ -1,0 +1,104 @@
+"""The directory that the node plugin and the mount service share on a node. The mount service writes the files.
+
+    mounts.sock                 the socket of the mount service
+    serving.lock, present.lock  see dfs.csi.mount_service
+    volumes/NAME/staging.json   exists while the volume is staged; NAME is a hash of the staging path
+    volumes/NAME/key            the access key of a static volume
+    volumes/NAME/dfs/unsent/    the saved changes of its mounts (dfs.mount.handover.saved)
+
+A new mount service takes over from an older release, so these names and fields only grow.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import glob
+import hashlib
+import os
+import resource
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from dfs.system.files import opened_fd
+
+UNSENT: Final = "dfs/unsent"
+
+
+class Staging(msgspec.Struct, frozen=True):
+    """How a volume is mounted on this node."""
+
+    volume_id: str
+    mount_point: str
+    directory: str  # in the cluster
+    options: str
+    has_own_key: bool
+
+
+def name_for(staging_path: Path | str) -> str:
+    return hashlib.sha256(os.fsencode(staging_path)).hexdigest()[:16]
+
+
+def try_lock(fd: int) -> bool:
+    """Take an exclusive lock that ends with this process, whatever its children do."""
+    try:
+        fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):
+        return False
+    return True
+
+
+@dataclass(frozen=True, slots=True)
+class NodeState:
+    directory: Path
+    driver_key_file: Path
+
+    @property
+    def socket(self) -> Path:
+        return self.directory / "mounts.sock"
+
+    @property
+    def serving_lock(self) -> Path:
+        return self.directory / "serving.lock"
+
+    @property
+    def present_lock(self) -> Path:
+        return self.directory / "present.lock"
+
+    def prepare(self) -> None:
+        """Make the directory private, and allow this process three descriptors for each of many mounts."""
+        self.directory.mkdir(parents=True, exist_ok=True)
+        self.directory.chmod(0o700)
+        _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+
+    def has_mount_service(self) -> bool:
+        """Return whether a mount service other than a standby is running. That service must not call this."""
+        with opened_fd(self.present_lock, os.O_RDWR | os.O_CREAT) as fd:
+            return not try_lock(fd)
+
+    def names(self) -> list[str]:
+        return glob.glob("*", root_dir=self.directory / "volumes")  # noqa: PTH207 - they can vanish
+
+    def home(self, name: str) -> Path:
+        """Return the directory of a volume, which is the `XDG_STATE_HOME` of its mounts."""
+        return self.directory / "volumes" / name
+
+    def staging_file(self, name: str) -> Path:
+        return self.home(name) / "staging.json"
+
+    def staging(self, name: str) -> Staging | None:
+        try:
+            return msgspec.json.decode(self.staging_file(name).read_bytes(), type=Staging)
+        except FileNotFoundError:
+            return None
+
+    def key_file(self, name: str, staging: Staging) -> Path:
+        return self.home(name) / "key" if staging.has_own_key else self.driver_key_file
+
+    def unsent_files(self, name: str = "*") -> list[Path]:
+        """Return the files in the saved directories of one volume or of all, and the local copies."""
+        found = glob.glob(f"volumes/{name}/{UNSENT}/*/*", root_dir=self.directory)  # noqa: PTH207 - they can vanish
+        return [self.directory / path for path in found]

@@ -1,0 +1,272 @@
+"""The node plugin and the mount service on real mounts, without Kubernetes. `make kubernetes` adds the kubelet."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from dfs.errors import FileLocked
+from dfs.mount.device import is_mounted
+from dfs.testing.cluster import ClusterUnderTest, wait_until
+from tests.support.csi import writer
+from tests.support.csi.client import MIB, code_of, pairs
+from tests.support.csi.driver import ROOT, WAIT_S, running_driver
+from tests.support.mount.fuse_mounts import why_not_mountable
+
+REASON = "bind mounts need root" if os.geteuid() else why_not_mountable()
+pytestmark = pytest.mark.skipif(bool(REASON), reason=REASON)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("csi")
+    with ClusterUnderTest(folder, masters=1, chunk_servers=1, settings={"replication": "1"}) as running:
+        running.wait_settled()
+        yield running
+
+
+@pytest.fixture
+def client(cluster):
+    with cluster.client() as client:
+        yield client
+
+
+@pytest.fixture
+def driver(cluster, client):
+    with running_driver(cluster.access, "node", "mounts") as driver:
+        yield driver
+
+
+@pytest.fixture
+def volume(client, tmp_path):
+    """The ID of a volume of 64 MiB."""
+    client.make_directory(data_of(tmp_path.name), parents=True)
+    client.quotas.set(data_of(tmp_path.name), stored_size=64 * MIB)
+    return tmp_path.name
+
+
+def data_of(volume):
+    return f"{ROOT}/{volume}/data"
+
+
+def shell(directory, script):
+    """A call that hangs must not be in this process."""
+    command = ["sh", "-c", f'cd "$1" && {script}', "sh", directory]
+    return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+
+
+def read(client, path):
+    return client.read_file(path)[1] if client.exists(path) else None
+
+
+def overfill(driver, client, volume):
+    """Leave a mount with data that the quota refuses, and return it."""
+    client.quotas.set(data_of(volume), stored_size=MIB)
+    driver.stage(volume)
+    done = shell(driver.publish(volume, "pod"), "head -c 2M /dev/zero | dd of=big bs=2M iflag=fullblock")
+    assert os.strerror(errno.EDQUOT) in done.stderr
+    return bytes(2 * MIB)
+
+
+@contextlib.contextmanager
+def writing(client, volume, target, local):
+    """Run the writer while another client changes its directory. Yield a check that it is alive and has its lock."""
+    process = subprocess.Popen([sys.executable, writer.__file__, target, local], stdout=subprocess.PIPE, text=True)
+    log, stop = f"{data_of(volume)}/log", threading.Event()
+
+    def count():
+        assert process.poll() is None, "the writer has failed"
+        return int((local / "count").read_text()) if (local / "count").exists() else 0
+
+    def check():
+        before = count()
+        wait_until(lambda: count() > before + 3, WAIT_S, "the writer continues")
+        with pytest.raises(FileLocked), client.lock(log, timeout_s=0):
+            pass
+
+    def change_directory():
+        while not stop.wait(writer.PAUSE_S):
+            client.make_directory(f"{data_of(volume)}/other")
+            client.remove_directory(f"{data_of(volume)}/other")
+
+    with ThreadPoolExecutor() as pool:
+        changes = pool.submit(change_directory)
+        try:
+            check()
+            yield check
+            (local / "stop").touch()
+            output, _ = process.communicate(timeout=WAIT_S)
+        finally:
+            stop.set()
+            process.kill()
+    changes.result()
+    assert process.returncode == 0
+    assert read(client, log) == writer.content(int(output))
+
+
+def last_pid(driver, field):
+    return int(re.findall(rf" mounted .* {field}=(\d+)", driver.log_of("mounts"))[-1])
+
+
+@pytest.mark.parametrize("options", ["close=sync", pytest.param("close=async", marks=pytest.mark.full)])
+def test_a_writer_survives_the_end_of_each_process(options, driver, client, volume, tmp_path):
+    driver.stage(volume, options)
+    with writing(client, volume, driver.publish(volume, "pod"), tmp_path) as check:
+        for number in (signal.SIGKILL, signal.SIGTERM):
+            for role in ("node", "mounts"):
+                driver.stop(role, number)
+                driver.start(role)
+                driver.wait_ready()
+                check()
+        for field, number in (("holder_pid", signal.SIGKILL), ("pid", signal.SIGKILL), ("pid", signal.SIGTERM)):
+            os.kill(old := last_pid(driver, field), number)
+            wait_until(lambda: last_pid(driver, field) != old, WAIT_S, "another daemon runs")  # noqa: B023
+            check()
+    assert "mount_lost" not in driver.log_of("mounts")
+    driver.unpublish(volume, "pod")
+    driver.unstage(volume)
+    wait_until(lambda: not any((driver.state / "volumes").iterdir()), WAIT_S, "the node has forgotten the volume")
+
+
+@pytest.mark.full
+def test_the_plugin_serves_the_mounts_while_the_mount_service_stays_away(driver, client, volume, tmp_path):
+    driver.stage(volume)
+    with writing(client, volume, driver.publish(volume, "pod"), tmp_path) as check:
+        driver.stop("mounts")
+        driver.wait_metric("standby", 1)
+        check()
+        assert is_mounted(driver.publish(volume, "second"))
+        driver.start("mounts")
+        driver.wait_metric("standby", 0)
+        check()
+
+
+def test_calls_can_be_repeated_and_no_pod_gets_an_unmounted_directory(driver, client, volume):
+    assert code_of(driver.publish, volume, "pod") == "FAILED_PRECONDITION"
+    for _ in range(2):
+        driver.stage(volume)
+        pod, reader = driver.publish(volume, "pod"), driver.publish(volume, "reader", readonly=True)
+    assert code_of(driver.stage, volume, "nocto") == code_of(driver.publish, volume, "reader") == "ALREADY_EXISTS"
+    assert shell(pod, "head -c 1M /dev/zero >file").returncode == 0
+    assert os.strerror(errno.EROFS) in shell(reader, "test -s file && touch other").stderr
+    found = driver.statistics(volume, "pod")
+    assert (found.usage[0].total, found.usage[0].used, found.volume_condition.abnormal) == (64 * MIB, MIB, False)
+    assert code_of(driver.unstage, volume) == "FAILED_PRECONDITION"
+    for _ in range(2):
+        driver.unpublish(volume, "pod")
+        driver.unpublish(volume, "reader")
+        driver.unstage(volume)
+    assert not (pod.exists() or reader.exists() or is_mounted(driver.staging_path(volume)))
+    assert code_of(driver.statistics, volume, "pod") == "NOT_FOUND"
+    assert code_of(driver.stage, "missing") == code_of(driver.stage, "..") == "NOT_FOUND"
+    assert code_of(driver.stage, volume, volume_context=pairs({"path": "/"})) == "INVALID_ARGUMENT"
+    assert code_of(driver.stage, volume, staging_target_path="relative") == "INVALID_ARGUMENT"
+    wait_until(lambda: not any((driver.state / "volumes").iterdir()), WAIT_S, "the node has forgotten all volumes")
+    assert code_of(driver.publish, "missing", "pod") == "FAILED_PRECONDITION"
+    assert not pod.exists()
+
+
+@pytest.mark.full
+def test_after_the_loss_of_both_pods_publish_remounts_and_unpublish_works(driver, volume):
+    driver.stage(volume)
+    old = driver.publish(volume, "old")
+    assert shell(old, "echo kept >file").returncode == 0
+    driver.stop("node")
+    driver.stop("mounts")
+    driver.start("node")
+    assert code_of(driver.publish, volume, "new") == "UNAVAILABLE"
+    assert not (driver.base / "new").exists()
+    assert driver.statistics(volume, "old").volume_condition.abnormal
+    driver.start("mounts")
+    driver.wait_ready()
+    assert shell(driver.publish(volume, "new"), "cat file").stdout == "kept\n"
+    for pod in ("old", "new"):
+        driver.unpublish(volume, pod)
+    driver.unstage(volume)
+    assert not old.exists()
+
+
+@pytest.mark.full
+def test_a_full_volume_is_unstaged_and_its_data_arrives_once_there_is_room(driver, client, volume):
+    content = overfill(driver, client, volume)
+    assert "big" in driver.statistics(volume, "pod").volume_condition.message
+    driver.unpublish(volume, "pod")
+    driver.unstage(volume)
+    driver.wait_metric("saved_changes", 1)
+    driver.stop("node")
+    driver.stop("mounts")
+    client.quotas.set(data_of(volume), stored_size=64 * MIB)
+    driver.start("mounts", "node")
+    driver.wait_metric("saved_changes", 0)
+    assert read(client, f"{data_of(volume)}/big") == content
+
+
+@pytest.mark.full
+def test_a_shutdown_saves_dirty_data_which_is_sent_without_a_mount(driver, client, volume):
+    content = overfill(driver, client, volume)
+    driver.stop("mounts", signal.SIGTERM)
+    assert is_mounted(driver.staging_path(volume))
+    driver.stop("node", signal.SIGTERM)
+    client.quotas.set(data_of(volume), stored_size=64 * MIB)
+    driver.start("mounts")
+    wait_until(lambda: read(client, f"{data_of(volume)}/big") == content, WAIT_S, "the data is stored")
+
+
+@pytest.mark.full
+def test_saved_changes_are_not_sent_while_the_plugin_can_hand_over_their_mount(driver, client, volume):
+    content = overfill(driver, client, volume)
+    driver.stop("mounts", signal.SIGTERM)
+    os.kill(driver.pid("node"), signal.SIGSTOP)
+    client.quotas.set(data_of(volume), stored_size=64 * MIB)
+    driver.start("mounts")
+    wait_until(driver.service_answers, WAIT_S, "the service has scanned for saved changes")
+    assert not subprocess.run(["pgrep", "--parent", str(driver.pid("mounts"))], capture_output=True, check=False).stdout
+    os.kill(driver.pid("node"), signal.SIGCONT)
+    assert shell(driver.base / "pod", "echo more >>big && sync big").returncode == 0
+    assert read(client, f"{data_of(volume)}/big") == content + b"more\n"
+    driver.wait_metric("saved_changes", 0)
+
+
+@pytest.mark.full
+def test_an_outage_blocks_neither_statistics_nor_the_removal_of_a_pod(driver, cluster, volume):
+    driver.stage(volume)
+    driver.publish(volume, "pod")
+    total = driver.statistics(volume, "pod").usage[0].total
+    cluster.stop("m1")
+    try:
+        found = driver.statistics(volume, "pod")
+        assert (found.usage[0].total, found.volume_condition.abnormal) == (total, True)
+        driver.unpublish(volume, "pod")
+        wait_until(lambda: code_of(driver.unstage, volume) == "OK", 2 * WAIT_S, "the volume is unstaged")
+    finally:
+        cluster.up()
+        cluster.wait_settled()
+
+
+@pytest.mark.full
+def test_a_static_volume_has_only_the_rights_of_its_own_key(driver, client):
+    client.put(b"text", "/projects/web/index.html", parents=True)
+    secrets = pairs({"key": client.keys.key_file(client.keys.create("web", "/projects", "read,list")).to_text()})
+    outside = pairs({"path": ROOT})
+    assert code_of(driver.stage, "other", secrets=secrets, volume_context=outside) == "PERMISSION_DENIED"
+    assert code_of(driver.stage, "other", secrets=pairs({"key": "nonsense"})) == "INVALID_ARGUMENT"
+    driver.stage("web", secrets=secrets, volume_context=pairs({"path": "/projects/web"}))
+    for _ in range(2):
+        pod = driver.publish("web", "pod")
+    driver.stop("mounts")
+    driver.start("mounts")
+    done = shell(pod, "cat index.html && touch new")
+    assert (done.stdout, os.strerror(errno.EROFS) in done.stderr) == ("text", True)
+    driver.unpublish("web", "pod")
+    driver.unstage("web")
+    secret = secrets[0]["value"].partition("secret = ")[2].split()[0]
+    assert secret not in driver.log_of("node") + driver.log_of("mounts")
