@@ -162,7 +162,41 @@ exports:
   extraVolumes: []
   extraVolumeMounts: []
 
-# Lets the Prometheus Operator scrape the masters, chunk servers and gateways.
+# Shared volumes for pods; see docs/admin/kubernetes-volumes.md. The namespace must allow privileged pods.
+csi:
+  enabled: false
+  root: /volumes # the directory that contains the volumes; never change it, and share it with no other release
+  kubeletDirectory: /var/lib/kubelet
+  # With `masters`, the release is only the driver. clusterSecret.existingSecret must have that cluster's secret.
+  externalCluster:
+    name: ""
+    masters: [] # HOST:PORT
+  # An empty image omits a sidecar. The snapshotter runs only if the VolumeSnapshot API is installed.
+  sidecars:
+    provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
+    resizer: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
+    snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0
+  controller:
+    resources:
+      requests: {cpu: 50m, memory: 128Mi}
+    nodeSelector: {}
+    tolerations: []
+    nodeAffinity: {}
+    priorityClassName: ""
+    podAnnotations: {}
+    podLabels: {}
+  # The node plugin and the mount service. Either can serve all mounts of its node, so avoid a memory limit.
+  nodes:
+    resources:
+      requests: {cpu: 50m, memory: 128Mi}
+    nodeSelector: {kubernetes.io/os: linux}
+    tolerations: [{operator: Exists}]
+    nodeAffinity: {}
+    priorityClassName: system-node-critical
+    podAnnotations: {}
+    podLabels: {}
+
+# Lets the Prometheus Operator scrape the masters, chunk servers, gateways and node plugins.
 serviceMonitor:
   enabled: false
   interval: "" # default: that of Prometheus

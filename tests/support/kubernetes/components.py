@@ -15,6 +15,7 @@ POD_NETWORK = "10.244.0.0/16"
 SERVICE_NETWORK = "10.96.0.0/16"
 SANDBOX_IMAGE = "localhost/sandbox:test"
 ETCD_URL = "http://127.0.0.1:2379"
+RESTART_IF_KILLED = 'while "$@"; [ $? = 137 ]; do :; done'  # a scenario kills the kubelet
 # DNS answers are cached for 30 seconds, as in many clusters, so a pod's name resolves to its old address for that long.
 COREFILE = """.:53 {{
     bind {address}
@@ -63,6 +64,7 @@ def control_plane(directory: Path) -> dict[str, list[str]]:
             f"--tls-private-key-file={key}",
             f"--token-auth-file={tokens}",
             "--authorization-mode=RBAC",
+            "--allow-privileged",
             "--service-account-issuer=https://kubernetes.default.svc",
             f"--service-account-key-file={key}",
             f"--service-account-signing-key-file={key}",
@@ -93,6 +95,7 @@ def api_clients(directory: Path) -> dict[str, list[str]]:
         ],
         "coredns": ["coredns", "-conf", str(_write(directory, "Corefile", corefile))],
         "kubelet": [
+            *("sh", "-c", RESTART_IF_KILLED, "sh"),
             "kubelet",
             access,
             f"--config={_kubelet_config(directory)}",

@@ -29,7 +29,9 @@ class Pod(NamedTuple):
 
 
 def list_pods() -> list[Pod]:
-    return [_pod(item) for item in kubectl.get("pods", f"--namespace={NAMESPACE}")["items"]]
+    """Omit the pods of the CSI driver, which its scenarios kill."""
+    selector = "--selector=app.kubernetes.io/component notin (csi-controller,csi-mounts,csi-node)"
+    return [_pod(item) for item in kubectl.get("pods", f"--namespace={NAMESPACE}", selector)["items"]]
 
 
 def _pod(item: dict) -> Pod:

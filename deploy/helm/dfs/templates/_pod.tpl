@@ -13,12 +13,13 @@ annotations:
   {{- end }}
 {{- end -}}
 
-{{/* Ends with the list of volumes, which the caller may continue. */}}
-{{- define "dfs.podSpec" -}}
-automountServiceAccountToken: false
+{{/* Takes "serviceAccount" too, for a pod that uses the Kubernetes API. */}}
+{{- define "dfs.scheduling" -}}
+automountServiceAccountToken: {{ not (empty .serviceAccount) }}
+{{- with .serviceAccount }}
+serviceAccountName: {{ . }}
+{{- end }}
 enableServiceLinks: false
-securityContext:
-  {{- toYaml .root.Values.podSecurityContext | nindent 2 }}
 {{- with .root.Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}
@@ -49,15 +50,26 @@ affinity:
     {{- end }}
   {{- end }}
 {{- end }}
+{{- end -}}
+
+{{- define "dfs.clusterSecretVolume" -}}
+- name: cluster-secret
+  secret:
+    secretName: {{ include "dfs.clusterSecretName" .root | quote }}
+    items: [{key: cluster.secret, path: cluster.secret}]
+    defaultMode: 288 # 0440: dfs refuses a secret that all users can read
+{{- end -}}
+
+{{/* Ends with the list of volumes, which the caller may continue. */}}
+{{- define "dfs.podSpec" -}}
+{{ include "dfs.scheduling" . }}
+securityContext:
+  {{- toYaml .root.Values.podSecurityContext | nindent 2 }}
 volumes:
   - name: config
     configMap:
       name: {{ include "dfs.fullname" .root }}-config
-  - name: cluster-secret
-    secret:
-      secretName: {{ include "dfs.clusterSecretName" .root | quote }}
-      items: [{key: cluster.secret, path: cluster.secret}]
-      defaultMode: 288 # 0440: dfs refuses a secret that all users can read
+  {{- include "dfs.clusterSecretVolume" . | nindent 2 }}
   - name: tmp
     emptyDir: {}
   {{- with .values.tlsSecret }}
@@ -78,17 +90,21 @@ volumes:
   {{- end }}
 {{- end -}}
 
-{{/* Takes "mounts" too, a list of further volume mounts. Ends with the list of variables, which the caller may continue. */}}
-{{- define "dfs.container" -}}
+{{- define "dfs.image" -}}
 {{- $image := .root.Values.image -}}
 image: {{ printf "%s:%s" $image.repository ($image.tag | default .root.Chart.AppVersion) | quote }}
 imagePullPolicy: {{ $image.pullPolicy }}
 workingDir: /tmp
 terminationMessagePolicy: FallbackToLogsOnError
-securityContext:
-  {{- toYaml .root.Values.securityContext | nindent 2 }}
 resources:
   {{- toYaml .values.resources | nindent 2 }}
+{{- end -}}
+
+{{/* Takes "mounts" too, a list of further volume mounts. Ends with the list of variables, which the caller may continue. */}}
+{{- define "dfs.container" -}}
+{{ include "dfs.image" . }}
+securityContext:
+  {{- toYaml .root.Values.securityContext | nindent 2 }}
 volumeMounts:
   - {name: config, mountPath: /etc/dfs/config, readOnly: true}
   - {name: cluster-secret, mountPath: /etc/dfs/secret, readOnly: true}

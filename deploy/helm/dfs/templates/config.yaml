@@ -1,3 +1,4 @@
+{{- if not (include "dfs.isExternal" .) -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -11,3 +12,4 @@ data:
   {{- end }}
   {{ . }}.paused: ""
   {{- end }}
+{{- end }}

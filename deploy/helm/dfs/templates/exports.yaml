@@ -1,4 +1,4 @@
-{{- if .Values.exports.existingClaim -}}
+{{- if and .Values.exports.existingClaim (not (include "dfs.isExternal" .)) -}}
 {{- $mounts := list (dict "name" "exports" "mountPath" "/exports") -}}
 {{- $export := dict "root" . "component" "export" "values" .Values.exports "mounts" $mounts -}}
 apiVersion: batch/v1

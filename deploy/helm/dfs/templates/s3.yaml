@@ -1,4 +1,4 @@
-{{- if .Values.s3.enabled -}}
+{{- if and .Values.s3.enabled (not (include "dfs.isExternal" .)) -}}
 {{- $s3 := dict "root" . "component" "s3" "values" .Values.s3 "usersSecret" (include "dfs.usersSecret" .) -}}
 {{- $name := include "dfs.name" $s3 -}}
 {{- $credentials := .Values.s3.credentials -}}

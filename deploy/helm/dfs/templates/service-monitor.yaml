@@ -1,20 +1,23 @@
 {{- $monitor := .Values.serviceMonitor | default dict -}}
 {{- if $monitor.enabled -}}
-{{- if .Values.s3.enabled -}}
-# A Service of its own, because that of the gateways may be reachable from outside.
+{{- /* The gateways get a second Service, because their first one may be reachable from outside. */ -}}
+{{- $hasS3 := and .Values.s3.enabled (not (include "dfs.isExternal" .)) -}}
+{{- range $component, $isEnabled := dict "s3" $hasS3 "csi-node" (include "dfs.hasCsi" .) -}}
+{{- if $isEnabled -}}
 apiVersion: v1
 kind: Service
 metadata:
-  {{- include "dfs.metadata" (dict "root" . "component" "s3-metrics") | nindent 2 }}
+  {{- include "dfs.metadata" (dict "root" $ "component" (printf "%s-metrics" $component)) | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
-    {{- include "dfs.selectorLabels" (dict "root" . "component" "s3") | nindent 4 }}
+    {{- include "dfs.selectorLabels" (dict "root" $ "component" $component) | nindent 4 }}
   ports:
     - {name: metrics, port: 7431}
 ---
 {{ end -}}
+{{- end -}}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:

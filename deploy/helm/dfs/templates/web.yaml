@@ -1,4 +1,4 @@
-{{- if .Values.web.enabled -}}
+{{- if and .Values.web.enabled (not (include "dfs.isExternal" .)) -}}
 {{- $web := dict "root" . "component" "web" "values" .Values.web "port" 7480 "usersSecret" (include "dfs.usersSecret" .) -}}
 {{ include "dfs.httpService" $web }}
 ---

@@ -1,0 +1,20 @@
+{{- if include "dfs.hasCsi" . -}}
+{{- $csi := .Values.csi -}}
+{{- $driver := include "dfs.driverName" . -}}
+{{- $socket := printf "--socket=%s/plugins_registry/%s.sock" (trimSuffix "/" $csi.kubeletDirectory) $driver -}}
+{{- $args := list "node" (print "--name=" $driver) $socket "--node=$(NODE_NAME)" (printf "--metrics=%s:7431" .Values.network.bindAddress) -}}
+{{- $paths := dict "pods" "pods" "registry" "plugins_registry" -}}
+{{ include "dfs.csiDaemonSet" (dict "root" . "component" "csi-node" "values" $csi.nodes "strategy" "RollingUpdate" "args" $args "hostPaths" $paths) }}
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          ports:
+            - {name: metrics, containerPort: 7431}
+          # It is ready when it holds every mount. A liveness probe could kill it while it is their only holder.
+          readinessProbe:
+            httpGet: {path: /-/ready, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 5
+---
+# OnDelete, because a mount does not survive the replacement of both pods at once.
+{{ include "dfs.csiDaemonSet" (dict "root" . "component" "csi-mounts" "values" $csi.nodes "strategy" "OnDelete" "args" (list "mounts") "hostPaths" dict) }}
+{{- end }}
