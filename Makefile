@@ -76,7 +76,7 @@ deployment: $(VENV)/.run ## as root, deploy on machines made of namespaces, chan
 container: $(VENV)/.dev ## as root, build the container image with buildah and test it with podman, without a registry
 	@$(BIN)/python -m tests.support.container.run $(ARGS)
 
-kubernetes: $(VENV)/.dev ## as root, test the Helm chart under S3 load on a one-node Kubernetes in namespaces; ARGS=--keep leaves it running
+kubernetes: $(VENV)/.dev ## as root, test the Helm chart and the CSI driver on a one-node Kubernetes in namespaces; ARGS=--keep leaves it running
 	@$(BIN)/python -m tests.support.kubernetes.run $(ARGS)
 
 tools: $(VENV)/.run ## as root, run the manual's recipes for exports, restic, rclone and LUKS, or only ARGS=samba

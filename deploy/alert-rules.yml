@@ -310,6 +310,15 @@ groups:
           summary: "{{ or $labels.dfs_cluster $labels.job }}: The lifecycle rules of a bucket of {{ $labels.instance }} have not been applied for {{ $value | humanizeDuration }}"
           action: "Search the gateway's log for expiry_failed, which names the bucket and the cause"
 
+      # --- CSI driver
+      - alert: DfsVolumeChangesOnNode
+        expr: dfs_csi_saved_changes + dfs_csi_unapplied_files > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ or $labels.dfs_cluster $labels.job }}: The node of {{ $labels.instance }} has changes to a volume that the cluster lacks"
+          action: "Read the log of that node's mount service, and dfs help reference/csi saved"
+
       # --- monitoring
       - alert: DfsTargetDown
         expr: up == 0 and on (job, dfs_cluster) dfs:cluster:info

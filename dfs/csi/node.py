@@ -18,15 +18,15 @@ from dfs.csi.arguments import SECRET_KEY, require
 from dfs.csi.channel import Message
 from dfs.csi.exclusion import Exclusion
 from dfs.csi.keeper import Keeper
+from dfs.csi.metrics import node_metrics
 from dfs.csi.server import Fields, Methods, serving
 from dfs.csi.state import NodeState, Staging, name_for
 from dfs.errors import AlreadyExists, ConfigError, Conflict, InvalidArgument, NotFound, NotPermitted
 from dfs.log import get_logger
 from dfs.mount import device
-from dfs.mount.handover.saved import DRAFT, MOUNTED, OUTDATED, STATE
 from dfs.mount.hosted import key_access
 from dfs.net.key_file import KeyFile
-from dfs.net.metrics_port import Family, MetricsPort, gauge, metrics_renderer
+from dfs.net.metrics_port import MetricsPort, metrics_renderer
 
 MOUNT_TIMEOUT_S: Final = 110.0  # the kubelet waits for two minutes
 RELEASE_WAIT_S: Final = 20.0  # for an unstaged volume's changes to be stored or saved; the kubelet then retries
@@ -136,19 +136,6 @@ class Node:
             "volume_condition": {"abnormal": bool(usage.problem), "message": usage.problem or "the volume is healthy"},
         }
 
-    def metrics(self) -> list[Family]:
-        files = self._state.unsent_files()
-        saved = {file.parent for file in files if file.name in (STATE, DRAFT)}
-        copies = [file for file in files if file.name not in (STATE, DRAFT, MOUNTED, OUTDATED)]
-        return [
-            gauge("dfs_csi_mounts", "Volumes that are mounted on this node.", self._keeper.mount_count),
-            gauge(
-                "dfs_csi_standby", "1 if the node plugin runs in place of the mount service.", self._keeper.has_standby
-            ),
-            gauge("dfs_csi_saved_changes", "Ended mounts whose changes only this node has.", len(saved)),
-            gauge("dfs_csi_unapplied_files", "Local copies and reports of changes that were not applied.", len(copies)),
-        ]
-
 
 def _static_volume(request: Any) -> tuple[str, str]:
     """Return the directory and the key file of a volume that has its own access key."""
@@ -198,7 +185,10 @@ def run(name: str, socket_path: Path, metrics: str, state: NodeState, node_name:
     state.prepare()
     keeper = Keeper(state)
     node = Node(node_name, state, keeper)
-    MetricsPort(metrics).attach(metrics_renderer(node.metrics), lambda: keeper.problem)
+    page = metrics_renderer(
+        lambda: node_metrics(state.unsent_files(), keeper.mount_count, has_standby=keeper.has_standby)
+    )
+    MetricsPort(metrics).attach(page, lambda: keeper.problem)
     with serving(name, socket_path, {spec.NODE: node.methods, spec.REGISTRATION: _registration(name)}) as stop:
         while not stop.wait(POLL_S):
             keeper.run_once()

@@ -22,6 +22,7 @@ from dfs.chunk.heartbeat import Acknowledged, LeaderConnection
 from dfs.chunk.metrics import ChunkMetrics
 from dfs.chunk.serving.service import ChunkService
 from dfs.config import parse_config
+from dfs.csi.metrics import node_metrics
 from dfs.errors import ConfigError, NotFound
 from dfs.ids import ChunkHandle, new_server_id
 from dfs.log import get_logger, unexpected
@@ -271,7 +272,7 @@ def test_every_catch_all_handler_counts_the_error() -> None:
 
 
 def all_names() -> set[str]:
-    """Return the names of all metric families of masters, chunk servers and S3 gateways."""
+    """Return the names of all metric families of masters, chunk servers, S3 gateways and node plugins."""
     names: set[str] = set()
 
     async def collect() -> None:
@@ -283,6 +284,7 @@ def all_names() -> set[str]:
     asyncio.run(collect())
     names.update(family.name for family in healing_families(HealingStatus(eta_s=1.0, safe_eta_s=1.0)))
     names.update(family.name for family in erasure_families(ErasureStatus()))
+    names.update(family.name for family in node_metrics([], 0, has_standby=False))
     names.update(family.name for family in compaction_families(CompactionStatus("idle", SpaceUsage(1, 1, 1, 1))))
     names.update(family.name for family in (*Counters.allocate(1).families(), *ExpiryCounters().families()))
     metrics, _, leader = chunk_metrics()

@@ -165,7 +165,7 @@ def test_calls_can_be_repeated_and_no_pod_gets_an_unmounted_directory(driver, cl
         driver.unpublish(volume, "pod")
         driver.unpublish(volume, "reader")
         driver.unstage(volume)
-    assert not (pod.exists() or reader.exists() or is_mounted(driver.staging_path(volume)))
+    assert [pod.exists(), reader.exists(), is_mounted(driver.staging_path(volume))] == [False] * 3
     assert code_of(driver.statistics, volume, "pod") == "NOT_FOUND"
     assert code_of(driver.stage, "missing") == code_of(driver.stage, "..") == "NOT_FOUND"
     assert code_of(driver.stage, volume, volume_context=pairs({"path": "/"})) == "INVALID_ARGUMENT"

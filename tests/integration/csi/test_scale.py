@@ -91,7 +91,7 @@ def test_100_idle_volumes_take_less_than_50_mib_each_and_survive_a_restart(clust
         pids = subprocess.run(["pgrep", "--pgroup", groups], capture_output=True, text=True, check=True).stdout.split()
         rollups = (Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in pids)
         size = sum(1024 * int(re.search(r"^Pss: +(\d+)", text, re.MULTILINE)[1]) for text in rollups) / IDLE_VOLUMES
-        print(f"{len(pids)} processes take {size / MIB:.1f} MiB per volume")
+        print(f"{len(pids)} processes take {size / MIB:.1f} MiB per volume")  # noqa: T201 - for docs/reference/performance.md
         assert size < IDLE_SIZE_MAX
         driver.stop("mounts")
         driver.start("mounts")

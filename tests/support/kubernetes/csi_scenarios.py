@@ -178,7 +178,7 @@ def _upgrade(release: Release) -> None:
 
 
 def lose_driver(release: Release, load: Load) -> None:
-    """Kill the node plugin and the mount service at once. A new pod gets a new mount, and the old one can be deleted."""
+    """Kill the node plugin and the mount service at once. A new pod gets a new mount, and the old can be deleted."""
     _enable(release)
     claims.provision("lost", 64 * MIB)
     claims.start_pod("old", "lost")

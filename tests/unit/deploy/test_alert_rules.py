@@ -72,6 +72,8 @@ def healthy(scale):
         "c1 dfs_chunk_heartbeat_age_seconds": 1,
         "c1 dfs_chunk_scrub_overdue_seconds": 0,
         "s3 dfs_s3_expiry_last_pass_timestamp_seconds": rising(STEP_S),
+        "n1 dfs_csi_saved_changes": 0,
+        "n1 dfs_csi_unapplied_files": 0,
     }
 
 
@@ -118,6 +120,7 @@ FAULTS = {
     "DfsMirrorDamaged": {'m1 dfs_mirror_damaged{directory="/m"}': 1},
     "DfsMirrorSourceLost": {'m1 dfs_mirror_kept_snapshots{directory="/m"}': 1},
     "DfsS3ExpiryStalled": {"s3 dfs_s3_expiry_last_pass_timestamp_seconds": -200_000},
+    "DfsVolumeChangesOnNode": {"n1 dfs_csi_saved_changes": 1},
     "DfsTargetDown": {"c1 up": 0},
 }
 

@@ -16,6 +16,7 @@ import yaml
 import dfs
 from dfs.cli.group import MainGroup
 from dfs.config import parse_config
+from dfs.csi.__main__ import roles
 from dfs.net.security.secret_file import secret_mode_for
 from dfs.s3.credentials import parse_credentials
 
@@ -276,6 +277,34 @@ def test_ingress_and_service_monitor_are_optional_and_name_existing_services(def
 def test_values_of_the_first_chart_render_the_same_objects(default):
     """`helm upgrade --reuse-values` gives the templates none of the newer defaults."""
     missing = dict.fromkeys(("extraEnv", "extraVolumes", "extraVolumeMounts"))
-    values = dict.fromkeys(("masters", "chunkServers", "exports"), missing) | {"serviceMonitor": None}
+    values = dict.fromkeys(("masters", "chunkServers", "exports"), missing) | {"serviceMonitor": None, "csi": None}
     values |= {"s3": missing | dict.fromkeys(("users", "usersSecret", "ingress")), "web": missing | {"ingress": None}}
     assert pods_of(render(values)) == pods_of(default)
+
+
+def test_one_value_adds_the_driver_and_only_its_controller_has_the_cluster_secret(default):
+    objects = render({"csi": {"enabled": True}})
+    assert objects["StorageClass/dfs"]["provisioner"] == objects["CSIDriver/dfs.csi"]["metadata"]["name"]
+    pods = pods_of(objects)
+    assert {name: pods.pop(name) for name in pods_of(default)} == pods_of(default)
+    containers = {it["name"]: it for pod in pods.values() for it in pod["spec"]["containers"]}
+    assert containers.keys() == {"controller", "provisioner", "resizer", "node", "mounts"}
+    assert [name for name, it in containers.items() if "cluster-secret" in json.dumps(it)] == ["controller"]
+    assert [name for name, pod in pods.items() if "cluster-secret" in json.dumps(pod)] == ["csi-controller"]
+    assert "secrets" not in json.dumps(objects["ClusterRole/dfs-csi-controller"]["rules"])
+    assert objects["DaemonSet/dfs-csi-mounts"]["spec"]["updateStrategy"] == {"type": "OnDelete"}
+    given = {}
+    for name, command in roles.commands.items():
+        role, *arguments = containers[name]["args"]
+        given[role] = command.make_context(role, arguments).params
+    assert given["controller"]["masters"] == tuple(it.address for it in config_of(objects).masters)
+    assert given["node"]["state"] == given["mounts"]["state"]
+
+
+def test_an_external_cluster_gets_only_the_driver():
+    csi = {"enabled": True, "externalCluster": {"name": "far", "masters": ["a:1", "[::1]:2"]}}
+    pods = pods_of(render({"csi": csi, "clusterSecret": {"existingSecret": "own"}}))
+    assert pods.keys() == {"csi-controller", "csi-mounts", "csi-node"}
+    arguments = pods["csi-controller"]["spec"]["containers"][0]["args"]
+    assert arguments[-3:] == ["--cluster=far", "--master=a:1", "--master=[::1]:2"]
+    assert "needs csi.enabled" in helm("template", "dfs", values={"csi": csi}).stderr
