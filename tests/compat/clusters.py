@@ -8,12 +8,18 @@ import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
+
+import msgspec
 
 from dfs.clock import Deadline
 from dfs.config import load_config
 from dfs.errors import DfsError
 from dfs.local.cluster import LocalCluster
 from dfs.local.ports import free_ports
+from dfs.master.state import commands
+from dfs.raft.replicated_log import COMMANDS
+from dfs.raft.storage.journal import Journal
 from dfs.system.file_handle import file_handle
 from dfs.testing.cluster import WAIT_S
 from tests.support.timeouts import PATIENT_ELECTIONS
@@ -59,6 +65,16 @@ def adopt_as_original(data: Path) -> None:
             notes.write_text(json.dumps(known))
 
 
+def logged_commands(cluster_ini: Path) -> list[Any]:
+    """Return all commands in the journal of the stopped master m1, without the `AsKey` around those of access keys."""
+    raft = cluster_ini.parent / "data" / "m1" / "raft"
+    assert not list(raft.glob("checkpoints/*")), "the master must replay every command"
+    with contextlib.closing(Journal(raft / "log", name="m1")) as journal:
+        batches = [msgspec.msgpack.decode(data[1:]) for data, _, _ in journal.entries if data.startswith(COMMANDS)]
+    logged = [commands.decode_command(entry)[1] for batch in batches for entry in batch]
+    return [commands.decode_command(it.entry)[1] if isinstance(it, commands.AsKey) else it for it in logged]
+
+
 def release(tree: Path, launcher: Sequence[str] = ()) -> tuple[str, ...]:
     """Return a command prefix that runs a daemon from the source in `tree`."""
     return ("/usr/bin/env", f"PYTHONPATH={tree}", *launcher)
@@ -66,20 +82,25 @@ def release(tree: Path, launcher: Sequence[str] = ()) -> tuple[str, ...]:
 
 @contextlib.contextmanager
 def running(
-    cluster_ini: Path, launchers: Mapping[str, Sequence[str]] | None = None, *, must_be_healthy: bool = True
+    cluster_ini: Path,
+    launchers: Mapping[str, Sequence[str]] | None = None,
+    *,
+    must_be_healthy: bool = True,
+    names: Sequence[str] = (),
 ) -> Iterator[LocalCluster]:
     """Start all daemons of a cluster.ini and kill them on exit. Print their logs after a failure.
 
-    The caller may modify `launchers` to change how a node is started the next time.
+    With `names`, start only these, and do not wait for them. The caller may modify `launchers` to change how a
+    node is started the next time.
     """
     make_elections_patient(cluster_ini)
     config = load_config(cluster_ini)
     local = LocalCluster(config, launchers)
     try:
-        if must_be_healthy:
+        if must_be_healthy and not names:
             local.up()
         else:
-            local.start_all(local.names)
+            local.start_all(names or local.names)
         yield local
     except BaseException:
         for name in local.names:

@@ -43,11 +43,9 @@ from dfs.mount.task import Task
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent
 from dfs.paths import PATH_SIZE_MAX
-from dfs.raft.replicated_log import COMMANDS
-from dfs.raft.storage.journal import Journal
 from dfs.site_settings import document
 from dfs.testing.cluster import wait_until
-from tests.compat.clusters import adopt_as_original, running
+from tests.compat.clusters import adopt_as_original, logged_commands, running
 from tests.compat.commands import Commands
 from tests.compat.mounted import Server
 from tests.support.erasure.layout import layout_of
@@ -380,11 +378,7 @@ def _key_client(client: DfsClient, cluster_ini: Path, timeout_s: float = WAIT_S)
 
 
 def check_journal_has_level5_commands(cluster_ini: Path) -> None:
-    raft = cluster_ini.parent / "data" / "m1" / "raft"
-    assert not list(raft.glob("checkpoints/*")), "the master must replay every command"
-    with contextlib.closing(Journal(raft / "log", name="m1")) as journal:
-        batches = [msgspec.msgpack.decode(data[1:]) for data, _, _ in journal.entries if data.startswith(COMMANDS)]
-    logged = [commands.decode_command(entry)[1] for batch in batches for entry in batch]
+    logged = logged_commands(cluster_ini)
 
     def of(kind: type) -> list[Any]:
         return [command for command in logged if type(command) is kind]

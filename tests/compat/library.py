@@ -12,7 +12,7 @@ Surface: TypeAlias = dict[str, Any]  # by attribute: "value" for a field, or the
 
 CLASSES = {  # by import path; includes the classes that public methods accept or return
     "dfs.client": "Appender ClusterAccess DfsClient DfsFile DfsWriter FileChecksum FileStatus NewAttributes ObjectTree"
-    " ReadRules",
+    " ReadRules DefaultRetention Stamp Version VersionLock VersioningSettings VersioningStatus VersionsReport",
     "dfs.client.appender": "Appender",
     "dfs.client.open_file": "DfsFile",
     "dfs.client.writer": "DfsWriter",
@@ -27,20 +27,21 @@ CLASSES = {  # by import path; includes the classes that public methods accept o
     "dfs.client.repacking": "RepackReport",
     "dfs.client.chunk_reads": "ReadCounts",
     "dfs.client.keys": "Keys",
-    "dfs.client.objects": "FileRange KeyPage ObjectTree",
+    "dfs.client.objects": "FileRange KeyPage KeyVersion ObjectTree VersionPage",
     "dfs.client.calls.erasure": "Erasure",
     "dfs.client.calls.versions": "Version",
+    "dfs.client.versioning.api": "Versioning",
     "dfs.mirror": "Promotion PullEvents PullResult Retention",
     "dfs.net.key_file": "KeyFile",
     "dfs.net.messages": "ErasurePolicy ErasureStatus ErasureUsage FileRange GroupCount KeyRecord ScheduleStatus"
-    " ChangedRange MirrorStatus SnapshotSpace SnapshotUsage",
+    " ChangedRange DeletedVersion MirrorStatus SnapshotSpace SnapshotUsage",
     "dfs.testing.clock": "FakeClock",
     "dfs.testing.cluster": "ClusterUnderTest",
     "dfs.testing.memory_client": "MemoryClient",
     "dfs.fsspec": "DfsFileSystem",
     "dfs.config": "ClusterConfig MasterConfig ChunkServerConfig",
     "dfs.net.parts": "FileStatus TrashEntry SnapshotStatus QuotaStatus ServerStatus ServerInfo DiskReport SpaceStatus"
-    " HealingStatus BalanceStatus MasterStatus CheckpointStatus HealingRules NewAttributes",
+    " HealingStatus BalanceStatus MasterStatus CheckpointStatus HealingRules NewAttributes StartProgress",
 }
 FUNCTIONS = {
     "dfs.config": "load_config find_config",
@@ -51,7 +52,7 @@ FUNCTIONS = {
 }
 CONSTRUCTED_BY_USERS = (
     "ClusterAccess DfsClient DfsFileSystem NewAttributes PackEvents PackItem ReadRules UnpackEvents UnpackItem"
-    " ClusterUnderTest FakeClock FileRange MemoryClient Retention"
+    " ClusterUnderTest FakeClock FileRange MemoryClient Retention DefaultRetention DeletedVersion VersionLock"
 )
 
 
@@ -81,7 +82,8 @@ def _error_surface(kind: Any) -> Surface:
 
 
 def _class_surface(kind: type, *, is_made: bool) -> Surface:
-    fields = getattr(kind, "__struct_fields__", None) or list(getattr(kind, "__dataclass_fields__", {}))
+    declared = ("__struct_fields__", "__dataclass_fields__", "_fields")  # the last is that of a named tuple
+    fields = [field for name in declared for field in getattr(kind, name, ())]
     surface: Surface = {field: "value" for field in fields if not field.startswith("_")}
     if is_made:
         surface["()"] = _parameters(kind)

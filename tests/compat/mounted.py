@@ -40,14 +40,16 @@ TASK, MEMORY = "mounted.json", "mounted.memory"
 class Server:
     """One mount daemon. `left` is a file with the handover state of its predecessor."""
 
-    def __init__(self, config: ClusterConfig, path: str, left: Path | None = None) -> None:
+    def __init__(
+        self, config: ClusterConfig, path: str, left: Path | None = None, *, is_hard: bool | None = False
+    ) -> None:
         self.memory = memory = make_memory()
         if left is not None:
             os.pwrite(memory, left.read_bytes(), 0)
         self.handover = HandoverState(memory)
         self.client = TappedMountClient(ClusterAccess.from_config(config), timeout_s=30, journal=self.handover.calls)
         self.filesystem = Filesystem(
-            self.client, path, memory_size=1 << 26, notify=lambda _: None, handover=self.handover
+            self.client, path, memory_size=1 << 26, notify=lambda _: None, handover=self.handover, is_hard=is_hard
         )
         self._unique = 2 * UNANSWERED if left else 2
 
@@ -78,6 +80,10 @@ class Server:
     def read(self, handle: int) -> bytes:
         return self.ask(k.Read(handle, 0, 1 << 20))
 
+    def save(self, target: Path) -> None:
+        """Write the handover state to a file."""
+        target.write_bytes(self.handover.records._view[: self.handover.records._end])
+
     def end(self) -> None:
         """Stop like a killed daemon, without committing or unlocking anything."""
         self.filesystem._feed.close()
@@ -98,7 +104,7 @@ def leave_folder(config: ClusterConfig, path: str, target: Path, look: Callable[
 
     def look_and_leave() -> None:
         look()
-        (target / MEMORY).write_bytes(server.handover.records._view[: server.handover.records._end])
+        server.save(target / MEMORY)
 
     for first, last, kind in LOCKS:
         server.ask(k.SetLock(handle, OWNER, first, last, kind, 1, False, is_waiting=False), node)

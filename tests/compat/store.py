@@ -1,10 +1,10 @@
-"""Archive the current on-disk formats: `python tests/compat/store.py v5` writes tests/data/compat/stored-v5.tar.xz.
+"""Archive the current on-disk formats: `python tests/compat/store.py v6` writes tests/data/compat/stored-v6.tar.xz.
 
 Run it manually for each release that changes an on-disk format, with that release's code. It fills a small cluster with
 a sample of every feature and saves two states. In `killed`, all processes were killed with SIGKILL while idle, and
 tails are open. `clean` has further changes and a clean shutdown. The archive also holds an export and the user-visible
-contents of both states. Each export writes a checkpoint, so only the second cluster, that of fifth_release.py, replays
-its whole journal. test_stored_data.py opens every archive.
+contents of both states. Each export writes a checkpoint, so only the clusters of fifth_release.py and sixth_release.py
+replay their whole journals. test_stored_data.py opens every archive.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
-from tests.compat import fifth_release
+from tests.compat import fifth_release, sixth_release
 from tests.compat.clusters import give_free_ports, running
 from tests.compat.commands import ROOT, Commands
 from tests.compat.fourth_release import delegated, level4_state, store_groups_and_reset_time, store_level4_features
@@ -99,6 +99,7 @@ def store(archive: Path) -> None:
         head = subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False)
         expected: dict[str, object] = {"commit": head.stdout.strip()}
         expected |= store_level5_cluster(place / "level5", kept)
+        expected |= store_level6_cluster(place / "level6", kept)
         with Commands(cluster_ini) as dfs:
             source = Source(place / "source")
             with running(cluster_ini):
@@ -135,6 +136,23 @@ def store_level5_cluster(place: Path, kept: Path) -> dict[str, Any]:
             daemons.down()
         keep(place, kept / checkpoint)
     return {journal: tables, checkpoint: tables}
+
+
+def store_level6_cluster(place: Path, kept: Path) -> dict[str, Any]:
+    """Save both states of the cluster of sixth_release.py in `kept`, and return their expected contents."""
+    place.mkdir()
+    cluster_ini, (journal, checkpoint) = place / "cluster.ini", sixth_release.STATES
+    cluster_ini.write_text(sixth_release.CONFIG)
+    give_free_ports(cluster_ini, HOST)
+    with Commands(cluster_ini) as dfs:
+        expected = sixth_release.store_level6_features(dfs)
+        keep(place, kept / journal)
+        with sixth_release.patched(cluster_ini) as daemons:
+            dfs.do("admin", "export", kept / sixth_release.EXPORT)
+            daemons.down()
+        keep(place, kept / checkpoint)
+    expected["tables"] = sixth_release.level6_tables((kept / sixth_release.EXPORT).read_bytes().splitlines())
+    return {journal: expected, checkpoint: expected}
 
 
 def cluster_text() -> str:

@@ -12,7 +12,7 @@ from tests.compat.store import store
 
 
 @pytest.mark.full
-@pytest.mark.timeout(600)  # waits for a lock to expire
+@pytest.mark.timeout(900)  # waits for a lock to expire, and for a file version to settle
 def test_archive_is_created_and_never_overwritten(tmp_path: Path) -> None:
     archive = tmp_path / "stored-new.tar.xz"
     store(archive)
@@ -23,6 +23,7 @@ def test_archive_is_created_and_never_overwritten(tmp_path: Path) -> None:
         seen = json.load(output)
     assert {"./exported.jsonl", "./killed/cluster.ini", "./clean/cluster.ini"} <= names
     assert {"./level5-journal/data/unsent/state", "./level5-checkpoint/data/settings.json"} <= names
+    assert {"./level6-journal/data/c2/replicas.idx", "./level6-checkpoint/data/m1/raft/last-start"} <= names
     assert seen["killed"]["counts"]["snapshot_count"] == 10
     assert (len(seen["killed"]["quotas"]), len(seen["killed"]["trash"])) == (2, 9)
     assert seen["killed"]["servers"]["c5"] == "drained"

@@ -1,8 +1,8 @@
 """Data stored by earlier releases opens intact and can be modified.
 
 Each tests/data/compat/stored-*.tar.xz holds two clusters as a release left them on disk: one killed, with open tails,
-and one shut down cleanly. From format 5 on, it also holds the cluster of fifth_release.py. When a format changes,
-tests/compat/store.py creates the next archive. Old archives are never removed.
+and one shut down cleanly. From format 5 on, it also holds the cluster of fifth_release.py, and from format 6 on that of
+sixth_release.py. When a format changes, tests/compat/store.py creates the next archive. Old archives are never removed.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ import pytest
 
 from dfs.config import load_config
 from dfs.master.admin.export import export_lines, load_export, read_export
-from tests.compat import fifth_release
-from tests.compat.clusters import adopt_as_original, give_free_ports, running
+from tests.compat import fifth_release, sixth_release
+from tests.compat.clusters import adopt_as_original, give_free_ports, running, wait_settled
 from tests.compat.commands import ROOT, Commands
 from tests.compat.fourth_release import TABLES, check_mirror_and_removed_quota, check_parity_is_decoded, level4_state
 from tests.compat.mounted import check_later_program_can_take_over, check_programs_go_on, next_server
@@ -28,7 +28,7 @@ from tests.compat.third_release import check_objects_and_key, follow_new_address
 from tests.support.tiers import sampled
 
 ARCHIVES = sorted((ROOT / "tests" / "data" / "compat").glob("stored-*.tar.xz"))
-CI_ARCHIVES = ARCHIVES[RELEASES[LAST_RELEASE] - 1 :]  # that of the last release, and of an unreleased format
+CI_ARCHIVES = [ARCHIVES[RELEASES[LAST_RELEASE] - 1]]  # CI has time only for that of the last release
 
 
 def of_archives(archives: list[Path]) -> pytest.MarkDecorator:
@@ -110,6 +110,35 @@ def test_archive_contains_the_level_5_records(archive: Path, tmp_path: Path) -> 
     lines = export_in(archive, fifth_release.EXPORT)
     assert {record["type"] for record in records(lines)} >= set(fifth_release.TABLES)
     again = [*export_lines(read_export(lines, archive.name).dump(), cluster="fixture5", log_index=1)]
+    assert not differences(records(lines), records(again))
+
+
+@pytest.mark.guarantee("Stored data stays readable")
+@pytest.mark.parametrize("state", sixth_release.STATES)
+@of_archives(ARCHIVES[5:])
+def test_archived_cluster_keeps_the_level_6_features(archive: Path, state: str, tmp_path: Path) -> None:
+    cluster_ini, expected = unpack(archive, state, tmp_path)
+    sixth_release.check_level6_files(cluster_ini, expected)
+    with (
+        Commands(cluster_ini) as dfs,
+        running(cluster_ini, names=["m1"]) as daemons,  # the chunk servers would report their present hardware
+        sixth_release.connected(cluster_ini) as client,
+    ):
+        tables = sixth_release.level6_tables(dfs.do("admin", "export").splitlines())
+        assert not differences(expected["tables"], tables)
+        daemons.up()
+        wait_settled(cluster_ini)
+        sixth_release.check_level6_features(dfs, client, expected)
+
+
+@of_archives(ARCHIVES[5:])
+def test_archive_contains_the_level_6_records(archive: Path, tmp_path: Path) -> None:
+    cluster_ini, _ = unpack(archive, sixth_release.STATES[0], tmp_path)
+    sixth_release.check_journal_has_level6_commands(cluster_ini)
+    lines = export_in(archive, sixth_release.EXPORT)
+    assert {record["type"] for record in records(lines)} >= set(sixth_release.TABLES)
+    sixth_release.check_export_has_level6_state(lines)
+    again = [*export_lines(read_export(lines, archive.name).dump(), cluster="fixture6", log_index=1)]
     assert not differences(records(lines), records(again))
 
 
