@@ -27,11 +27,25 @@ if sys.platform == "win32":
     def change_owner(path: object, uid: int, gid: int, *, follow_symlinks: bool = True) -> None:
         """Do nothing."""
 
-else:
-    user_id, group_id = os.getuid, os.getgid
-    effective_user_id, effective_group_id = os.geteuid, os.getegid
-    group_ids = os.getgroups
-    change_owner = os.chown
+else:  # not aliases, so that the tests of a program can replace the functions of `os`
+
+    def user_id() -> int:
+        return os.getuid()
+
+    def group_id() -> int:
+        return os.getgid()
+
+    def effective_user_id() -> int:
+        return os.geteuid()
+
+    def effective_group_id() -> int:
+        return os.getegid()
+
+    def group_ids() -> list[int]:
+        return os.getgroups()
+
+    def change_owner(path: str | os.PathLike[str], uid: int, gid: int, *, follow_symlinks: bool = True) -> None:
+        os.chown(path, uid, gid, follow_symlinks=follow_symlinks)
 
 
 def copy_rights(original: os.stat_result, fd: int) -> None:
