@@ -313,11 +313,19 @@ groups:
       # --- CSI driver
       - alert: DfsVolumeChangesOnNode
         expr: dfs_csi_saved_changes + dfs_csi_unapplied_files > 0
-        for: 15m
+        for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "{{ or $labels.dfs_cluster $labels.job }}: The node of {{ $labels.instance }} has changes to a volume that the cluster lacks"
           action: "Read the log of that node's mount service, and dfs help reference/csi saved"
+
+      - alert: DfsMountServiceDown
+        expr: dfs_csi_standby > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ or $labels.dfs_cluster $labels.job }}: The node of {{ $labels.instance }} has no mount service, so a restart of its node plugin would break its volumes"
+          action: "Describe that node's csi-mounts pod. Do not run helm upgrade; correct the DaemonSet and delete the pod"
 
       # --- monitoring
       - alert: DfsTargetDown

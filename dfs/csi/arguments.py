@@ -21,7 +21,6 @@ NAME_SIZE_MAX: Final = 128  # the specification's limit for a string
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # two of them make a snapshot ID
 _ID: Final = re.compile(rf"{_NAME.pattern}|_[0-9a-f]{{40}}")
 _ACCESS_MODES: Final = range(1, 8)
-_READER_MODES: Final = (2, 3)
 _KUBERNETES: Final = ("csi.storage.k8s.io/", "storage.kubernetes.io/")  # prefixes of keys that Kubernetes adds
 _FIXED_OPTIONS: Final = ("is_shared", "is_hard", "is_patient", "is_remount", "config", "key_file", "log")
 _DEFAULT_OPTIONS: Final = MountOptions(is_shared=True, is_hard=True)
@@ -110,7 +109,3 @@ def mount_options(text: str) -> MountOptions:
             "a volume cannot have the mount options soft, wait, no_allow_other, remount, config=, key_file= or log="
         )
     return options
-
-
-def is_reader(capability: Any) -> bool:
-    return capability.access_mode.mode in _READER_MODES

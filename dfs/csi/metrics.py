@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from dfs.mount.handover.saved import DRAFT, MOUNTED, OUTDATED, STATE
+from dfs.mount.handover.saved import DRAFT, STATE
 from dfs.net.metrics_port import Family, gauge
 
 
 def node_metrics(files: Sequence[Path], mount_count: int, *, has_standby: bool) -> list[Family]:
     """`files` are the `unsent_files` of the node."""
     saved = {file.parent for file in files if file.name in (STATE, DRAFT)}
-    copies = [file for file in files if file.name not in (STATE, DRAFT, MOUNTED, OUTDATED)]
+    copies = [file for file in files if file.name not in (STATE, DRAFT)]
     return [
         gauge("dfs_csi_mounts", "Volumes that are mounted on this node.", mount_count),
         gauge("dfs_csi_standby", "1 while the node plugin serves the mounts itself.", int(has_standby)),

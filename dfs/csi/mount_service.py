@@ -162,7 +162,7 @@ class MountService:
 
     def _scan(self, name: str) -> None:
         """Send the saved changes that no process has, and remove the directory of a volume that has nothing left."""
-        files = self._state.unsent_files(name)
+        files = self._state.files(name)
         for directory in {file.parent for file in files if file.name in (MOUNTED, STATE)}:
             with SavedState(directory) as saved:
                 if not saved.lock():

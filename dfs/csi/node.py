@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -56,18 +57,20 @@ class Node:
     def _stage(self, request: Any) -> None:
         require(request, "volume_id", "staging_target_path", "volume_capability")
         options, path = arguments.option_text(request.volume_capability), _resolved(request.staging_target_path)
-        directory, key = _static_volume(request) if request.secrets else (self._provisioned_directory(request), "")
+        static = arguments.settings(request.volume_context, ["path"]).get("path")
+        if bool(static) != bool(request.secrets):  # a StorageClass can give every volume the same Secret
+            raise InvalidArgument("a volume needs both the attribute `path` and a nodeStageSecretRef, or neither")
+        directory = paths.normalise(static) if static else self._provisioned_directory(request.volume_id)
+        key = _own_key(request.secrets).to_text() if static else ""
         with self._exclusion.of(str(path)):
             self._mount(Staging(request.volume_id, str(path), directory, options, bool(key)), key)
 
-    def _provisioned_directory(self, request: Any) -> str:
-        if arguments.settings(request.volume_context, ["path"]):
-            raise InvalidArgument("a volume with the attribute `path` needs its own access key in nodeStageSecretRef")
+    def _provisioned_directory(self, volume_id: str) -> str:
         try:
             root = key_access(self._state.driver_key_file).root
         except FileNotFoundError:
             raise ConfigError("the controller's access key has not reached this node yet") from None
-        return paths.join(arguments.volume_directory(root, request.volume_id), arguments.DATA)
+        return paths.join(arguments.volume_directory(root, volume_id), arguments.DATA)
 
     def _mount(self, staging: Staging, key: str = "") -> device.Mount:
         """Have a volume mounted unless it has a working mount, and return that."""
@@ -105,7 +108,7 @@ class Node:
             if (staging := self._state.staging(name_for(path))) is None or staging.volume_id != request.volume_id:
                 raise NotPermitted(f"the volume is not staged on {str(path)!r}")
             mount, present = self._mount(staging), _mount_at(target)
-            is_read_only = request.readonly or arguments.is_reader(request.volume_capability) or mount.is_read_only
+            is_read_only = request.readonly or mount.is_read_only  # the kubelet passes only the first access mode
             if present is not None and (present.source, present.is_read_only) != (mount.source, is_read_only):
                 raise AlreadyExists(f"{str(target)!r} is mounted for another volume, or with another access mode")
             if present is None or present.number != mount.number:
@@ -131,22 +134,27 @@ class Node:
             raise NotFound(f"no volume is mounted on {request.volume_path!r}")
         usage = self._usages[path] = statistics.measure(path, self._usages.get(path, statistics.Usage()))
         sizes = {"total": usage.size, "available": usage.free_size, "used": usage.size - usage.free_size}
+        problem = usage.problem or self._unsent_problem(path)
         return {
             "usage": [{"unit": spec.UNIT_BYTES, **sizes}],  # the limit of inodes is that of the whole cluster
-            "volume_condition": {"abnormal": bool(usage.problem), "message": usage.problem or "the volume is healthy"},
+            "volume_condition": {"abnormal": bool(problem), "message": problem or "the volume is healthy"},
         }
 
+    def _unsent_problem(self, path: Path) -> str:
+        """A new mount does not know what an earlier one has left on this node."""
+        files = [file for one in (path, *_bind_mounts_of(path)) for file in self._state.unsent_files(name_for(one))]
+        return (
+            f"the cluster lacks changes of an earlier mount; see {str(files[0].parent)!r} on the node" if files else ""
+        )
 
-def _static_volume(request: Any) -> tuple[str, str]:
-    """Return the directory and the key file of a volume that has its own access key."""
-    if (text := {pair.key: pair.value for pair in request.secrets}.get(SECRET_KEY)) is None:
+
+def _own_key(secrets: Iterable[Any]) -> KeyFile:
+    if (text := {pair.key: pair.value for pair in secrets}.get(SECRET_KEY)) is None:
         raise InvalidArgument(f"the Secret of nodeStageSecretRef needs the entry `{SECRET_KEY}`, with a dfs key file")
     try:
-        key = KeyFile.parse(text.encode(), "of nodeStageSecretRef")
+        return KeyFile.parse(text.encode(), "of nodeStageSecretRef")
     except ConfigError as error:
         raise InvalidArgument(error.message) from None
-    directory = paths.normalise(arguments.settings(request.volume_context, ["path"]).get("path", key.root), key.root)
-    return directory, key.to_text()
 
 
 def _resolved(text: str) -> Path:

@@ -22,6 +22,7 @@ from typing import Final
 
 import msgspec
 
+from dfs.mount.handover.saved import MOUNTED, OUTDATED
 from dfs.system.files import opened_fd
 
 UNSENT: Final = "dfs/unsent"
@@ -99,6 +100,12 @@ class NodeState:
         return self.home(name) / "key" if staging.has_own_key else self.driver_key_file
 
     def unsent_files(self, name: str = "*") -> list[Path]:
-        """Return the files in the saved directories of one volume or of all, and the local copies."""
+        """Return the saved states of ended mounts, their reports and the local copies, of one volume or of all."""
+        files = self.files(name)
+        mounted = {file.parent for file in files if file.name == MOUNTED}
+        return [file for file in files if file.parent not in mounted and file.name != OUTDATED]
+
+    def files(self, name: str) -> list[Path]:
+        """Return all files in the saved directories of a volume."""
         found = glob.glob(f"volumes/{name}/{UNSENT}/*/*", root_dir=self.directory)  # noqa: PTH207 - they can vanish
         return [self.directory / path for path in found]

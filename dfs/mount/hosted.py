@@ -83,7 +83,8 @@ def send_saved(saved: SavedState) -> int:
     """Send the changes in a directory that this process has locked, with the current contents of their key file."""
     task, _ = Task.from_text(saved.task())
     assert task.access.key_file is not None, "a hosted mount has an access key"
-    return unsent.keep_sending(task._replace(access=key_access(task.access.key_file)), Held(saved.memory()), saved)
+    task = task._replace(access=key_access(task.access.key_file))
+    return unsent.keep_sending(task, Held(saved.memory(), is_hosted=True), saved)
 
 
 def _wait_for_predecessor(saved: SavedState) -> None:
@@ -94,8 +95,8 @@ def _wait_for_predecessor(saved: SavedState) -> None:
 
 def _prepare(client: MountClient, _task: Task) -> None:
     client.require_attributes()
-    for warning in earlier_mounts.retry():
-        log.warning("mount_earlier_changes_remain", reason=warning)
+    if any(earlier_mounts.retry()):
+        log.warning("mount_earlier_changes_remain", effect="this mount does not show them until they are stored")
 
 
 def _supervise(task: Task, held: Held, saved: SavedState, mounted: Callable[[], None] = lambda: None) -> int:

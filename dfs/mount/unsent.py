@@ -74,7 +74,8 @@ class _Retries:
                 log.error("mount_bytes_lost", reason="the unsent changes were removed, or could not be saved")
                 return 1
             if self._is_stopped() and is_saved:
-                log.warning("mount_changes_unsent", action="the next mount of this cluster by this user sends them")
+                sender = "mount service" if self._held.is_hosted else "mount of this cluster by this user"
+                log.warning("mount_changes_unsent", action=f"the next {sender} sends them")
                 return 0
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
         if self._saved is not None:

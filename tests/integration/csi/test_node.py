@@ -202,6 +202,11 @@ def test_a_full_volume_is_unstaged_and_its_data_arrives_once_there_is_room(drive
     driver.unpublish(volume, "pod")
     driver.unstage(volume)
     driver.wait_metric("saved_changes", 1)
+    driver.stage(volume)
+    driver.publish(volume, "next")
+    assert "earlier mount" in driver.statistics(volume, "next").volume_condition.message
+    driver.unpublish(volume, "next")
+    driver.unstage(volume)
     driver.stop("node")
     driver.stop("mounts")
     client.quotas.set(data_of(volume), stored_size=64 * MIB)
@@ -237,6 +242,20 @@ def test_saved_changes_are_not_sent_while_the_plugin_can_hand_over_their_mount(d
 
 
 @pytest.mark.full
+def test_before_linux_6_9_a_killed_mount_service_breaks_its_mounts_but_loses_no_data(driver, client, volume):
+    driver.stop("mounts")
+    driver.start("mounts", can_resend=False)
+    wait_until(driver.service_answers, WAIT_S, "the service runs")
+    content = overfill(driver, client, volume)
+    driver.stop("mounts")
+    client.quotas.set(data_of(volume), stored_size=64 * MIB)
+    driver.start("mounts", can_resend=False)
+    wait_until(lambda: read(client, f"{data_of(volume)}/big") == content, WAIT_S, "the data is stored")
+    assert shell(driver.base / "pod", "touch file").returncode != 0
+    assert shell(driver.publish(volume, "new"), "touch file").returncode == 0
+
+
+@pytest.mark.full
 def test_an_outage_blocks_neither_statistics_nor_the_removal_of_a_pod(driver, cluster, volume):
     driver.stage(volume)
     driver.publish(volume, "pod")
@@ -258,7 +277,8 @@ def test_a_static_volume_has_only_the_rights_of_its_own_key(driver, client):
     secrets = pairs({"key": client.keys.key_file(client.keys.create("web", "/projects", "read,list")).to_text()})
     outside = pairs({"path": ROOT})
     assert code_of(driver.stage, "other", secrets=secrets, volume_context=outside) == "PERMISSION_DENIED"
-    assert code_of(driver.stage, "other", secrets=pairs({"key": "nonsense"})) == "INVALID_ARGUMENT"
+    assert code_of(driver.stage, "other", secrets=pairs({"key": "x"}), volume_context=outside) == "INVALID_ARGUMENT"
+    assert code_of(driver.stage, "provisioned", secrets=secrets) == "INVALID_ARGUMENT"  # not the key's whole directory
     driver.stage("web", secrets=secrets, volume_context=pairs({"path": "/projects/web"}))
     for _ in range(2):
         pod = driver.publish("web", "pod")

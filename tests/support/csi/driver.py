@@ -26,6 +26,13 @@ from tests.support.csi.client import Provisioner, call, capability
 
 ROOT = "/volumes"
 WAIT_S = 90.0
+AS_ON_AN_OLD_KERNEL = """
+from dfs.csi.__main__ import main
+from dfs.mount import daemon, server
+from dfs.mount.fuse.protocol import Feature
+daemon.begin = lambda *arguments: server.begin(*arguments) & ~Feature.HAS_RESEND
+main()
+"""
 
 
 class Driver:
@@ -48,10 +55,11 @@ class Driver:
             self.key_file.touch(0o600)
             self.key_file.write_text(key_text(client, ROOT))
 
-    def start(self, *roles: str) -> None:
+    def start(self, *roles: str, can_resend: bool = True) -> None:
+        program = ("-m", "dfs.csi") if can_resend else ("-c", AS_ON_AN_OLD_KERNEL)
         for role in roles:
             with (self.base / f"{role}.log").open("a") as log:
-                command = [sys.executable, "-m", "dfs.csi", role, *self._arguments[role]]
+                command = [sys.executable, *program, role, *self._arguments[role]]
                 self._processes[role] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
 
     def pid(self, role: str) -> int:

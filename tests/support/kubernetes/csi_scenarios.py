@@ -224,7 +224,8 @@ def outside_cluster(release: Release, load: Load) -> None:
     assert len(kubectl.get("pods", f"--namespace={namespace}")["items"]) == 3
     volume_id = claims.provision("new", MIB, storage_class="other-dfs", namespace=namespace)
     reference = {"name": "site", "namespace": namespace}
-    claims.bind("existing", {"driver": "other-dfs.csi", "volumeHandle": "site", "nodeStageSecretRef": reference})
+    static = {"volumeHandle": "site", "volumeAttributes": {"path": "/site"}, "nodeStageSecretRef": reference}
+    claims.bind("existing", {"driver": "other-dfs.csi", **static})
     for claim, path in {"new": f"/other volumes/{volume_id}/data", "existing": "/site"}.items():
         claims.start_pod(claim, claim)
         shell(claim, "echo outside >/volume/file")

@@ -15,7 +15,7 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: [{{ include "dfs.fullname" . }}-csi-key], verbs: [patch]}
 ---
-# For the sidecars. None of them can read a Secret.
+# For the sidecars.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
