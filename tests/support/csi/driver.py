@@ -10,7 +10,7 @@ import sys
 import tempfile
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from dfs.client import ClusterAccess, DfsClient
@@ -38,19 +38,22 @@ main()
 class Driver:
     """`base` stands for the kubelet's directory. Each role has a process group, as it would have a container."""
 
-    def __init__(self, access: ClusterAccess, base: Path) -> None:
-        self.base, self.state, self.key_file = base, base / "state", base / "key"
+    def __init__(self, base: Path, key_file: Path, launcher: Sequence[str] = ()) -> None:
+        self.base, self.state, self.key_file, self._launcher = base, base / "state", key_file, launcher
         self.provisioner, self.socket = Provisioner(base / "controller.sock"), base / "node.sock"
         self._metrics = f"127.0.0.1:{free_ports(1)[0]}"
-        self._processes: dict[str, subprocess.Popen] = {}
+        self.processes: dict[str, subprocess.Popen] = {}
         on_node = [f"--state={self.state}", f"--key-file={self.key_file}"]
-        cluster = [f"--cluster={access.cluster}", f"--secret-file={access.secret_file}", f"--root={ROOT}"]
-        cluster += [f"--master={address}" for address in access.masters]
         self._arguments = {
-            "controller": ["--name=dfs.csi", f"--socket={self.provisioner.socket}", *cluster],
             "node": ["--name=dfs.csi", f"--socket={self.socket}", "--node=one", f"--metrics={self._metrics}", *on_node],
             "mounts": on_node,
         }
+
+    def use_cluster(self, access: ClusterAccess) -> None:
+        """Prepare for provisioned volumes."""
+        cluster = [f"--cluster={access.cluster}", f"--secret-file={access.secret_file}", f"--root={ROOT}"]
+        cluster += [f"--master={address}" for address in access.masters]
+        self._arguments["controller"] = ["--name=dfs.csi", f"--socket={self.provisioner.socket}", *cluster]
         with DfsClient(access) as client:
             self.key_file.touch(0o600)
             self.key_file.write_text(key_text(client, ROOT))
@@ -59,28 +62,26 @@ class Driver:
         program = ("-m", "dfs.csi") if can_resend else ("-c", AS_ON_AN_OLD_KERNEL)
         for role in roles:
             with (self.base / f"{role}.log").open("a") as log:
-                command = [sys.executable, *program, role, *self._arguments[role]]
-                self._processes[role] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
+                command = [*self._launcher, sys.executable, *program, role, *self._arguments[role]]
+                self.processes[role] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
 
     def pid(self, role: str) -> int:
-        return self._processes[role].pid
+        return self.processes[role].pid
 
     def stop(self, role: str, number: signal.Signals = signal.SIGKILL) -> None:
         """Signal the main process, and then kill the rest, as a container runtime does."""
-        process = self._processes.pop(role)
+        process = self.processes.pop(role)
         process.send_signal(number)
         assert process.wait(WAIT_S) == (-number if number == signal.SIGKILL else 0)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
 
     def close(self) -> None:
-        for role in tuple(self._processes):
+        for role in tuple(self.processes):
             self.stop(role)
         for mount in mounts():
             if mount.mount_point.is_relative_to(self.base):
                 detach_all(mount.mount_point, aborts=True)
-        for log in self.base.glob("*.log"):
-            print(f"--- {log.name}\n{log.read_text()}")
 
     def log_of(self, role: str) -> str:
         return (self.base / f"{role}.log").read_text()
@@ -142,7 +143,8 @@ class Driver:
 def running_driver(access: ClusterAccess, *roles: str) -> Iterator[Driver]:
     """The directory is not pytest's, whose paths are too long for a socket."""
     with tempfile.TemporaryDirectory(prefix="dfs-csi-") as base:
-        driver = Driver(access, Path(base).resolve())
+        driver = Driver(Path(base).resolve(), Path(base, "key"))
+        driver.use_cluster(access)
         try:
             driver.start(*roles)
             if "node" in roles:
@@ -150,3 +152,5 @@ def running_driver(access: ClusterAccess, *roles: str) -> Iterator[Driver]:
             yield driver
         finally:
             driver.close()
+            for log in driver.base.glob("*.log"):
+                print(f"--- {log.name}\n{log.read_text()}")

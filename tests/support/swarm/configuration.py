@@ -86,6 +86,11 @@ class MountSetup(msgspec.Struct, frozen=True):
     options: tuple[str, ...] = ()
     credential: Credential = Credential()
 
+    @property
+    def is_volume(self) -> bool:
+        """Whether the CSI driver serves it."""
+        return self.credential.is_key and "hard" in self.options
+
 
 class VersioningSetup(msgspec.Struct, frozen=True):
     is_per_bucket: bool  # each directory in `ROOT` is versioned, instead of `ROOT` itself
@@ -147,7 +152,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     def lines(self) -> Iterator[str]:
         yield f"interfaces: {', '.join(self.interfaces)}"
         for name, mount in self.mounts.items():
-            yield f"{name}: {','.join(mount.options) or 'defaults'}; {mount.credential}"
+            yield f"{name}: {','.join(mount.options) or 'defaults'}; {mount.credential}{'; CSI' * mount.is_volume}"
         yield f"actors: {'; '.join(map(str, self.actors))}"
         yield f"features: {', '.join(self.features) or 'none'}; quota {self.quota_size}; crowd {self.crowd_size}"
         yield f"versioning: {self.versioning or 'none'}"

@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -52,6 +53,7 @@ from tests.support.swarm.interfaces import S3, s3_credentials
 from tests.support.swarm.probes import MountProbe
 from tests.support.swarm.report import CONFIGURATION, FAST_FORWARD, LOG_FILES, RESULT, summarize
 from tests.support.swarm.steps import COUNTER_FORMAT, access_list
+from tests.support.swarm.volume_mount import VolumeMount
 from tests.support.swarm.worker import Setup, chosen_credentials, key_file
 
 SETTINGS = {
@@ -167,7 +169,8 @@ def _start_interfaces(
     for name, setup in configuration.mounts.items():
         key = key_file(directory, name) if setup.credential.is_key else None
         options = ",".join((f"timeout={c.TIMEOUT_S:g}s", *setup.options))
-        mounts.append(Mount(cluster, directory / name, MountProbe(directory / name).launcher, key, c.ROOT, options))
+        start = VolumeMount if setup.is_volume else partial(Mount, cluster)
+        mounts.append(start(directory / name, MountProbe(directory / name).launcher, key, c.ROOT, options))
         stack.callback(mounts[-1].abort)
     if "s3" in configuration.interfaces:
         to_log = ("/bin/sh", "-c", 'exec "$@" 2>"$0"', str(directory / "s3.log"))
