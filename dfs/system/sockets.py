@@ -114,9 +114,9 @@ def set_keepalive(sock: socket.socket, idle_s: int, interval_s: int, probes: int
 
 def request_cubic(sock: socket.socket) -> None:
     """Select CUBIC congestion control, if the system lets a program choose."""
-    if sys.platform == "linux":
+    if (option := getattr(socket, "TCP_CONGESTION", None)) is not None:
         with contextlib.suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
+            sock.setsockopt(socket.IPPROTO_TCP, option, b"cubic")
 
 
 def unix_socket() -> socket.socket:
