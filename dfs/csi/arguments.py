@@ -23,6 +23,7 @@ _ID: Final = re.compile(rf"{_NAME.pattern}|_[0-9a-f]{{40}}")
 _ACCESS_MODES: Final = range(1, 8)
 _KUBERNETES: Final = ("csi.storage.k8s.io/", "storage.kubernetes.io/")  # prefixes of keys that Kubernetes adds
 _FIXED_OPTIONS: Final = ("is_shared", "is_hard", "is_patient", "is_remount", "config", "key_file", "log")
+_FIXED_TEXT: Final = "a volume cannot have the options soft, wait, no_allow_other, remount, config=, key_file= or log="
 _DEFAULT_OPTIONS: Final = MountOptions(is_shared=True, is_hard=True)
 
 
@@ -103,9 +104,7 @@ def mount_options(text: str) -> MountOptions:
     try:
         options = parse_options(f"hard,{text}", _DEFAULT_OPTIONS)
     except ConfigError as error:
-        raise InvalidArgument(error.message) from None
+        raise InvalidArgument(f"{error.message}; {_FIXED_TEXT}") from None
     if any(getattr(options, name) != getattr(_DEFAULT_OPTIONS, name) for name in _FIXED_OPTIONS):
-        raise InvalidArgument(
-            "a volume cannot have the mount options soft, wait, no_allow_other, remount, config=, key_file= or log="
-        )
+        raise InvalidArgument(_FIXED_TEXT)
     return options

@@ -37,6 +37,7 @@ def cluster(tmp_path):
         yield running
 
 
+@pytest.mark.timeout(3600)  # rsync makes a million requests
 @pytest.mark.skipif(not all(map(shutil.which, ("rsync", "setfacl", "setfattr"))), reason="needs rsync, acl and attr")
 def test_a_restore_of_100000_files_equals_its_snapshot_although_the_controller_is_killed(cluster):
     with running_driver(cluster.access, "controller", "node", "mounts") as driver, cluster.client() as client:
