@@ -320,11 +320,11 @@ groups:
           action: "Read the log of that node's mount service, and dfs help reference/csi saved"
 
       - alert: DfsMountServiceDown
-        expr: dfs_csi_standby > 0
+        expr: dfs_csi_mount_service_up == 0
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ or $labels.dfs_cluster $labels.job }}: The node of {{ $labels.instance }} has no mount service, so a restart of its node plugin would break its volumes"
+          summary: "{{ or $labels.dfs_cluster $labels.job }}: The node of {{ $labels.instance }} has no mount service, so a restart of its node plugin would break any mounted volumes"
           action: "Describe that node's csi-mounts pod. Do not run helm upgrade; correct the DaemonSet and delete the pod"
 
       # --- monitoring

@@ -34,15 +34,12 @@ class Keeper:
         self._service_id = (0, 0)  # of the socket of the service that has all descriptors
         self._seen_s = time.monotonic()  # when a service was last running
         self._standby: subprocess.Popen[bytes] | None = None
+        self.has_service = False  # other than the standby
         self.problem = "the mount service has not answered yet"  # why a restart of the service would break mounts
 
     @property
     def mount_count(self) -> int:
         return len(self._mounts)
-
-    @property
-    def has_standby(self) -> bool:
-        return self._standby is not None
 
     def ask(self, request: Message, timeout_s: float = channel.TIMEOUT_S) -> bool:
         """Send a request to the mount service, and return whether the volume has a mount that is not released."""
@@ -93,7 +90,8 @@ class Keeper:
     def _keep_a_service_running(self) -> None:
         if self._standby is not None and self._standby.poll() is not None:
             self._standby = None
-        if self._standby is not None or not self._mounts or self._state.has_mount_service():
+        self.has_service = self._standby is None and self._state.has_mount_service()  # a standby would see this test
+        if self.has_service or self._standby is not None or not self._mounts:
             self._seen_s = time.monotonic()
         elif time.monotonic() - self._seen_s >= STANDBY_AFTER_S:
             log.warning("mount_service_absent", action="serving the mounts from this container until it is back")

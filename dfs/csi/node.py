@@ -59,7 +59,9 @@ class Node:
         options, path = arguments.option_text(request.volume_capability), _resolved(request.staging_target_path)
         static = arguments.settings(request.volume_context, ["path"]).get("path")
         if bool(static) != bool(request.secrets):  # a StorageClass can give every volume the same Secret
-            raise InvalidArgument("a volume needs both the attribute `path` and a nodeStageSecretRef, or neither")
+            raise InvalidArgument(
+                "a static volume needs both the attribute `path` and a nodeStageSecretRef; a StorageClass has no Secret"
+            )
         directory = paths.normalise(static) if static else self._provisioned_directory(request.volume_id)
         key = _own_key(request.secrets).to_text() if static else ""
         with self._exclusion.of(str(path)):
@@ -144,7 +146,7 @@ class Node:
         """A new mount does not know what an earlier one has left on this node."""
         files = [file for one in (path, *_bind_mounts_of(path)) for file in self._state.unsent_files(name_for(one))]
         return (
-            f"the cluster lacks changes of an earlier mount; see {str(files[0].parent)!r} on the node" if files else ""
+            f"the cluster lacks some changes to the volume; see {str(files[0].parent)!r} on the node" if files else ""
         )
 
 
@@ -194,7 +196,7 @@ def run(name: str, socket_path: Path, metrics: str, state: NodeState, node_name:
     keeper = Keeper(state)
     node = Node(node_name, state, keeper)
     page = metrics_renderer(
-        lambda: node_metrics(state.unsent_files(), keeper.mount_count, has_standby=keeper.has_standby)
+        lambda: node_metrics(state.unsent_files(), keeper.mount_count, has_service=keeper.has_service)
     )
     MetricsPort(metrics).attach(page, lambda: keeper.problem)
     with serving(name, socket_path, {spec.NODE: node.methods, spec.REGISTRATION: _registration(name)}) as stop:

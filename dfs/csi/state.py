@@ -100,10 +100,8 @@ class NodeState:
         return self.home(name) / "key" if staging.has_own_key else self.driver_key_file
 
     def unsent_files(self, name: str = "*") -> list[Path]:
-        """Return the saved states of ended mounts, their reports and the local copies, of one volume or of all."""
-        files = self.files(name)
-        mounted = {file.parent for file in files if file.name == MOUNTED}
-        return [file for file in files if file.parent not in mounted and file.name != OUTDATED]
+        """Return the saved states, their reports and the local copies, of one volume or of all."""
+        return [file for file in self.files(name) if file.name not in (MOUNTED, OUTDATED)]
 
     def files(self, name: str) -> list[Path]:
         """Return all files in the saved directories of a volume."""

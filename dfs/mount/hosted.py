@@ -22,7 +22,7 @@ from dfs.log import get_logger
 from dfs.mount import earlier_mounts, unsent
 from dfs.mount.daemon import new_supervisor
 from dfs.mount.device import is_connected
-from dfs.mount.handover.saved import MOUNTED, SavedState
+from dfs.mount.handover.saved import MOUNTED, SavedState, copies_directory
 from dfs.mount.remote.client import MountClient
 from dfs.mount.supervisor import UNSENT_STATUS, Held, new_held
 from dfs.mount.task import Task
@@ -96,7 +96,7 @@ def _wait_for_predecessor(saved: SavedState) -> None:
 def _prepare(client: MountClient, _task: Task) -> None:
     client.require_attributes()
     if any(earlier_mounts.retry()):
-        log.warning("mount_earlier_changes_remain", effect="this mount does not show them until they are stored")
+        log.warning("mount_earlier_changes_remain", directory=copies_directory().parent)
 
 
 def _supervise(task: Task, held: Held, saved: SavedState, mounted: Callable[[], None] = lambda: None) -> int:

@@ -284,7 +284,7 @@ def all_names() -> set[str]:
     asyncio.run(collect())
     names.update(family.name for family in healing_families(HealingStatus(eta_s=1.0, safe_eta_s=1.0)))
     names.update(family.name for family in erasure_families(ErasureStatus()))
-    names.update(family.name for family in node_metrics([], 0, has_standby=False))
+    names.update(family.name for family in node_metrics([], 0, has_service=False))
     names.update(family.name for family in compaction_families(CompactionStatus("idle", SpaceUsage(1, 1, 1, 1))))
     names.update(family.name for family in (*Counters.allocate(1).families(), *ExpiryCounters().families()))
     metrics, _, leader = chunk_metrics()

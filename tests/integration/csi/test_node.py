@@ -18,7 +18,7 @@ from dfs.errors import FileLocked
 from dfs.mount.device import is_mounted
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.csi import writer
-from tests.support.csi.client import MIB, code_of, pairs
+from tests.support.csi.client import MIB, capability, code_of, pairs
 from tests.support.csi.driver import ROOT, WAIT_S, running_driver
 from tests.support.mount.fuse_mounts import why_not_mountable
 
@@ -142,11 +142,11 @@ def test_the_plugin_serves_the_mounts_while_the_mount_service_stays_away(driver,
     driver.stage(volume)
     with writing(client, volume, driver.publish(volume, "pod"), tmp_path) as check:
         driver.stop("mounts")
-        driver.wait_metric("standby", 1)
+        driver.wait_metric("mount_service_up", 0)
         check()
         assert is_mounted(driver.publish(volume, "second"))
         driver.start("mounts")
-        driver.wait_metric("standby", 0)
+        driver.wait_metric("mount_service_up", 1)
         check()
 
 
@@ -156,6 +156,7 @@ def test_calls_can_be_repeated_and_no_pod_gets_an_unmounted_directory(driver, cl
         driver.stage(volume)
         pod, reader = driver.publish(volume, "pod"), driver.publish(volume, "reader", readonly=True)
     assert code_of(driver.stage, volume, "nocto") == code_of(driver.publish, volume, "reader") == "ALREADY_EXISTS"
+    driver.publish(volume, "pod", volume_capability=capability(mode=3))  # the first of [ReadOnlyMany, ReadWriteMany]
     assert shell(pod, "head -c 1M /dev/zero >file").returncode == 0
     assert os.strerror(errno.EROFS) in shell(reader, "test -s file && touch other").stderr
     found = driver.statistics(volume, "pod")
@@ -204,7 +205,7 @@ def test_a_full_volume_is_unstaged_and_its_data_arrives_once_there_is_room(drive
     driver.wait_metric("saved_changes", 1)
     driver.stage(volume)
     driver.publish(volume, "next")
-    assert "earlier mount" in driver.statistics(volume, "next").volume_condition.message
+    assert "lacks some changes" in driver.statistics(volume, "next").volume_condition.message
     driver.unpublish(volume, "next")
     driver.unstage(volume)
     driver.stop("node")
@@ -221,6 +222,8 @@ def test_a_shutdown_saves_dirty_data_which_is_sent_without_a_mount(driver, clien
     driver.stop("mounts", signal.SIGTERM)
     assert is_mounted(driver.staging_path(volume))
     driver.stop("node", signal.SIGTERM)
+    driver.start("node")
+    driver.wait_metric("saved_changes", 1)
     client.quotas.set(data_of(volume), stored_size=64 * MIB)
     driver.start("mounts")
     wait_until(lambda: read(client, f"{data_of(volume)}/big") == content, WAIT_S, "the data is stored")

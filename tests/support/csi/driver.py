@@ -125,7 +125,9 @@ class Driver:
 
     def publish(self, volume_id: str, pod: str, **fields) -> Path:
         target = self.base / pod
-        self._call("NodePublishVolume", volume_id, target_path=str(target), volume_capability=capability(), **fields)
+        self._call(
+            "NodePublishVolume", volume_id, target_path=str(target), **{"volume_capability": capability()} | fields
+        )
         return target
 
     def unpublish(self, volume_id: str, pod: str) -> None:

@@ -73,7 +73,7 @@ def healthy(scale):
         "c1 dfs_chunk_scrub_overdue_seconds": 0,
         "s3 dfs_s3_expiry_last_pass_timestamp_seconds": rising(STEP_S),
         "n1 dfs_csi_saved_changes": 0,
-        "n1 dfs_csi_standby": 0,
+        "n1 dfs_csi_mount_service_up": 1,
         "n1 dfs_csi_unapplied_files": 0,
     }
 
@@ -122,7 +122,7 @@ FAULTS = {
     "DfsMirrorSourceLost": {'m1 dfs_mirror_kept_snapshots{directory="/m"}': 1},
     "DfsS3ExpiryStalled": {"s3 dfs_s3_expiry_last_pass_timestamp_seconds": -200_000},
     "DfsVolumeChangesOnNode": {"n1 dfs_csi_saved_changes": 1},
-    "DfsMountServiceDown": {"n1 dfs_csi_standby": 1},
+    "DfsMountServiceDown": {"n1 dfs_csi_mount_service_up": 0},
     "DfsTargetDown": {"c1 up": 0},
 }
 
