@@ -12,7 +12,6 @@ from tests.support.swarm import seeds
 from tests.support.swarm.configuration import INTERFACES, MEMBERSHIP, ROTATION, S3_FEATURES, draw
 from tests.support.swarm.history import EVENT
 from tests.support.swarm.patches import EAGER_WRITE_BACK
-from tests.support.tiers import sampled
 
 WRITE_BACK_SEED = 9
 VERSIONED_SEED = 205
@@ -21,7 +20,7 @@ SEEDS = (4, WRITE_BACK_SEED, 126, VERSIONED_SEED)
 pytestmark = pytest.mark.timeout(900)
 
 
-@pytest.mark.parametrize("seed", sampled(SEEDS, [WRITE_BACK_SEED]))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_features_work_together(seed: int, tmp_path: Path) -> None:
     """Without root or FUSE, the seed runs without its mounts. test_coordination.py has the rounds."""
     drawn = draw(seed, can_mount=mounts.is_permitted(), forces_versioning=seed == VERSIONED_SEED)
