@@ -79,7 +79,7 @@ class Keeper:
     def _exchange_all(self) -> None:
         """One volume that is being mounted must not delay the others. It makes this raise afterwards."""
         failures = []
-        for name in {*self._state.names(), *tuple(self._mounts)} or {""}:
+        for name in {*self._state.names(), *tuple(self._mounts)} or {""}:  # without volumes, check that it answers
             try:
                 self.ask(Message(name))
             except Conflict as error:

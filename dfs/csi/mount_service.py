@@ -106,13 +106,13 @@ class MountService:
         if volume is not None and volume.hosted is None:
             raise Conflict("the volume is being mounted")
         if request.staging is not None:
+            recorded = self._state.staging(name)
             if volume is not None and volume.hosted is not None:
-                self._require_usable(name, volume.hosted, request.staging)
-            was_staged = self._state.staging(name) is not None
-            self._record(name, request.staging, request.key)
+                _require_usable(volume.hosted, request.staging, recorded)
+            self._record(name, request.staging, recorded, request.key)
             if volume is None:
                 pid = self._fork(name, partial(self._mount, name, connection))  # it replies
-                self._volumes[name] = _Volume(pid=pid, was_staged=was_staged)
+                self._volumes[name] = _Volume(pid=pid, was_staged=recorded is not None)
                 return
         if request.is_unstaged and volume is None:
             self._state.staging_file(name).unlink(missing_ok=True)
@@ -124,18 +124,12 @@ class MountService:
         else:
             volume.hosted = offered
 
-    def _require_usable(self, name: str, mount: HostedMount, staging: Staging) -> None:
-        if not is_connected(mount.device):
-            raise Conflict("the previous mount of the volume is storing its changes")
-        if staging != self._state.staging(name):
-            raise AlreadyExists(f"{staging.mount_point!r} is mounted for another volume, or with other options")
-
-    def _record(self, name: str, staging: Staging, key: str) -> None:
+    def _record(self, name: str, staging: Staging, recorded: Staging | None, key: str) -> None:
         """The key must survive a reboot, because saved changes need it."""
         self._state.home(name).mkdir(0o700, parents=True, exist_ok=True)
         if key:
             publish_file(self._state.key_file(name, staging), key.encode(), Sync.FULL)
-        if staging != self._state.staging(name):
+        if staging != recorded:
             publish_file(self._state.staging_file(name), msgspec.json.encode(staging), Sync.FULL)
             sync_parents(self._state.home(name))
 
@@ -222,6 +216,13 @@ class MountService:
             with suppress(OSError):
                 channel.send_error(connection, error)
             raise
+
+
+def _require_usable(mount: HostedMount, staging: Staging, recorded: Staging | None) -> None:
+    if not is_connected(mount.device):
+        raise Conflict("the previous mount of the volume is storing its changes")
+    if staging != recorded:
+        raise AlreadyExists(f"{staging.mount_point!r} is mounted for another volume, or with other options")
 
 
 def _send(saved: SavedState) -> int:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from dfs import paths
 from dfs.csi import arguments, spec, statistics
 from dfs.csi.arguments import SECRET_KEY, require
+from dfs.csi.bind_mount import bind
 from dfs.csi.channel import Message
 from dfs.csi.exclusion import Exclusion
 from dfs.csi.keeper import Keeper
@@ -116,7 +117,7 @@ class Node:
             if present is None or present.number != mount.number:
                 device.detach_all(target)  # a bind mount of an earlier, dead mount
                 target.mkdir(0o750, exist_ok=True)
-                device.bind(mount, target, is_read_only=is_read_only)
+                bind(mount, target, is_read_only=is_read_only)
 
     def _unpublish(self, request: Any) -> None:
         require(request, "volume_id", "target_path")

@@ -15,7 +15,6 @@ import fcntl
 import glob
 import hashlib
 import os
-import resource
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -23,9 +22,11 @@ from typing import Final
 import msgspec
 
 from dfs.mount.handover.saved import MOUNTED, OUTDATED
+from dfs.startup.descriptor_limit import raise_descriptor_limit
 from dfs.system.files import opened_fd
 
 UNSENT: Final = "dfs/unsent"
+DESCRIPTORS_WANTED: Final = 16384  # three for each volume; the daemons of the mounts inherit the limit
 
 
 class Staging(msgspec.Struct, frozen=True):
@@ -69,11 +70,10 @@ class NodeState:
         return self.directory / "present.lock"
 
     def prepare(self) -> None:
-        """Make the directory private, and allow this process three descriptors for each of many mounts."""
+        """Make the directory private, and raise the limit on open files."""
         self.directory.mkdir(parents=True, exist_ok=True)
         self.directory.chmod(0o700)
-        _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+        raise_descriptor_limit(DESCRIPTORS_WANTED)
 
     def has_mount_service(self) -> bool:
         """Return whether a mount service other than a standby is running. That service must not call this."""
@@ -81,7 +81,7 @@ class NodeState:
             return not try_lock(fd)
 
     def names(self) -> list[str]:
-        return glob.glob("*", root_dir=self.directory / "volumes")  # noqa: PTH207 - they can vanish
+        return _glob("*", self.directory / "volumes")
 
     def home(self, name: str) -> Path:
         """Return the directory of a volume, which is the `XDG_STATE_HOME` of its mounts."""
@@ -105,5 +105,9 @@ class NodeState:
 
     def files(self, name: str) -> list[Path]:
         """Return all files in the saved directories of a volume."""
-        found = glob.glob(f"volumes/{name}/{UNSENT}/*/*", root_dir=self.directory)  # noqa: PTH207 - they can vanish
-        return [self.directory / path for path in found]
+        return [self.directory / path for path in _glob(f"volumes/{name}/{UNSENT}/*/*", self.directory)]
+
+
+def _glob(pattern: str, directory: Path) -> list[str]:
+    """`Path.glob` fails if another process removes a directory during the search; this does not."""
+    return glob.glob(pattern, root_dir=directory)  # noqa: PTH207

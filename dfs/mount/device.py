@@ -14,7 +14,6 @@ import select
 import shutil
 import socket
 import subprocess
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -25,7 +24,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.errors import ConfigError, InvalidArgument, LocalFileError, Unsupported
-from dfs.mount.options import DEFAULT_LABEL, MountOptions, parse_options, split_source, without_unknown
+from dfs.mount.options import DEFAULT_LABEL, MountOptions, split_source
 
 DEVICE: Final = Path("/dev/fuse")
 FILE_SYSTEM_TYPE: Final = "fuse.dfs"  # the file system type in /proc/mounts
@@ -46,7 +45,6 @@ MS_NODEV: Final = 4
 MS_NOEXEC: Final = 8
 MS_REMOUNT: Final = 32
 MS_NOSYMFOLLOW: Final = 256
-MS_BIND: Final = 4096
 MNT_FORCE: Final = 1
 MNT_DETACH: Final = 2
 UMOUNT_NOFOLLOW: Final = 8
@@ -128,31 +126,6 @@ def is_connected(fd: int) -> bool:
     return not poll.poll(0)
 
 
-def bind(source: Mount, target: Path, *, is_read_only: bool) -> None:
-    """Bind-mount `source` on `target` as root, without a request to its daemon.
-
-    A remount does not propagate to other namespaces, so a read-only mount is prepared elsewhere and then bound.
-    """
-    if not is_read_only:
-        _bind(source.mount_point, target)
-        return
-    flags = _flags(parse_options(without_unknown(source.options) + ",ro", DEFAULTS))
-    draft = Path(tempfile.mkdtemp(prefix="dfs-bind-"))
-    try:
-        _bind(source.mount_point, draft)
-        _bind(draft, draft, MS_REMOUNT | sum(flags.values()))
-        _bind(draft, target)
-    finally:
-        detach_all(draft)
-        draft.rmdir()
-
-
-def _bind(source: Path, target: Path, flags: int = 0) -> None:
-    arguments = os.fsencode(source), os.fsencode(target), None, ctypes.c_ulong(MS_BIND | flags), None
-    if ctypes.CDLL(None, use_errno=True).mount(*arguments):
-        raise _error(ctypes.get_errno(), "mount", target)
-
-
 def detach_all(mount_point: Path, *, aborts: bool = False) -> None:
     """Detach everything that is mounted on a path as root, without a request to a daemon. The path may be missing.
 
@@ -161,7 +134,7 @@ def detach_all(mount_point: Path, *, aborts: bool = False) -> None:
     while not (number := _unmount(mount_point, MNT_DETACH | UMOUNT_NOFOLLOW | (MNT_FORCE if aborts else 0))):
         pass
     if number not in (errno.EINVAL, errno.ENOENT) or device_at(mount_point):
-        raise _error(number, "unmount", mount_point)
+        raise call_error(number, "unmount", mount_point)
 
 
 def mount_point_names() -> set[str]:
@@ -205,7 +178,7 @@ def restart(mount_point: Path) -> str:
                 f"cannot restart the daemon of {str(resolved)!r}: the kernel is older than Linux 6.9, or the supervisor"
                 " has exited; unmount it and mount it again"
             ) from None
-        raise _error(error.errno or 0, "restart the daemon of", resolved) from None
+        raise call_error(error.errno or 0, "restart the daemon of", resolved) from None
 
 
 def _require_mount(mount_point: Path) -> None:
@@ -232,17 +205,17 @@ def mount(mount_point: Path, source: str, options: MountOptions = DEFAULTS) -> i
     words = ["default_permissions", *(["allow_other"] if is_shared else []), *options.selinux]
     if os.geteuid():
         os.close(fd)
-        return _mount_by_helper(mount_point, source, [*words, *_flags(options)])
+        return _mount_by_helper(mount_point, source, [*words, *mount_flags(options)])
     data = ",".join([f"fd={fd},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()}", *words])
     libc = ctypes.CDLL(None, use_errno=True)
     arguments = (os.fsencode(text) for text in (source, mount_point, FILE_SYSTEM_TYPE))
-    if libc.mount(*arguments, ctypes.c_ulong(sum(_flags(options).values())), os.fsencode(data)):
+    if libc.mount(*arguments, ctypes.c_ulong(sum(mount_flags(options).values())), os.fsencode(data)):
         os.close(fd)
-        raise _error(ctypes.get_errno(), "mount", mount_point)
+        raise call_error(ctypes.get_errno(), "mount", mount_point)
     return fd
 
 
-def _flags(options: MountOptions) -> dict[str, int]:
+def mount_flags(options: MountOptions) -> dict[str, int]:
     """Return the flags for mount(2), keyed by their names for fusermount3."""
     return (
         {"nosuid": MS_NOSUID, "nodev": MS_NODEV}
@@ -262,9 +235,9 @@ def remount(mount_point: Path, options: MountOptions, *, is_fake: bool = False) 
         return
     if options.is_read_only:
         _wait_until_stored(resolved)
-    flags = ctypes.c_ulong(MS_REMOUNT | sum(_flags(options).values()))
+    flags = ctypes.c_ulong(MS_REMOUNT | sum(mount_flags(options).values()))
     if ctypes.CDLL(None, use_errno=True).mount(None, os.fsencode(resolved), None, flags, None):
-        raise _error(ctypes.get_errno(), "remount", resolved)
+        raise call_error(ctypes.get_errno(), "remount", resolved)
 
 
 def enter_namespace(namespace: str) -> None:
@@ -325,7 +298,7 @@ def unmount(
         if not number:
             return
         if number != errno.EBUSY:
-            raise _error(number, "unmount", mount_point)
+            raise call_error(number, "unmount", mount_point)
         if time.monotonic() >= deadline_s:
             raise LocalFileError(
                 f"{str(mount_point)!r} is in use by {_users(mount_point) or 'another process'}; "
@@ -384,7 +357,7 @@ def detach(mount_point: Path) -> None:
     """Unmount lazily: the mount point is free immediately, and open files keep working until they are closed."""
     number = _unmount(mount_point, MNT_DETACH)
     if number:
-        raise _error(number, "unmount", mount_point)
+        raise call_error(number, "unmount", mount_point)
 
 
 def _unmount(mount_point: Path, flags: int = 0) -> int:
@@ -427,6 +400,6 @@ def _using(mount_point: str) -> Iterator[tuple[str, str]]:
                     return
 
 
-def _error(number: int, doing: str, mount_point: Path) -> LocalFileError:
+def call_error(number: int, doing: str, mount_point: Path) -> LocalFileError:
     hint = "; this requires CAP_SYS_ADMIN, or fusermount3 for a user other than root" if number == errno.EPERM else ""
     return LocalFileError(f"cannot {doing} {str(mount_point)!r}: {os.strerror(number)}{hint}")
