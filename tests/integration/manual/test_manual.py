@@ -6,7 +6,7 @@ from tests.support.manual.pages import PAGES
 from tests.support.manual.shell import Unavailable, run_page
 from tests.support.tiers import sampled
 
-NEEDS_OTHER_MACHINES = {"kubernetes"}  # `make kubernetes` tests these procedures
+NEEDS_OTHER_MACHINES = {"kubernetes", "kubernetes-volumes"}  # `make kubernetes` tests these procedures
 
 
 @pytest.mark.no_pauses(reason="the pages show the output of a healthy cluster")
