@@ -4,7 +4,7 @@ Every change that other nodes, or an older release on the same disk, must unders
 state stores the cluster's level, which is raised only when all nodes support the new one. Until then, nothing newer is
 proposed or written to disk, so any node can be rolled back. Afterwards an older release refuses to start.
 
-Levels 1 to 5 are released and frozen: any change to the results of their commands, or to how their state is stored,
+Levels 1 to 6 are released and frozen: any change to the results of their commands, or to how their state is stored,
 needs a new level. Each constant below is the level that introduces a feature.
 """
 
@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final
 
 LEVEL_FIRST: Final = 1  # assumed for a node that reports no level
-LEVEL: Final = 6  # the highest level that this release supports
+LEVEL: Final = 7  # the highest level that this release supports
 LEVEL_WRITERS: Final = 2  # chunk handles identify their writer, so that an abandoned upload can be collected
 LEVEL_NAMES: Final = 2  # a directory cannot be moved, copied or restored so that a path below it exceeds the limits
 LEVEL_IMPORTS: Final = 2  # the state records whether it was created by an import
@@ -75,3 +75,5 @@ LEVEL_MACHINES: Final = 6  # the state records the machine and disks of each chu
 LEVEL_RETAINED_REPLICAS: Final = 6  # `setrep` raises the factor of files in snapshots, the trash and the unlinked list
 LEVEL_PRESERVING_COPIES: Final = 6  # `cp -a` keeps times, attributes and hard links (dfs.master.state.tree.copies)
 LEVEL_VERSIONS: Final = 6  # file versions, their locks and the govern right (docs/internals/versions.md)
+LEVEL_SWEEP_TURNS: Final = 7  # the sweeps of versioned directories take turns (dfs.master.state.versions.sweeps)
+LEVEL_SIZE_SHARES: Final = 7  # the sparse files of an access key cannot use up the cluster's size limit
