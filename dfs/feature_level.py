@@ -77,3 +77,7 @@ LEVEL_PRESERVING_COPIES: Final = 6  # `cp -a` keeps times, attributes and hard l
 LEVEL_VERSIONS: Final = 6  # file versions, their locks and the govern right (docs/internals/versions.md)
 LEVEL_SWEEP_TURNS: Final = 7  # the sweeps of versioned directories take turns (dfs.master.state.versions.sweeps)
 LEVEL_SIZE_SHARES: Final = 7  # the sparse files of an access key cannot use up the cluster's size limit
+LEVEL_TIMELINES: Final = 7  # a history records its gaps, directories and links (dfs.master.state.versions.timeline)
+LEVEL_VERSIONED_LINKS: Final = 7  # a versioned file can get hard links, and each name has its own stamp
+LEVEL_DRAFTS: Final = 7  # the commits of a file that a program is still writing are one version
+LEVEL_CONSENT: Final = 7  # a versioned directory records how long access keys may lock in compliance mode
