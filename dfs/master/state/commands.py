@@ -71,9 +71,17 @@ class ChangeReplicas(m.Message, frozen=True, array_like=True):
 class ExpireTrash(m.Message, frozen=True, array_like=True):
     """Free up to `limit` trash entries that have expired by the replicated state's clock. Reply: EmptyTrashReply.
 
-    It also does one step of an unfinished sweep (dfs.master.state.versions.sweeps).
+    It also does one step of the oldest unfinished sweep (dfs.master.state.versions.sweeps).
     """
 
+    limit: int
+
+
+@m.message(0x08F3)
+class ContinueSweep(m.Message, frozen=True, array_like=True):
+    """Visit up to `limit` entries of the unfinished sweep with the index `turn`, modulo their number. Reply: Done."""
+
+    turn: int
     limit: int
 
 

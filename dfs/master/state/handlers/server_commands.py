@@ -16,6 +16,7 @@ from dfs.feature_level import (
     LEVEL_MACHINES,
     LEVEL_MIRRORS,
     LEVEL_PULL_NOTES,
+    LEVEL_SWEEP_TURNS,
     LEVEL_WRITERS,
     LEVEL_YIELDING_TRASH,
 )
@@ -173,6 +174,21 @@ def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrash
     size = parts.namespace.purge(due)
     oldest_ms = parts.trash.oldest_ms()
     return EmptyTrashReply(len(due), size, oldest_ms is not None and oldest_ms + parts.trash_keep_ms <= parts.clock_ms)
+
+
+@leader_command(
+    commands.ContinueSweep,
+    since=LEVEL_SWEEP_TURNS,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=False,
+)
+def continue_sweep(parts: StateParts, command: commands.ContinueSweep) -> Done:
+    if parts.sweeps and command.limit > 0:
+        parts.sweeps.take_turn(parts.keeper, command.turn, command.limit)
+    return Done()
 
 
 @leader_command(

@@ -1,12 +1,15 @@
 """Apply the rule to each file of a directory that a command has moved, copied or deleted as a whole.
 
-The command itself stays O(depth). A *sweep* then visits the files in bounded steps, one with each `ExpireTrash`.
+The command itself stays O(depth). A *sweep* then visits the files in bounded steps, which the leader proposes.
 Requests for its paths wait until it ends, so the command is atomic for a directory of any size.
+
+Sweeps take turns. Those that share a path or a hard-linked file reach it in the order of their commands.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
@@ -37,6 +40,18 @@ class Sweep(msgspec.Struct, array_like=True, gc=False):
     time_us: int
     after: str = ""
 
+    def paths(self, namespace: Namespace) -> tuple[str, str]:
+        """Return `path` and the directory's current path, which may be in the trash."""
+        return self.path, namespace.path_of(self.inode) or self.path
+
+    def blocks(self, namespace: Namespace, *paths: str, is_shallow: bool = False) -> bool:
+        """Return whether an access to one of these paths could see or disturb this sweep."""
+        return any(
+            is_below(path, busy) or (not is_shallow and not is_detached(busy) and is_below(busy, path))
+            for busy in self.paths(namespace)
+            for path in paths
+        )
+
 
 class SweepQueue(deque[Sweep]):
     """The unfinished sweeps, oldest first."""
@@ -44,27 +59,41 @@ class SweepQueue(deque[Sweep]):
     def check(self, namespace: Namespace, path: str, *, is_shallow: bool) -> None:
         """Raise `Overloaded` if a request for `path` could see or disturb a sweep, as `Restore.check` does."""
         for sweep in self:
-            for busy in sweep.path, namespace.path_of(sweep.inode) or sweep.path:
-                if is_below(path, busy) or (not is_shallow and not is_detached(busy) and is_below(busy, path)):
-                    text = f"the masters are recording the versions below {shown(sweep.path)}; try again in a moment"
-                    raise Overloaded(text, **{RESTORING: "yes"})
+            if sweep.blocks(namespace, path, is_shallow=is_shallow):
+                text = f"the masters are recording the versions below {shown(sweep.path)}; try again in a moment"
+                raise Overloaded(text, **{RESTORING: "yes"})
 
-    def step(self, keeper: Keeper) -> None:
+    def step(self, keeper: Keeper, older: Sequence[Sweep] = ()) -> None:
+        """Continue the oldest sweeps. `older` are those of earlier commands, if they are not in this queue."""
         budget = STEP_MAX
         while self and budget > 0:
-            if (budget := _continue(keeper._replace(now_us=self[0].time_us), self[0], budget)) > 0:
+            if (budget := _continue(keeper._replace(now_us=self[0].time_us), self[0], budget, older)) > 0:
                 self.popleft()
+
+    def take_turn(self, keeper: Keeper, turn: int, limit: int) -> None:
+        """Visit up to `limit` entries of the sweep whose turn it is, or of an older sweep that blocks it."""
+        sweeps, index = list(self), turn % len(self)
+        for earlier in reversed(range(index)):
+            if sweeps[earlier].blocks(keeper.namespace, *sweeps[index].paths(keeper.namespace)):
+                index = earlier
+        sweep = sweeps[index]
+        if _continue(keeper._replace(now_us=sweep.time_us), sweep, min(limit, STEP_MAX), sweeps[:index]) > 0:
+            del self[index]
 
     def check_invariants(self) -> None:
         assert all(sweep.inode > 0 and not is_detached(sweep.path) for sweep in self), "a sweep has no live path"
 
 
-def _continue(keeper: Keeper, sweep: Sweep, budget: int) -> int:
+def _continue(keeper: Keeper, sweep: Sweep, budget: int, older: Sequence[Sweep]) -> int:
     """Visit the next entries, and return the budget that is left. It is positive only if the sweep has ended."""
     place = keeper.namespace.path_of(sweep.inode)
     tree = None if place is None else keeper.namespace.node_at(place)
     assert isinstance(tree, Directory), "a directory has disappeared during its sweep"
     for relative, node in list(islice(entries_after(tree, sweep.after), budget)):
+        if older and isinstance(node, File) and node.link_count > 1:
+            links = keeper.namespace.paths_of(node.inode)
+            if any(other.blocks(keeper.namespace, *links) for other in older):
+                return 0  # hard links share the stamp, which the older sweep may have yet to keep or set
         path, sweep.after, budget = join(sweep.path, relative), relative, budget - 1
         if isinstance(node, File):
             budget -= node.link_count - 1 + extents.weight(node.extents) // _EXTENTS_PER_ENTRY
