@@ -228,7 +228,7 @@ class MasterState:
             activate_former_mirrors(parts, (path for one in declared.changes for path in select(found, one)))
         if not (parts.versioned or lock) or not (effects := declared.effects(parts, sent, found)):
             return handler(parts, found)
-        with keeping_versions(parts, effects, lock):
+        with keeping_versions(parts, effects, lock, sent.call.draft if isinstance(sent, m.Mutation) else b""):
             reply = handler(parts, found)
         return refreshed(parts, found, reply)
 

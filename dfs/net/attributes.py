@@ -20,7 +20,7 @@ from dfs import acl
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NoAttribute
 from dfs.inheritance import Inheritance
 from dfs.net.parts import BUCKET_XATTRS, CONTENT_XATTRS, NewAttributes
-from dfs.net.stamps import STAMP_XATTR, Stamp
+from dfs.net.stamps import PAST_XATTR, STAMP_XATTR, Stamp
 
 PLAIN_MAX: Final = 65_536  # interned combinations; exceeding this costs only memory
 INHERITED_MAX: Final = 1_024  # shared results of inheritance, of up to 32 KiB each
@@ -174,9 +174,22 @@ def without_content_xattrs(old: Attributes) -> Attributes:
 
 def with_stamp(old: Attributes, stamp: Stamp | None) -> Attributes:
     """Return `old` with another version stamp, or without one."""
-    xattrs = [xattr for xattr in old.xattrs if xattr[0] != STAMP_XATTR]
-    if stamp is not None:
-        xattrs.append((STAMP_XATTR, stamp.encode()))
+    return with_xattr(old, STAMP_XATTR, None if stamp is None else stamp.encode())
+
+
+def with_stamps_of(old: Attributes, source: Attributes) -> Attributes:
+    """Return `old` with the stamp and the `PAST_XATTR` of `source`. Both belong to a name, and not to its inode."""
+    if old.xattrs == source.xattrs:
+        return old
+    own = dict(source.xattrs)
+    return with_xattr(with_xattr(old, STAMP_XATTR, own.get(STAMP_XATTR)), PAST_XATTR, own.get(PAST_XATTR))
+
+
+def with_xattr(old: Attributes, name: str, value: bytes | None) -> Attributes:
+    """Set or remove an extended attribute that the masters maintain. No limit applies."""
+    xattrs = [xattr for xattr in old.xattrs if xattr[0] != name]
+    if value is not None:
+        xattrs.append((name, value))
     elif len(xattrs) == len(old.xattrs):
         return old
     return make_attributes(old.mode, old.uid, old.gid, old.replication, old.link, tuple(sorted(xattrs)), old.origin)
@@ -299,7 +312,7 @@ def _changed_xattrs(old: Iterable[tuple[str, bytes]], new: NewAttributes) -> tup
             del xattrs[name]
         else:
             xattrs[name] = value
-    size = xattrs_size(xattrs.items())
+    size = xattrs_size(it for it in xattrs.items() if it[0] != PAST_XATTR)
     # A snapshot restore keeps the settings of a bucket even beyond the limit, and they must remain removable.
     removes_settings = all(value is None and name.startswith(BUCKET_XATTRS) for name, value in new.xattrs)
     if size > XATTRS_SIZE_MAX and not removes_settings:

@@ -40,6 +40,7 @@ class CallId(Part, frozen=True, array_like=True, gc=False):
     fence: bytes = b""
     under: bytes = b""  # the sender's directory delegations (dfs.net.messages.write_back)
     wants_versions: bool = False  # the reply may be a `VersionedReply`
+    draft: bytes = b""  # a secret of one open file; successive changes with the same one are one file version
 
 
 class Kind(enum.IntEnum):

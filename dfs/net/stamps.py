@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from dfs.errors import InvalidArgument
 from dfs.net.parts import CONTENT_XATTRS, TIME_MS_MAX, FileStatus, Part
 from dfs.paths import SNAPSHOTS_MARK
+from dfs.upload_names import UPLOADS
 
 STAMP_XATTR: Final = CONTENT_XATTRS + "v"
 NULL_ID: Final = "null"
@@ -24,7 +25,10 @@ NULL_ID: Final = "null"
 HISTORY_MARK: Final = "\U0010fec2\U0010fea7"
 HISTORY: Final = HISTORY_MARK + "versions"  # the hidden entry of a versioned directory that holds its old versions
 NULL_NAME: Final = HISTORY_MARK + NULL_ID
+PAST_XATTR: Final = HISTORY_MARK + "past"  # see dfs.master.state.versions.spans; only mirrors get it in a status
 VERSION_INFIX: Final = f"{SNAPSHOTS_MARK}{SNAPSHOTS_MARK}/"  # no snapshot can be named `.snapshot`
+# Multipart uploads, and the drafts of `dfs cp -r` and `dfs sync`. Their files get versions under their final names.
+TEMPORARY_NAME: Final = re.compile(rf"/(?:{re.escape(UPLOADS)}/|(?:\.dfs-cp-[0-9a-f]{{8}}|\.[^/]*\.dfs-part)(?:/|\Z))")
 
 _ID: Final = re.compile("[0-9a-f]{16}|null")
 _ID_MAX: Final = (1 << 64) - 1

@@ -66,6 +66,11 @@ def _differences(key: m.KeyRecord, reply: m.DiffDirectoriesReply) -> m.DiffDirec
     return replace(reply, differences=tuple(found), roots=tuple(_compared(key, it) for it in reply.roots))
 
 
+def _past(key: m.KeyRecord, reply: m.ListPastReply) -> m.ListPastReply:
+    records = (replace(it, status=it.status and _status(key, it.status)) for it in reply.records)
+    return replace(reply, records=tuple(records))
+
+
 def _deletion(key: m.KeyRecord, reply: m.DeleteReply) -> m.DeleteReply:
     if reply.kind is Kind.DIRECTORY and not key.rights & m.KeyRights.LIST:
         return replace(reply, file_count=0, size=0)
@@ -175,6 +180,7 @@ REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Messag
     m.FollowTurnsReply: lambda key, reply: m.FollowTurnsReply(tuple(_lock(key, it) for it in reply.ready)),
     m.ListDirectoryReply: _listing,
     m.ListLocksReply: lambda key, reply: m.ListLocksReply(tuple(_lock(key, it) for it in reply.locks)),
+    m.ListPastReply: _past,
     m.ListQuotasReply: lambda key, reply: replace(reply, entries=tuple(_quota(key, it) for it in reply.entries)),
     m.ListVersioningReply: lambda key, it: replace(it, entries=tuple(_versioning(key, one) for one in it.entries)),
     m.LockReply: _blocker,

@@ -29,6 +29,7 @@ from dfs.master.state.queries.listings import (
 from dfs.master.state.queries.mirrors import list_mirrors, list_origins
 from dfs.master.state.queries.object_listing import list_objects
 from dfs.master.state.queries.open_files import check_version, find_files, summarize_edits
+from dfs.master.state.queries.past import list_past
 from dfs.master.state.queries.version_listing import list_versioning, list_versions
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
@@ -50,6 +51,7 @@ class NamespaceQueries:
                 m.ListObjects: self._list_objects,
                 m.ListVersions: self._list_versions,
                 m.ListVersioning: self._list_versioning,
+                m.ListPast: self._list_past,
                 m.ListTrash: self._list_trash,
                 m.ListSnapshots: self._list_snapshots,
                 m.DiffDirectories: self._diff_directories,
@@ -91,7 +93,7 @@ class NamespaceQueries:
         page = list_directory(self._state.parts, query.path, query.after, query.limit, with_xattrs=query.with_xattrs)
         return self._listing(query.path, *page)
 
-    @read(m.ListTree, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
+    @read(m.ListTree, paths={"path": follow(on_deleted=True)}, rights=on_path(LIST), is_counted=True)
     def _list_tree(self, query: m.ListTree) -> m.Message:
         return self._listing(query.path, *list_tree(self._state.parts, query.path, query.after, query.limit))
 
@@ -121,6 +123,11 @@ class NamespaceQueries:
     )
     def _list_versioning(self, query: m.ListVersioning) -> m.Message:
         return list_versioning(self._state.parts, query)
+
+    @read(m.ListPast, paths={"path": LITERAL}, rights=on_path(LIST | READ), is_counted=True)
+    def _list_past(self, query: m.ListPast) -> m.Message:
+        self._state.parts.require_settled(query.path)
+        return list_past(self._state.parts, query)
 
     @read(
         m.ListTrash,

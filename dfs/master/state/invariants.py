@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
+from msgspec.structs import replace
+
 from dfs.ids import ChunkHandle
 from dfs.master.state.content import extents
 from dfs.master.state.content.inline import on_servers
@@ -15,6 +17,7 @@ from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, account
 from dfs.master.state.tree.share_counts import ShareCounts
 from dfs.master.state.versions.roots import history_of
+from dfs.net.attributes import with_stamps_of
 from dfs.paths import ROOT, join
 
 Contents = dict[tuple[int, int], tuple[int, int]]  # (inode, version) -> (size, hole size)
@@ -95,10 +98,16 @@ def _check_index(parts: StateParts, index: InodeIndex) -> None:
     for inode, found in names.items():
         (path, node), paths = found[0], {path for path, _ in found}
         assert set(parts.namespace.paths_of(inode)) == paths, f"inode {inode} does not resolve to {paths}"
-        assert all(other == node for _, other in found), f"the names of inode {inode} differ: {found}"
+        assert all(_is_same_inode(parts, node, it) for _, it in found), f"the names of inode {inode} differ: {found}"
         count = node.link_count if isinstance(node, File) else 1
         assert count == len(found) or (expiring and count > len(found)), f"{path}: link count {count}, names {paths}"
         assert len({parts.tails.at(name) for name in paths}) == 1, f"the tail of {path} lacks one of its names"
+
+
+def _is_same_inode(parts: StateParts, node: Node, other: Node) -> bool:
+    if parts.sharing.stamps_names and isinstance(other, File):
+        other = replace(other, attributes=with_stamps_of(other.attributes, node.attributes))
+    return other == node
 
 
 def _check_chunks(parts: StateParts) -> None:

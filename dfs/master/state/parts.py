@@ -16,6 +16,8 @@ from dfs.feature_level import (
     LEVEL_INHERITANCE,
     LEVEL_INODES,
     LEVEL_REMOVED_QUOTAS,
+    LEVEL_TIMELINES,
+    LEVEL_VERSIONED_LINKS,
     LEVEL_VERSIONS,
     LEVEL_WRITERS,
 )
@@ -303,6 +305,8 @@ class StateParts:
         self.level = self.sessions.level = self.locks.level = max(self.level, level)
         self.namespace.has_inheritance = self.level >= LEVEL_INHERITANCE
         self.namespace.has_versions = self.level >= LEVEL_VERSIONS
+        self.namespace.has_timelines = self.level >= LEVEL_TIMELINES
+        self.sharing.stamps_names = self.level >= LEVEL_VERSIONED_LINKS
         if self.level >= LEVEL_EDITS and not self.edits.first_version:
             self.edits.first_version = self.namespace.next_id
         if self.level >= LEVEL_INODES and self.namespace.index is None:
@@ -480,6 +484,10 @@ class StateParts:
             self.released.step(self.chunks, self.clock_ms, self.sharing.leave)
         if self.chunks.pages.has_pending:
             self.chunks.pages.step(self.chunks, self.clock_ms)
+        if self.namespace.moves:
+            if self.versioned:
+                self.keeper.timelines.record_moves()
+            self.namespace.moves.clear()
         return expired
 
     def continue_restore(self, restore: Restore) -> None:
@@ -490,13 +498,17 @@ class StateParts:
         self.restore = None if is_done else restore
         if is_done:
             self.drop_orphaned_quotas(restore.path)
-            self.activate_versioning(restore.path)
+            self.activate_versioning(restore.path, is_restored=True)
 
-    def activate_versioning(self, path: str) -> None:
-        """Apply the rule in the versioned directories at and below `path`, except those that a mirror receives."""
+    def activate_versioning(self, path: str, *, is_restored: bool = False) -> None:
+        """Apply the rule in the versioned directories at and below `path`, except those that a mirror receives.
+
+        A history that `is_restored` from a snapshot lacks the changes since then.
+        """
         for root in self.versioned.below(path):
             if self.versioned[root] and not any(overlap(root, mirror) for mirror in self.snapshots.mirrors()):
                 self.versioned[root] = False
+                self.keeper.timelines.follow_state(root, is_new=is_restored)
 
     def drop_orphaned_quotas(self, path: str) -> None:
         for known in self.quotas.paths_below(path):

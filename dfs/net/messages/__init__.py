@@ -27,6 +27,7 @@ from dfs.net.messages.servers import *
 from dfs.net.messages.snapshot_space import *
 from dfs.net.messages.statistics import *
 from dfs.net.messages.tails import *
+from dfs.net.messages.timelines import *
 from dfs.net.messages.transport import *
 from dfs.net.messages.tree_steps import *
 from dfs.net.messages.versions import *

@@ -26,7 +26,7 @@ from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
-from dfs.net.attributes import LINK_SIZE_MAX, PERMISSIONS, changed, default_mode, new_entry, with_stamp
+from dfs.net.attributes import LINK_SIZE_MAX, PERMISSIONS, changed, default_mode, new_entry, with_stamp, with_stamps_of
 from dfs.net.parts import TIME_NOW, NewAttributes
 from dfs.net.stamps import stored_stamp
 from dfs.paths import shown
@@ -61,7 +61,9 @@ def set_attributes(parts: StateParts, command: m.SetAttributes) -> m.StatReply:
     resolved, node = existing(parts, command.path)
     require_expected(command.path, node, command.inode, command.version)
     attributes = changed(node.attributes, command.attributes)
-    if parts.versioned:
+    if parts.versioned and parts.namespace.has_timelines:
+        attributes = with_stamps_of(attributes, node.attributes)
+    elif parts.versioned:
         attributes = with_stamp(attributes, stored_stamp(node.attributes.xattrs))
     if isinstance(node, Directory) and attributes != node.attributes and parts.level >= LEVEL_EMPTIED_DIRECTORIES:
         attributes = without_implicit(attributes)

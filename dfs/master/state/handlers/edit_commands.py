@@ -133,7 +133,10 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
 
 def _range_effects(parts: StateParts, _sent: m.Message, found: m.Truncate | m.WriteRange) -> Effects:
     """`is_same_content` is only the client's claim, so it makes no difference."""
-    start, effect = (found.size, Effect.REWRITE) if isinstance(found, m.Truncate) else (found.offset, Effect.OVERWRITE)
+    if isinstance(found, m.Truncate):
+        start, effect = found.size, Effect.SHORTEN if found.size else Effect.REWRITE
+    else:
+        start, effect = found.offset, Effect.OVERWRITE
     file = effects.find(parts, found.path)
     return {found.path: effect if file is not None and start < file.size else Effect.APPEND}
 

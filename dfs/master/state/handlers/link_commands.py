@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dfs import errors
-from dfs.feature_level import LEVEL_INODES, LEVEL_LOCK_RETENTION
+from dfs.feature_level import LEVEL_INODES, LEVEL_LOCK_RETENTION, LEVEL_VERSIONED_LINKS
 from dfs.master.state.commands import PinInodes
 from dfs.master.state.content import extents
 from dfs.master.state.handlers.tree_commands import (
@@ -69,9 +69,11 @@ def link(parts: StateParts, command: m.Link) -> m.StatReply:
     check_replaceable(target, file, command.overwrite)
     if is_same_file(parts, file, target.node):
         return stat_reply(target)
-    names = [name.path for name in (target, source, *source.aliases)]
+    names = [name.path for name in (target, source, *source.aliases)] if parts.level < LEVEL_VERSIONED_LINKS else []
     if (source.aliases or not is_nameless) and any(map(parts.versioned.governing, names)):
-        raise errors.NotPermitted(f"cannot link {shown(target.path)}: a versioned file cannot get another hard link")
+        raise errors.NotPermitted(
+            f"cannot link {shown(target.path)}: a versioned file gets hard links only after `dfs admin finish-upgrade`"
+        )
     count = len(source.aliases) + 1 + (not is_nameless)
     check_new_name(parts, file, count, command.source, target)
     if target.node is not None:

@@ -17,6 +17,7 @@ from dfs.feature_level import (
     LEVEL_MIRRORS,
     LEVEL_PULL_NOTES,
     LEVEL_SWEEP_TURNS,
+    LEVEL_TIMELINES,
     LEVEL_WRITERS,
     LEVEL_YIELDING_TRASH,
 )
@@ -304,7 +305,11 @@ def raise_level(parts: StateParts, command: commands.RaiseLevel) -> Done:
         parts.lineage.choose_salt(parts.clock_ms, parts.writers.incarnation)
     if parts.level < LEVEL_PULL_NOTES <= command.level:
         parts.removed_snapshots.cover(parts.calendar_ms)
+    starts_timelines = parts.level < LEVEL_TIMELINES <= command.level
     parts.raise_level(command.level)
+    for root in sorted(parts.versioned) if starts_timelines else ():
+        if not parts.versioned[root]:
+            parts.keeper.timelines.follow_state(root, is_new=True)
     if starts_compaction and command.export_keep_ms:
         pin_export(parts, commands.PinExport(Pin(0, parts.clock_ms, parts.clock_ms + command.export_keep_ms)))
     if starts_compaction and command.hold_ms:

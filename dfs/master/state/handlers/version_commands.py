@@ -8,29 +8,34 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
+from typing import Final
 
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.feature_level import LEVEL_VERSIONS
+from dfs.feature_level import LEVEL_TIMELINES, LEVEL_VERSIONS
 from dfs.master.state.commands import ExpireVersions
 from dfs.master.state.handlers import object_commands, tree_commands
 from dfs.master.state.implicit_directories import Pruner, mark_implicit, require_root
 from dfs.master.state.operations.declarations import Change, leader_command, mutation
 from dfs.master.state.operations.lookups import LITERAL
-from dfs.master.state.operations.rights import GOVERN, WRITE, Need, Rights
+from dfs.master.state.operations.rights import GOVERN, LIST, WRITE, Need, Rights
 from dfs.master.state.operations.version_effects import by_handler, keeping_versions, require_locks
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import status_of
+from dfs.master.state.tree.file_walk import walk_after
 from dfs.master.state.tree.nodes import File
 from dfs.master.state.versions import rule
-from dfs.master.state.versions.history import Name, as_regular, stamp_in
+from dfs.master.state.versions.expiry import forgotten_us
+from dfs.master.state.versions.history import Name, as_regular, stamp_in, unmarked_entries
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.attributes import changed
 from dfs.net.parts import CONTENT_XATTRS, NewAttributes
 from dfs.net.stamps import NULL_ID, STAMP_XATTR, UNLOCKED, Stamp, Written, check_version_id
-from dfs.paths import check_canonical, parent, shown, split
+from dfs.paths import check_canonical, join, parent, shown, split
+
+FORGET_STEP_MAX: Final = 200  # names per `ForgetPast`
 
 
 def _needs_to_delete(request: m.DeleteVersions) -> Sequence[Need]:
@@ -104,6 +109,7 @@ def _delete_version(parts: StateParts, command: m.DeleteVersions, entry: m.Delet
     stamp = stamp_in(file)
     if file is name.live:
         tree_commands.delete(parts, m.Delete(command.call, path, skip_trash=command.skip_trash))
+        keeper.timelines.record_removal(path, file)
     else:
         keeper.remove_old(path, entry.version_id, skip_trash=command.skip_trash)
     if promoted is not None:
@@ -112,6 +118,7 @@ def _delete_version(parts: StateParts, command: m.DeleteVersions, entry: m.Delet
         parts.namespace.link(resolved, successor, parts.now_us)
         keeper.set_stamp(resolved, promoted._replace(written=Written.WHOLE))  # so that any change keeps it again
         mark_implicit(resolved.chain[existing_depth:])
+        keeper.timelines.prune(path)
     elif file is name.live:
         pruner.prune(parent(path))
     return stamp
@@ -164,10 +171,39 @@ def expire_versions(parts: StateParts, command: ExpireVersions) -> m.Done:
     if parts.keeper.settings(command.root) != command.settings:
         raise errors.Conflict(f"the versioning settings of {shown(command.root)} have changed")
     for entry in command.entries:
+        if entry.is_directory and parts.namespace.has_timelines and parts.keeper.governs(entry.path):
+            parts.keeper.timelines.prune(entry.path, forgotten_us(command.settings, parts.calendar_ms))
+            continue
         with suppress(errors.DfsError):
             _deletable(parts, entry, only_old=True, bypass=False)
             parts.keeper.remove_old(entry.path, entry.version_id, skip_trash=True)
     return m.Done()
+
+
+@mutation(
+    m.ForgetPast,
+    since=LEVEL_TIMELINES,
+    paths={"path": LITERAL},
+    rights=Rights(lambda it: [Need(LIST | WRITE | GOVERN * it.bypass, it.path)]),
+    seals=False,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions=by_handler,
+    is_user_change=True,
+)
+def forget_past(parts: StateParts, command: m.ForgetPast) -> m.TreeStepReply:
+    path, keeper = command.path, parts.keeper
+    parts.namespace.check_changeable(path)
+    parts.require_settled(path)
+    past, root = parts.find_name(path).entered().past, parts.versioned.above(path)
+    if root is None or past is None or parts.versioned[root]:
+        return m.TreeStepReply(0, "", has_more=False)
+    before_us = parts.now_us - (0 if command.bypass else keeper.settings(root).retention.duration_ms * 1000)
+    names = [name for name, _ in islice(walk_after(past, command.after, unmarked_entries), FORGET_STEP_MAX)]
+    for one in *(join(path, name) for name in names), path:
+        keeper.timelines.prune(one, before_us)
+    return m.TreeStepReply(0, names[-1] if names else "", len(names) == FORGET_STEP_MAX)
 
 
 @mutation(
@@ -189,7 +225,7 @@ def change_version(parts: StateParts, command: m.ChangeVersion) -> m.StatReply:
     if changes_lock := command.retention is not None or command.is_held is not None:
         require_locks(parts, path)
     name, file = _existing_version(parts, path, command.version_id)
-    if (stamp := stamp_in(file)).is_marker:
+    if (stamp := keeper.timelines.stamp_to_store(path, file)).is_marker:
         raise errors.NotFound(f"version {command.version_id} of {shown(path)} is a delete marker")
     if any(not xattr.startswith(CONTENT_XATTRS) or xattr == STAMP_XATTR for xattr, _ in command.xattrs):
         raise errors.InvalidArgument(f"only the attributes {CONTENT_XATTRS}* of a version can be changed")

@@ -18,7 +18,7 @@ from dfs.master.state.queries.version_listing import versioning_status
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.master.state.versions.roots import ROOTS_MAX, SETTINGS_XATTR, history_of, settings_of
 from dfs.net import messages as m
-from dfs.net.attributes import DIRECTORY_MODE, make_attributes
+from dfs.net.attributes import DIRECTORY_MODE, make_attributes, with_stamps_of
 from dfs.net.stamps import HISTORY
 from dfs.paths import join, overlap, shown
 
@@ -48,7 +48,7 @@ def set_versioning(parts: StateParts, command: m.SetVersioning) -> m.ListVersion
     _check_place(parts, path)
     history = history_of(directory)
     settings = _changed_settings(settings_of(history), command)
-    if settings.state is m.VersioningState.OFF and history is not None and len(history.entries):
+    if settings.state is m.VersioningState.OFF and history is not None and _has_versions(parts, history):
         raise Conflict(f"{shown(path)} has old versions; suspend versioning, or delete them with `dfs versions rm`")
 
     mtime, resolved = (directory.mtime_us, directory.mtime_rest_ns), namespace.force(join(path, HISTORY))
@@ -56,13 +56,19 @@ def set_versioning(parts: StateParts, command: m.SetVersioning) -> m.ListVersion
         if (node := resolved.node) is None:
             namespace.link(resolved, node := Directory(0, parts.now_us, parts.now_us), parts.now_us)
         xattrs = ((SETTINGS_XATTR, msgspec.msgpack.encode(settings)),)
-        node.attributes, node.ctime_us = make_attributes(DIRECTORY_MODE, 0, 0, 0, b"", xattrs), parts.now_us
-        parts.versioned[path] = False
+        attributes = make_attributes(DIRECTORY_MODE, 0, 0, 0, b"", xattrs)
+        node.attributes = with_stamps_of(attributes, node.attributes) if namespace.has_timelines else attributes
+        node.ctime_us, parts.versioned[path] = parts.now_us, False
+        parts.keeper.timelines.follow_state(path)
     elif history is not None:
         namespace.discard(resolved, parts.now_us)
         parts.versioned.pop(path, None)
     directory.mtime_us, directory.mtime_rest_ns = mtime
     return m.ListVersioningReply((versioning_status(parts, path),))
+
+
+def _has_versions(parts: StateParts, history: Directory) -> bool:
+    return bool(history.file_count if parts.namespace.has_timelines else len(history.entries))
 
 
 def _check_place(parts: StateParts, path: str) -> None:

@@ -7,7 +7,15 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_DELEGATIONS, LEVEL_FIRST, LEVEL_INODES, LEVEL_WRITE_BACK
+from dfs.feature_level import (
+    LEVEL,
+    LEVEL_ATTRIBUTES,
+    LEVEL_DELEGATIONS,
+    LEVEL_DRAFTS,
+    LEVEL_FIRST,
+    LEVEL_INODES,
+    LEVEL_WRITE_BACK,
+)
 from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.net import messages as m
 from dfs.net.attributes import check_new, without_attributes, without_nanoseconds, without_stamps
@@ -52,6 +60,8 @@ def in_logged_form(mutation: MutationT, level: int, replication: int) -> Mutatio
         mutation = without_attributes(mutation)
     if level < LEVEL_INODES:
         mutation = without_nanoseconds(mutation)
+    if level < LEVEL_DRAFTS and mutation.call.draft:
+        mutation = replace(mutation, call=replace(mutation.call, draft=b""))
     if not isinstance(mutation, m.ApplyPull):
         mutation = without_stamps(mutation)
     for name, needed in declared.since.drops.items():

@@ -6,6 +6,7 @@ at the declared paths. Afterwards it stores the copies of the files that have ch
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeAlias
@@ -19,9 +20,11 @@ from dfs.master.state.versions import rule
 from dfs.master.state.versions.history import as_regular, stamp_in
 from dfs.master.state.versions.keeper import Keeper
 from dfs.master.state.versions.rule import Effect
+from dfs.master.state.versions.spans import NO_ORIGIN, Origin, origin_in
 from dfs.master.state.versions.sweeps import Sweep, SweepQueue
-from dfs.net.stamps import UNLOCKED, VersionLock, Written
-from dfs.paths import SNAPSHOTS_MARK, is_below, shown
+from dfs.net.attributes import Attributes
+from dfs.net.stamps import UNLOCKED, VersionLock, Written, stored_stamp
+from dfs.paths import SNAPSHOTS_MARK, is_below, parent, shown
 
 Effects: TypeAlias = Mapping[str, Effect]  # by path
 EffectsOf: TypeAlias = Callable[[StateParts, Any, Any], Effects]  # of a command, as it was sent and as resolved
@@ -54,27 +57,31 @@ class _Before(NamedTuple):
     identity: tuple[int, int] | None
     is_directory: bool
     copy: File | None
-    written: Written  # this and `since_us` are for the stamp of the next content
+    unkept: Attributes | None  # of a file of which neither `copy` nor `since_us` will tell
+    written: Written  # this and the following are for the next content
     since_us: int
+    origin: Origin
 
 
 @contextmanager
-def keeping_versions(parts: StateParts, effects: Effects, lock: VersionLock | None = None) -> Iterator[None]:
+def keeping_versions(
+    parts: StateParts, effects: Effects, lock: VersionLock | None = None, draft: bytes = b""
+) -> Iterator[None]:
     """Enclose a change that has these effects. `lock` is for the file that it puts at the first path."""
     if lock is not None:
         require_locks(parts, next(iter(effects)))
         rule.check_retention(lock.mode, lock.until_ms, parts.calendar_ms)
-    keeper = parts.keeper
     declared, effects = effects, _with_hard_links(parts, effects)
     for path in effects if parts.sweeps else ():
         parts.sweeps.check(parts.namespace, path, is_shallow=False)
     if not any(map(parts.versioned.governing, effects)):
         yield
         return
-    if usage := kept_usage(parts, effects):
+    keeper = parts.keeper._replace(draft=draft and hashlib.sha256(draft).digest()[:16])
+    if usage := kept_usage(parts, effects, keeper.draft):
         # The seal of a tail must not fail either. Appends keep at most one version a minute.
         parts.require_total(sum(usage[it][1] for it in usage if effects[it] not in (Effect.DELETE, Effect.APPEND)), 0)
-    before = {path: _before(keeper, path, effect) for path, effect in effects.items() if not is_detached(path)}
+    before = {path: _before(parts, keeper, path, effect) for path, effect in effects.items() if not is_detached(path)}
     try:
         with parts.quotas.keeping(usage):
             yield
@@ -96,23 +103,37 @@ def _identity(node: Node | None) -> tuple[int, int] | None:
     return None if node is None else (node.inode, node.version if isinstance(node, File) else 0)
 
 
-def _before(keeper: Keeper, path: str, effect: Effect) -> _Before:
+def _before(parts: StateParts, keeper: Keeper, path: str, effect: Effect) -> _Before:
     node = keeper.node(path)
-    copy, file = keeper.copy_to_keep(path, node, effect), as_regular(node)
+    file = as_regular(node)
+    is_linked_draft = file and file.link_count > 1 and stamp_in(file).written is Written.IN_PLACE
+    if file and is_linked_draft and effect is Effect.DELETE and keeper.timelines.heir(path, file.inode):
+        effect = Effect.MOVE  # programs such as git publish a temporary file with link(2) and unlink(2)
+    copy = keeper.copy_to_keep(path, node, effect)
     old, paused = (stamp_in(file), keeper.has_paused(file)) if file else (None, False)
-    following = rule.succession(effect, old, paused=paused, was_kept=copy is not None)
-    return _Before(_identity(node), isinstance(node, Directory), copy, *following)
+    written, since_us = rule.succession(effect, old, paused=paused, was_kept=copy is not None)
+    unkept = file.attributes if file and copy is None and not since_us and parts.namespace.has_timelines else None
+    if not since_us and parts.namespace.has_timelines and (tail := parts.tails.at(path)) is not None:
+        since_us = max(1, tail.begun_ms - parts.clock_offset_ms) * 1000  # its records have been readable since then
+    origin, size = (origin_in(file.attributes), file.size) if file else (NO_ORIGIN, 0)
+    origin = rule.next_origin(effect, origin, size, keeper.draft, was_kept=copy is not None)
+    return _Before(_identity(node), isinstance(node, Directory), copy, unkept, written, since_us, origin)
 
 
-def kept_usage(parts: StateParts, effects: Effects) -> dict[str, tuple[str, int, int]]:
+def kept_usage(parts: StateParts, effects: Effects, draft: bytes = b"") -> dict[str, tuple[str, int, int]]:
     """Return, for each path, the root whose usage grows if it changes, and by how many names and stored bytes."""
-    usage, keeper = {}, parts.keeper
+    usage, keeper, has_timelines = {}, parts.keeper._replace(draft=draft), parts.namespace.has_timelines
     for path, effect in effects.items() if parts.may_lack_room_for_versions else ():
-        node = keeper.node(path) if (root := keeper.roots.governing(path)) else None
-        if root and node and (isinstance(node, Directory) or keeper.would_keep(path, node, effect)):
+        if (root := keeper.roots.governing(path)) is None or (node := keeper.node(path)) is None:
+            continue
+        if isinstance(node, Directory) or keeper.would_keep(path, node, effect):
             files = node.file_count if isinstance(node, Directory) else 1
-            directories = count_nodes(node) if files and keeper.past(path).past is None else 0
+            directories = count_nodes(node) if (files or has_timelines) and keeper.past(path).past is None else 0
             usage[path] = root, files + directories, stored_size_of(node)
+        elif has_timelines and keeper.past(path).past is None:
+            leaves_directory = effect is Effect.MOVE and len(set(map(parent, effects))) > 1
+            if leaves_directory or not node.attributes.is_regular:
+                usage[path] = root, 1, 0  # for its timeline
     return usage
 
 
@@ -140,11 +161,17 @@ def _record(
         if old.is_directory and old.identity is not None and keeper.roots.governing(path):
             sweeps.append(Sweep(old.identity[0], path, has_left=True, time_us=keeper.now_us))
     for path, node in changed.items():
+        old = before[path]
         if as_regular(node) is not None:
-            keeper.stamp(path, before[path].written, changed, lock, before[path].since_us)
+            keeper.stamp(path, old.written, changed, lock, old.since_us, old.origin)
             continue
-        keeper.record_absence(path)
+        unkept = stored_stamp(old.unkept.xattrs) if old.unkept else None
+        keeper.record_absence(path, (unkept.since_us or unkept.time_us) if unkept else 0)
         if isinstance(node, Directory) and not keeper.roots.below(path):  # a root keeps its stamps when it moves
             sweeps.append(Sweep(node.inode, path, has_left=False, time_us=keeper.now_us))
+    for path in changed:
+        if (left := before[path].unkept) is not None and (identity := before[path].identity) is not None:
+            heir = None if as_regular(changed[path]) else keeper.timelines.heir(path, identity[0])
+            keeper.timelines.record_unkept(path, left, heir)
     sweeps.step(keeper)
     parts.sweeps += sweeps

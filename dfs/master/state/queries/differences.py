@@ -34,7 +34,7 @@ def diff_directories(parts: StateParts, query: m.DiffDirectories) -> m.DiffDirec
     if len(query.pairs) > m.DIFF_PAIRS_MAX:
         raise LimitExceeded(f"request has {len(query.pairs)} pairs of directories, the limit is {m.DIFF_PAIRS_MAX}")
     old_root, new_root = (_directory(parts.find(path), path) for path in (query.old, query.new))
-    roots = status_of(query.old, old_root, with_xattrs=True), status_of(query.new, new_root, with_xattrs=True)
+    roots = _status(query, query.old, old_root), _status(query, query.new, new_root)
     hidden = HISTORY if parts.namespace.has_versions and not query.with_versions else None
     if hidden and not query.pairs:
         roots = _without_histories(parts, roots[0], old_root), _without_histories(parts, roots[1], new_root)
@@ -48,9 +48,8 @@ def diff_directories(parts: StateParts, query: m.DiffDirectories) -> m.DiffDirec
             work -= 1
             is_open = old is not new and _is_being_appended(parts, query.new, new_path, name)
             if name != hidden and (is_open or not _is_same(old, new)):
-                found.append(
-                    m.Difference(index, name, _entry(parts, name, old), _entry(parts, name, new, is_open=is_open))
-                )
+                entries = _entry(parts, query, name, old), _entry(parts, query, name, new, is_open=is_open)
+                found.append(m.Difference(index, name, *entries))
                 room -= _size(name, old) + _size(name, new)
             if work <= 0 or room <= 0:
                 return m.DiffDirectoriesReply(tuple(found), index, name, roots)
@@ -127,11 +126,18 @@ def _is_being_appended(parts: StateParts, root: str, directory: str | None, name
     return len(parts.tails) > 0 and parts.tails.at(join(join(root, directory) if directory else root, name)) is not None
 
 
-def _entry(parts: StateParts, name: str, node: Node | None, *, is_open: bool = False) -> m.DiffEntry | None:
+def _status(query: m.DiffDirectories, path: str, node: Node) -> FileStatus:
+    status = status_of(path, node, with_xattrs=True)
+    return replace(status, xattrs=node.attributes.xattrs) if query.with_versions else status
+
+
+def _entry(
+    parts: StateParts, query: m.DiffDirectories, name: str, node: Node | None, *, is_open: bool = False
+) -> m.DiffEntry | None:
     if node is None:
         return None
     content_id = parts.lineage.content_id(node) if isinstance(node, File) else 0
-    return m.DiffEntry(status_of(name, node, with_xattrs=True), content_id, is_open)
+    return m.DiffEntry(_status(query, name, node), content_id, is_open)
 
 
 def _size(name: str, node: Node | None) -> int:

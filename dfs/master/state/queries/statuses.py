@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from dfs.master.state.content.extents import count as extent_count
 from dfs.master.state.tree.nodes import File, Node
 from dfs.net.parts import SIZE_TOTAL_MAX, SYSTEM_XATTRS, FileStatus, Kind
+from dfs.net.stamps import PAST_XATTR
 from dfs.paths import (
     INODE_MARK,
 )
@@ -48,6 +49,8 @@ def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = Fals
         xattrs = attrs.xattrs
         if xattrs and not with_xattrs and not (len(xattrs) == 1 and xattrs[0][0].startswith(SYSTEM_XATTRS)):
             xattrs = tuple([xattr for xattr in xattrs if xattr[0].startswith(SYSTEM_XATTRS)])
+        elif xattrs and with_xattrs:
+            xattrs = tuple([xattr for xattr in xattrs if xattr[0] != PAST_XATTR])
         if isinstance(node, File):
             size, goal = node.size, attrs.replication
             status = FileStatus(

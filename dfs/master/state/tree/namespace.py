@@ -35,9 +35,25 @@ from dfs.master.state.tree.sharing import Sharing
 from dfs.master.state.tree.tails import TailTable
 from dfs.master.state.tree.trash import Trash, Trashed
 from dfs.master.state.tree.unlinked import Unlinked, UnlinkedList
-from dfs.net.attributes import NO_INHERITANCE, inheritance_of, new_directory, with_replication, without_content_xattrs
+from dfs.net.attributes import (
+    NO_INHERITANCE,
+    Attributes,
+    inheritance_of,
+    new_directory,
+    with_replication,
+    without_content_xattrs,
+)
 from dfs.net.stamps import HISTORY_MARK, split_version
-from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, SNAPSHOTS_MARK, check_canonical, shown, split, split_snapshot
+from dfs.paths import (
+    INODE_MARK,
+    ROOT,
+    SNAPSHOTS,
+    SNAPSHOTS_MARK,
+    check_canonical,
+    shown,
+    split,
+    split_snapshot,
+)
 
 FIRST_ID = 2  # the first inode or version number to be allocated; the root has inode 1
 _NAMES_EXAMINED = 8  # by `unlinked_name`, whose cost must not grow with the number of hard links
@@ -111,6 +127,9 @@ class Namespace:
         self.check_alias: Callable[[str], None] | None = None  # set during a restore: `Restore.check`
         self.has_inheritance = False  # True from LEVEL_INHERITANCE on
         self.has_versions = False  # True from LEVEL_VERSIONS on
+        self.has_timelines = False  # True from LEVEL_TIMELINES on
+        # The entries other than regular files that the current command has linked (None) or unlinked, in order.
+        self.moves: list[tuple[str, Attributes | None]] = []
         self._are_histories_open = False
         # Called with the path of each linked subtree that brings directories, its root, and the ancestors created.
         self.on_directories: Callable[[str, Node, int], None] | None = None
@@ -158,10 +177,10 @@ class Namespace:
         resolved = self._walk(path, components(path), False, self.sharing.unshare)
         return self._add_aliases(resolved, self.sharing.unshare)
 
-    def force(self, path: str, *, parents: bool = False) -> ResolvedPath:
+    def force(self, path: str, *, parents: bool = False, with_aliases: bool = True) -> ResolvedPath:
         """Resolve a valid path for writing. Unlike `locate` this never fails, however much copy-on-write it takes."""
         resolved = self._walk(path, components(path), parents, self.sharing.unshare_now)
-        return self._add_aliases(resolved, self.sharing.unshare_now)
+        return self._add_aliases(resolved, self.sharing.unshare_now) if with_aliases else resolved
 
     def _add_aliases(
         self,
@@ -361,8 +380,15 @@ class Namespace:
         node.inode = node.inode or self.allocate_id()
         self._link(resolved, resolved.name, node, now_us)
         resolved.node = node
+        if missing_count and self._records_moves(resolved):
+            self.moves += [(resolved.path.rsplit("/", count)[0], None) for count in range(missing_count, 0, -1)]
+        if not node.attributes.is_regular and self._records_moves(resolved):
+            self.moves.append((resolved.path, None))
         if self.on_directories is not None and (missing_count or isinstance(node, Directory)):
             self.on_directories(resolved.path, node, missing_count)
+
+    def _records_moves(self, resolved: ResolvedPath) -> bool:
+        return self.has_timelines and HISTORY_MARK not in resolved.path
 
     def _link(self, resolved: ResolvedPath, name: str, node: Node, now_us: int) -> None:
         chain = resolved.chain
@@ -390,6 +416,8 @@ class Namespace:
         parent.entries_changed(now_us)
         account(resolved.chain, node, -1)
         resolved.node = None
+        if not node.attributes.is_regular and self._records_moves(resolved):
+            self.moves.append((resolved.path, node.attributes))
         if self.index is not None:
             self.index.remove(node.inode, parent.inode, resolved.name)
             self.changes.append((parent.inode, resolved.name, node.inode))

@@ -265,6 +265,14 @@ class EntryTable(Generic[NodeT]):
         names = self._names[0]
         return names[1 : names.index(_NUL, 1)].decode("utf-8", "surrogatepass"), self._nodes[0][0]
 
+    def before(self, name: str) -> tuple[str, NodeT] | None:
+        """Return the last entry whose name sorts before `name`, or None."""
+        for block in range(self._block(name.encode("utf-8", "surrogatepass")), -1, -1):
+            names = decode_names(self._names[block])
+            if index := bisect_left(names, name):
+                return names[index - 1], self._nodes[block][index - 1]
+        return None
+
     def last_name(self) -> str:
         """Return the last name, or "" if the table is empty."""
         names = self._names[-1]

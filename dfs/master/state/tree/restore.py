@@ -22,7 +22,7 @@ from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.file_walk import has_history
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below
-from dfs.net.attributes import with_bucket_settings
+from dfs.net.attributes import with_bucket_settings, with_stamps_of
 from dfs.net.stamps import HISTORY
 from dfs.paths import is_below, join, shown
 
@@ -64,6 +64,9 @@ class Restore:
 
 class Versions(Protocol):
     """What a restore needs of the versioned directories (dfs.master.state.versions.keeper)."""
+
+    def governs(self, path: str) -> bool:
+        """Whether the changes of a path are recorded."""
 
     def is_fixed(self, path: str) -> bool:
         """Whether a directory must not be replaced, because it is or has a versioned directory."""
@@ -124,6 +127,8 @@ class RestoreStep:
             attributes = source.attributes
             if self._level >= LEVEL_BUCKET_SETTINGS:  # an old policy or lifecycle rule would publish or delete files
                 attributes = with_bucket_settings(attributes, live.attributes)
+            if self._namespace.has_timelines and self._versions.governs(path):
+                attributes = with_stamps_of(attributes, live.attributes)
             live.attributes, live.ctime_us = attributes, self._now_us
             live.mtime_us, live.mtime_rest_ns = source.mtime_us, source.mtime_rest_ns
             self._namespace.changed(resolved)

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from dfs.errors import Overloaded
 from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node
 from dfs.master.state.tree.share_counts import ShareCounts
+from dfs.net.attributes import with_stamps_of
 
 # Below feature level 3 only:
 IMMEDIATE_COPY_MAX = 50_000  # entries of the largest table that is copied within one command, which takes 35 ms
@@ -117,6 +118,7 @@ class Sharing:
     def __init__(self, reference: Callable[[File], None], release: Callable[[Node], None]) -> None:
         self._reference = reference
         self.release = release
+        self.stamps_names = False  # from LEVEL_VERSIONED_LINKS on, each hard link has its own stamp
         self.pending_copies: dict[int, IncrementalCopy] = {}  # by id() of the source table, oldest first
         self.counts = ShareCounts()
         self.shares_nodes = False  # true from feature level 3 on
@@ -210,5 +212,8 @@ class Sharing:
         if record.extents != source.extents or record.replication != source.replication:
             self._reference(source)
             self.release(record.__copy__())  # type: ignore[attr-defined]
+        own, is_same_content = record.attributes, record.version == source.version
         for name in File.__struct_fields__:
             setattr(record, name, getattr(source, name))
+        if self.stamps_names and is_same_content:
+            record.attributes = with_stamps_of(source.attributes, own)

@@ -10,7 +10,9 @@ from dfs.master.state.tree.file_walk import walk_after
 from dfs.master.state.tree.nodes import Directory
 from dfs.master.state.versions.history import Name, as_regular, stamp_in, unmarked_entries
 from dfs.master.state.versions.roots import history_of, settings_of
-from dfs.net.messages import DeletedVersion
+from dfs.master.state.versions.spans import timeline_in
+from dfs.master.state.versions.timeline import is_prunable
+from dfs.net.messages import DeletedVersion, VersioningSettings
 from dfs.paths import join
 
 
@@ -24,7 +26,10 @@ class ExpiryScan:
     newer_count: int = 0
 
     def advance(self, directory: Directory, now_ms: int) -> Iterator[DeletedVersion | None]:
-        """Yield each further version if it has expired, and None for other work. Apply no command meanwhile."""
+        """Yield each further version if it has expired, and None for other work. Apply no command meanwhile.
+
+        An entry with `is_directory` stands for the timeline of a name that has no old versions.
+        """
         if (history := history_of(directory)) is None:
             return
         settings = settings_of(history)
@@ -35,7 +40,8 @@ class ExpiryScan:
                 current = as_regular(name.live)
                 self.relative, self.newer_count = relative, 0
                 self.last_us = None if current is None else stamp_in(current).time_us
-                yield None
+                is_outdated = _is_outdated(name, forgotten_us(settings, now_ms))
+                yield DeletedVersion(join(self.root, relative), is_directory=True) if is_outdated else None
             for file in name.old_versions(self.last_us):
                 stamp, replaced_us = stamp_in(file), self.last_us
                 hides_nothing = stamp.is_marker and next(name.old_versions(stamp.time_us), None) is None
@@ -48,3 +54,14 @@ class ExpiryScan:
                 yield (
                     DeletedVersion(join(self.root, relative), file.version, False, stamp.version_id) if is_due else None
                 )
+
+
+def forgotten_us(settings: VersioningSettings, now_ms: int) -> int:
+    """Return the time up to which timelines expire."""
+    return (now_ms - max(settings.keep_s * 1000, settings.retention.duration_ms)) * 1000 if settings.keep_s else 0
+
+
+def _is_outdated(name: Name, before_us: int) -> bool:
+    if name.past is None or not is_prunable(name, before_us, has_timelines=True):
+        return False
+    return all(it.until_us <= before_us for it in timeline_in(name.past.attributes))

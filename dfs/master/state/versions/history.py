@@ -80,6 +80,13 @@ class Name(NamedTuple):
             yield current
         yield from self.old_versions()
 
+    def replaced_us(self, time_us: int) -> int | None:
+        """Return the time of the first version or marker after `time_us`, in O(log versions)."""
+        newer = self.past and self.past.entries.before(entry_name(Stamp(time_us).version_id))
+        files = as_regular(newer[1]) if newer else None, self.find_old(NULL_ID), as_regular(self.live)
+        times = (stamp_in(file).time_us for file in files if file is not None)
+        return min((it for it in times if it > time_us), default=None)
+
     def newest_old(self) -> Stamp | None:
         if self.past is None or (first := self.past.entries.first()) is None:
             return None

@@ -17,10 +17,12 @@ from dfs.master.state.versions import rule
 from dfs.master.state.versions.history import Name, as_regular, stamp_in
 from dfs.master.state.versions.roots import RootTable, history_of, settings_of
 from dfs.master.state.versions.rule import Effect
+from dfs.master.state.versions.spans import NO_ORIGIN, Origin, origin_in, with_origin
+from dfs.master.state.versions.timeline import Timelines
 from dfs.net.attributes import FILE_MODE, plain, with_stamp
 from dfs.net.messages import VersioningSettings, VersioningState
 from dfs.net.stamps import HISTORY, NULL_ID, UNLOCKED, Stamp, VersionLock, Written, entry_name, stored_stamp
-from dfs.paths import basename, is_below, join, parent, shown
+from dfs.paths import basename, is_below, parent, shown
 from dfs.upload_names import UPLOADS
 
 
@@ -31,6 +33,11 @@ class Keeper(NamedTuple):
     roots: RootTable
     now_us: int
     trash_ms: int
+    draft: bytes = b""  # the digest of the command's `CallId.draft`
+
+    @property
+    def timelines(self) -> Timelines:
+        return Timelines(self.namespace, self.roots, self.now_us)
 
     def node(self, path: str) -> Node | None:
         return node_below(self.namespace.root, components(path))
@@ -43,17 +50,12 @@ class Keeper(NamedTuple):
 
     def locate_old(self, path: str, version_id: str) -> ResolvedPath:
         """Resolve the place of a version in the history, for writing."""
-        return self.namespace.force(f"{self._in_history(path)}/{entry_name(version_id)}", parents=True)
+        return self.namespace.force(f"{self.roots.in_history(path)}/{entry_name(version_id)}", parents=True)
 
     def past(self, path: str) -> Name:
         """Return only the old versions of a versioned path, which takes less than half the time of `name`."""
-        found = self.node(self._in_history(path))
+        found = self.node(self.roots.in_history(path))
         return Name(None, found if isinstance(found, Directory) else None)
-
-    def _in_history(self, path: str) -> str:
-        root = self.roots.above(path)
-        assert root is not None, "the path is in no versioned directory"
-        return join(root, HISTORY) + path[len(root.rstrip("/")) :]
 
     # --- the old content of a name
 
@@ -61,8 +63,9 @@ class Keeper(NamedTuple):
         root = self.roots.governing(path) if file.attributes.is_regular else None
         if root is None:
             return False
-        paused = self.has_paused(file)
-        return rule.is_kept(effect, stamp_in(file), file.size, self.settings(root), self.now_us, paused=paused)
+        origin = origin_in(file.attributes) if self.namespace.has_timelines else NO_ORIGIN
+        settings, paused, draft = self.settings(root), self.has_paused(file), rule.draft_of(origin, self.draft)
+        return rule.is_kept(effect, stamp_in(file), file.size, settings, self.now_us, paused=paused, draft=draft)
 
     def has_paused(self, file: File) -> bool:
         return rule.has_paused(stamp_in(file), file.ctime_us, self.now_us)
@@ -84,22 +87,31 @@ class Keeper(NamedTuple):
         """Add the result of `copy_to_keep` to the history."""
         if copy is None:
             return
-        name, stamp = self.past(path), stamp_in(copy)
+        name, stamp = self.past(path), self.timelines.stamp_to_store(path, copy)
         # A file that was changed while its directory was mirrored has no stamp, although it has older versions.
         is_null = stamp.is_null and name.find_old(NULL_ID) is None
         stamp = stamp._replace(time_us=_after(name, stamp.time_us), is_null=is_null, is_marker=False)
         copy.inode, copy.link_count, copy.attributes = 0, 1, with_stamp(copy.attributes, stamp)
         self.namespace.link(self.locate_old(path, stamp.version_id), copy, self.now_us)
 
-    def record_absence(self, path: str) -> None:
+    def displace(self, path: str, node: Node | None) -> None:
+        """Keep the file that leaves a name as a whole, or record that it is not kept."""
+        if (file := as_regular(node)) is None:
+            return
+        if (copy := self.copy_to_keep(path, file, Effect.PUT)) is None:
+            self.timelines.record_unkept(path, file.attributes)
+        self.keep(path, copy)
+
+    def record_absence(self, path: str, since_us: int = 0) -> None:
         """Add a delete marker if a name has no file now, but its history says that it has."""
         if self.roots.governing(path) and not as_regular((name := self.name(path)).live):
             newest = name.newest_old()
             if newest is not None and not newest.is_marker:
-                self.add_marker(path)
+                self.add_marker(path, since_us)
 
-    def add_marker(self, path: str) -> Stamp:
-        stamp = self._next_stamp([path], [self.settings(self.roots.above(path))])._replace(is_marker=True)
+    def add_marker(self, path: str, since_us: int = 0) -> Stamp:
+        stamp = self._next_stamp([path], [self.settings(self.roots.above(path))])
+        stamp = stamp._replace(is_marker=True, since_us=since_us)
         marker = File(0, 0, self.now_us, self.now_us, with_stamp(plain(FILE_MODE, 0, 0, 1), stamp), 0, extents.EMPTY)
         self.namespace.create_file(self.locate_old(path, stamp.version_id), marker, self.now_us)
         return stamp
@@ -107,36 +119,43 @@ class Keeper(NamedTuple):
     def remove_old(self, path: str, version_id: str, *, skip_trash: bool) -> None:
         """Delete a version of the history. It goes to the trash under its original path."""
         file = self.take_old(path, version_id)
+        self.timelines.record_removal(path, file)
+        self.timelines.prune(path)
         if skip_trash or not self.trash_ms or stamp_in(file).is_marker:
             self.namespace.sharing.release(file)
         else:
             self.namespace.add_to_trash(path, file, self.trash_ms)
 
     def take_old(self, path: str, version_id: str) -> File:
-        """Unlink a version, and the directories of the history that become empty."""
-        namespace, resolved = self.namespace, self.locate_old(path, version_id)
-        file = namespace.unlink(resolved, self.now_us)
+        """Unlink a version. The caller must then prune its name."""
+        file = self.namespace.unlink(self.locate_old(path, version_id), self.now_us)
         assert isinstance(file, File), "a version is a directory"
-        while not len(resolved.chain[-1].entries) and basename(above := parent(resolved.path)) != HISTORY:
-            namespace.sharing.release(namespace.unlink(resolved := namespace.force(above), self.now_us))
         return file
 
     # --- the new content of a name
 
     def stamp(
-        self, path: str, written: Written, changed: Collection[str], lock: VersionLock = UNLOCKED, since_us: int = 0
+        self,
+        path: str,
+        written: Written,
+        changed: Collection[str],
+        lock: VersionLock = UNLOCKED,
+        since_us: int = 0,
+        origin: Origin = NO_ORIGIN,
     ) -> None:
         """Make the file that has arrived at `path` a new version, or remove its stamp if it has no versioned name.
 
-        Hard links share the stamp. Those that are not at or below the `changed` paths first keep their version.
+        Before `LEVEL_VERSIONED_LINKS`, hard links share the stamp. Those that are not at or below the `changed` paths
+        then first keep their version.
         """
         if (file := as_regular(self.node(path))) is None:
             return
         old = stored_stamp(file.attributes.xattrs)
-        links = self.namespace.paths_of(file.inode) if file.link_count > 1 else [path]
+        is_shared = file.link_count > 1 and not self.namespace.sharing.stamps_names
+        links = self.namespace.paths_of(file.inode) if is_shared else [path]
         names = {name: root for name in links if (root := self.roots.governing(name))}
         if not names and old is not None:
-            self.set_stamp(self.namespace.force(path), None)
+            self.set_stamp(self.namespace.force(path, with_aliases=is_shared), None, NO_ORIGIN)
         if path not in names:
             return
         if len(names) > 1 and old is not None and old.time_us >= _after(self.past(path), self.now_us):
@@ -149,12 +168,18 @@ class Keeper(NamedTuple):
             defaults = [rule.default_lock(it.retention, self.now_us // 1000) for it in settings]
             lock = replace(max(defaults, key=lambda it: (it.mode, it.until_ms)), is_held=lock.is_held)
         stamp = self._next_stamp(names, settings)._replace(written=written, lock=lock, since_us=since_us)
-        self.set_stamp(self.namespace.force(path), stamp)
+        self.set_stamp(self.namespace.force(path, with_aliases=is_shared), stamp, origin)
 
-    def set_stamp(self, resolved: ResolvedPath, stamp: Stamp | None) -> None:
-        assert resolved.node is not None, "the path does not exist"
-        resolved.node.attributes = with_stamp(resolved.node.attributes, stamp)
-        self.namespace.changed(resolved)
+    def set_stamp(self, resolved: ResolvedPath, stamp: Stamp | None, origin: Origin | None = None) -> None:
+        node = resolved.node
+        assert node is not None, "the path does not exist"
+        node.attributes = with_stamp(node.attributes, stamp)
+        if origin is not None and self.namespace.has_timelines:
+            node.attributes = with_origin(node.attributes, origin)
+        if self.namespace.sharing.stamps_names:
+            self.namespace.changes.append((0, "", node.inode))
+        else:
+            self.namespace.changed(resolved)
 
     def _next_stamp(self, paths: Collection[str], settings: Collection[VersioningSettings]) -> Stamp:
         """Return a stamp that follows all versions of these names. A new version `null` replaces the previous one."""
@@ -192,6 +217,9 @@ class Keeper(NamedTuple):
 
     # --- snapshot restore (dfs.master.state.tree.restore.Versions)
 
+    def governs(self, path: str) -> bool:
+        return self.roots.governing(path) is not None
+
     def is_fixed(self, path: str) -> bool:
         return any(not self.roots[root] for root in self.roots.below(path))
 
@@ -200,7 +228,7 @@ class Keeper(NamedTuple):
 
     @contextmanager
     def replacing(self, path: str) -> Iterator[None]:
-        self.keep(path, self.copy_to_keep(path, old := self.node(path), Effect.PUT))
+        self.displace(path, old := self.node(path))
         yield
         if self.roots and isinstance(old, Directory):
             self.forget_roots(path, old)

@@ -5,7 +5,6 @@ The settings of a root are an attribute of its history, so snapshots and mirrors
 
 from __future__ import annotations
 
-import re
 from functools import lru_cache
 from typing import Final
 
@@ -15,14 +14,11 @@ from dfs.master.state.table import UNCHANGED, Table
 from dfs.master.state.tree.detached import components, is_detached
 from dfs.master.state.tree.nodes import Directory, Node, count_nodes, node_below
 from dfs.net.messages import VersioningSettings, VersioningState, old_versions_text
-from dfs.net.stamps import HISTORY
-from dfs.paths import ROOT, is_below, parent
-from dfs.upload_names import UPLOADS
+from dfs.net.stamps import HISTORY, TEMPORARY_NAME
+from dfs.paths import ROOT, is_below, join, parent
 
 ROOTS_MAX: Final = 10_000  # per cluster; each rename or removal of a directory examines all of them
 SETTINGS_XATTR: Final = "system.dfs.versioning"
-# Multipart uploads, and the drafts of `dfs cp -r` and `dfs sync`. Their files get versions under their final names.
-_TEMPORARY: Final = re.compile(rf"/(?:{re.escape(UPLOADS)}/|(?:\.dfs-cp-[0-9a-f]{{8}}|\.[^/]*\.dfs-part)(?:/|\Z))")
 
 
 class RootTable(dict[str, bool]):
@@ -48,9 +44,15 @@ class RootTable(dict[str, bool]):
     def governing(self, path: str) -> str | None:
         """Return the root that keeps the versions of a path, or None if changes of the path keep none."""
         root = self.above(path)
-        if root is None or root == path or self[root] or _TEMPORARY.search(path, len(root.rstrip("/"))):
+        if root is None or root == path or self[root] or TEMPORARY_NAME.search(path, len(root.rstrip("/"))):
             return None
         return root
+
+    def in_history(self, path: str) -> str:
+        """Return the directory of a history that has the old versions of a path."""
+        root = self.above(path)
+        assert root is not None, "the path is in no versioned directory"
+        return join(root, HISTORY) + path[len(root.rstrip("/")) :].rstrip("/")
 
     def rename(self, source: str, target: str) -> None:
         for path in self.below(source):

@@ -7,6 +7,7 @@ from typing import Final
 
 from dfs.errors import InvalidArgument, NotPermitted
 from dfs.formatting import utc_time
+from dfs.master.state.versions.spans import NO_ORIGIN, Origin
 from dfs.net.messages import DefaultRetention, VersioningSettings, VersioningState
 from dfs.net.parts import TIME_MS_MAX
 from dfs.net.stamps import UNLOCKED, LockMode, Stamp, VersionLock, Written
@@ -20,10 +21,39 @@ class Effect(enum.Enum):
 
     PUT = enum.auto()  # gives the name a complete content, or takes its content elsewhere
     DELETE = enum.auto()  # removes the name; no limit refuses this
-    REWRITE = enum.auto()  # creates, truncates or replaces the content in place; more writes may follow
+    REWRITE = enum.auto()  # creates, empties or replaces the content in place; more writes may follow
+    SHORTEN = enum.auto()  # removes bytes at the end, but not all
     OVERWRITE = enum.auto()  # changes a range
     APPEND = enum.auto()  # adds bytes at the end
     MOVE = enum.auto()  # gives the content to another name of the same versioned directory
+
+
+class Draft(enum.Enum):
+    """How a change relates to the open file through which the content was written (`CallId.draft`)."""
+
+    UNKNOWN = enum.auto()
+    SAME = enum.auto()  # the writer goes on, so the content is incomplete
+    FINISHED = enum.auto()  # another writer has written the whole content
+
+
+def draft_of(origin: Origin, digest: bytes) -> Draft:
+    if digest and digest == origin.draft:
+        return Draft.SAME
+    return Draft.FINISHED if origin.is_from_empty else Draft.UNKNOWN
+
+
+def next_origin(effect: Effect, old: Origin, size: int, digest: bytes, *, was_kept: bool) -> Origin:
+    """Return the origin of the content that a change leaves.
+
+    A draft may later discard that content, so it must not hold the only copy of what another writer has written.
+    """
+    if not digest or effect in (Effect.PUT, Effect.MOVE):
+        return NO_ORIGIN
+    if not size or effect is Effect.REWRITE:
+        return Origin(draft=digest, is_from_empty=True)
+    if digest == old.draft:
+        return old
+    return Origin(draft=digest) if was_kept else NO_ORIGIN
 
 
 def has_paused(stamp: Stamp, ctime_us: int, now_us: int) -> bool:
@@ -34,7 +64,9 @@ def has_paused(stamp: Stamp, ctime_us: int, now_us: int) -> bool:
     return abs(now_us - min(stamp.time_us, ctime_us)) >= SETTLE_US
 
 
-def is_kept(effect: Effect, old: Stamp, size: int, settings: VersioningSettings, now_us: int, *, paused: bool) -> bool:
+def is_kept(
+    effect: Effect, old: Stamp, size: int, settings: VersioningSettings, now_us: int, *, paused: bool, draft: Draft
+) -> bool:
     """Decide whether a change keeps the content that it replaces as a version."""
     now_ms = now_us // 1000
     is_locked = old.lock.is_active(now_ms)
@@ -44,16 +76,19 @@ def is_kept(effect: Effect, old: Stamp, size: int, settings: VersioningSettings,
         return True
     if not size and effect is not Effect.MOVE:  # a program creates or truncates a file before it writes
         return False
-    if effect is Effect.REWRITE:
+    is_weakened = _weakens(old.lock, default_lock(settings.retention, now_ms), now_ms)
+    if draft is Draft.SAME and effect in (Effect.SHORTEN, Effect.OVERWRITE, Effect.APPEND):
+        return is_weakened
+    if effect in (Effect.REWRITE, Effect.SHORTEN):
         return True
     if effect is Effect.OVERWRITE:
-        return is_locked or _is_settled(old, paused)
+        return is_locked or draft is Draft.FINISHED or _is_settled(old, paused)
     if effect is Effect.MOVE and _is_settled(old, paused):
         return True
     if paused:  # a log gets one version, not one for each entry
         return is_locked or old.written is Written.IN_PLACE
     # The bytes remain in the new version, which suffices if that is locked as well.
-    return _weakens(old.lock, default_lock(settings.retention, now_ms), now_ms)
+    return is_weakened
 
 
 def succession(effect: Effect, old: Stamp | None, *, paused: bool, was_kept: bool) -> tuple[Written, int]:

@@ -23,7 +23,6 @@ from dfs.master.state.tree.file_walk import entries_after
 from dfs.master.state.tree.namespace import Namespace
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.master.state.versions.keeper import Keeper
-from dfs.master.state.versions.rule import Effect
 from dfs.net.stamps import Written
 from dfs.paths import is_below, join, shown
 
@@ -98,10 +97,15 @@ def _continue(keeper: Keeper, sweep: Sweep, budget: int, older: Sequence[Sweep])
         if isinstance(node, File):
             budget -= node.link_count - 1 + extents.weight(node.extents) // _EXTENTS_PER_ENTRY
             if sweep.has_left:
-                keeper.keep(path, keeper.copy_to_keep(path, node, Effect.PUT))
+                keeper.displace(path, node)
                 keeper.record_absence(path)
             else:
                 keeper.stamp(path, Written.WHOLE, [sweep.path])
+        if not node.attributes.is_regular:
+            if sweep.has_left:
+                keeper.timelines.record_departure(path, node.attributes)
+            else:
+                keeper.timelines.record_arrival(path)
         if budget <= 0:
             break
     return budget

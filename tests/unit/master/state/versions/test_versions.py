@@ -221,7 +221,7 @@ def test_versioned_directories_neither_nest_nor_go_with_their_files(master):
     master.enable("/top/w")
     master.put("/top/w/d/f")
     assert [master.error(m.SetVersioning, path, ENABLED) for path in ("/top", "/top/w/d")] == ["conflict"] * 2
-    assert master.error(m.Rename, "/top", "/v/top") == master.error(m.Link, "/top/w/d/f", "/g") == "not_permitted"
+    assert master.error(m.Rename, "/top", "/v/top") == "not_permitted"
     assert master.error(m.Delete, "/top", True) == "directory_not_empty"
     master.do(m.Delete, "/top/w/d", True)
     assert master.error(m.RemoveDirectory, "/top/w") == "directory_not_empty"
