@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
-from dfs.client.versioning.documents import version_json
+from dfs.client.versioning.documents import restore_json, version_json
 from dfs.client.versioning.lookup import entry_at, resolved, root_of
 from dfs.documents import Json, versioning_json
 from dfs.key_order import start_after
@@ -75,8 +75,16 @@ def restore(call: Call) -> Json:
         return {"path": versioning.restore(versioning.find(call.path, call.query.get("id"))).path}
 
 
+def restore_at(call: Call) -> Json:
+    """Restore a path to the time `at_ms`, or with `dry_run` return the plan, as `dfs versions restore --json` does."""
+    is_dry = "dry_run" in call.query
+    report = call.client.versioning.restore_at(call.path, call.number("at_ms"), dry_run=is_dry)
+    return restore_json(call.path, report, with_steps=is_dry)
+
+
 ROUTES: Final[Routes] = {
     ("GET", "/api/versions/history"): list_page,
     ("GET", "/api/versions/history/deleted"): deleted_page,
     ("POST", "/api/versions/history/restore"): restore,
+    ("POST", "/api/versions/history/restore-at"): restore_at,
 }

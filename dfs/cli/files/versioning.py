@@ -21,7 +21,7 @@ from dfs.cli.output import count_text, display
 from dfs.cli.quantities import Count, Duration, parse_time
 from dfs.cli.versions import deleted_below_text, no_snapshot_text, share_text
 from dfs.client.calls.versions import Version
-from dfs.client.versioning.documents import version_json
+from dfs.client.versioning.documents import restore_json, version_json
 from dfs.client.versioning.lookup import entry_at
 from dfs.client.versioning.report import VersionsReport
 from dfs.documents import versioning_json
@@ -158,7 +158,7 @@ def versions_ls(cli: Cli, typed: str | None, recursive: bool, human: bool, as_js
     found = client.versioning.history(path, recursive=True) if recursive else client.versions(path, with_history=True)
     first = list(islice(found, 1))
     if entry is None and not first:
-        raise NotFound(f"{path!r} does not exist, and has no versions; {_elsewhere_text(cli, path)}")
+        raise NotFound(f"{path!r} does not exist, {_elsewhere_text(cli, path)}")
     if entry is not None and entry.link:
         cli.warn_once(f"{display(path)} is a symbolic link; the versions of its target are not listed")
     if as_json:
@@ -177,10 +177,12 @@ def versions_ls(cli: Cli, typed: str | None, recursive: bool, human: bool, as_js
 
 def _elsewhere_text(cli: Cli, path: str) -> str:
     if next(cli.client.versioning.history(path, recursive=True), None):
-        return "add -r for the files that were below it"
+        return "but files below it have versions; add -r to list them, or restore it with `dfs versions restore --at`"
     if next(cli.client.versions(path), None):
-        return "omit -r for the trash and snapshots"
-    return deleted_below_text(cli.client, path) or no_snapshot_text(cli.client)
+        return "and has no file versions; omit -r for the trash and snapshots"
+    if deleted := deleted_below_text(cli.client, path):
+        return f"but {deleted}"
+    return f"and has no versions; {no_snapshot_text(cli.client)}"
 
 
 def _print_table(versions: Iterable[Version], *, human: bool, with_paths: bool) -> None:
@@ -210,27 +212,39 @@ def _state_text(version: Version) -> str:
 @click.option("--at", metavar="TIME", help="Restore the state at TIME: ISO 8601 (local time by default) or @SECONDS.")
 @click.option("--to", type=REMOTE, help="Restore to this path, and leave the original unchanged.")
 @click.option("-f", "--force", is_flag=True, help="Also replace files and links that are not kept as a version.")
+@click.option("--dry-run", is_flag=True, help="With --at, print the changes instead of making them.")
 @json_option
 @pass_cli
 def versions_restore(
-    cli: Cli, typed: str, version_id: str | None, at: str | None, to: str | None, force: bool, as_json: bool
+    cli: Cli,
+    typed: str,
+    version_id: str | None,
+    at: str | None,
+    to: str | None,
+    force: bool,
+    dry_run: bool,
+    as_json: bool,
 ) -> None:
     """Restore the version ID of PATH, by default its previous content.
 
     `dfs versions ls` shows the IDs. In a versioned directory, the replaced content becomes a version too.
 
-    With --at, PATH may be a versioned directory or one inside it. Its files get the content that they had at TIME.
-    Files that were added since are deleted, if that keeps them as versions. Repeat the command after an interruption.
-    A path without file versions from that time is restored from the last snapshot up to TIME.
+    With --at, PATH may be a directory. Its files, directories and symbolic links return to their state at TIME, from
+    versions, snapshots and the trash. Only entries that are known to be newer are deleted. Each path that cannot be
+    restored exactly is named, and the exit code is then 1. Repeat the command after an interruption.
+
+    A path that is not versioned returns from the trash, or else from the last snapshot up to TIME.
     """
     if version_id is not None and at is not None:
         raise click.UsageError("specify either an ID or --at")
+    if dry_run and at is None:
+        raise click.UsageError("--dry-run needs --at")
     at_ms, path = None if at is None else parse_time(at), cli.resolve(typed)
     versioning, target = cli.client.versioning, None if to is None else cli.resolve(to)
-    with _listing_hint(path):
+    with _listing_hint(cli, path):
         if at_ms is not None:
-            report = versioning.restore_at(path, at_ms, target=target, force=force)
-            _print_restored(cli, target or path, at_ms, report, as_json)
+            report = versioning.restore_at(path, at_ms, target=target, force=force, dry_run=dry_run)
+            _print_restored(cli, target or path, at_ms, report, dry_run=dry_run, as_json=as_json)
             return
         if version_id is None:
             _require_single(cli, path)
@@ -257,38 +271,41 @@ def _require_single(cli: Cli, path: str) -> None:
             versioning.history(path, recursive=True)
         )
     if is_tree:
-        raise click.UsageError(f"{path!r} is a directory; add --at TIME to restore its files")
+        deleted = deleted_below_text(cli.client, path)
+        raise click.UsageError(
+            f"{path!r} is a directory; add --at TIME to restore its files{f', or {deleted}' * bool(deleted)}"
+        )
 
 
 @contextmanager
-def _listing_hint(path: str) -> Iterator[None]:
+def _listing_hint(cli: Cli, path: str) -> Iterator[None]:
     try:
         yield
     except NotFound as error:
-        raise NotFound(f"{error}; see `dfs versions ls {shell_quote(path)}`") from error
+        hint = deleted_below_text(cli.client, path) or f"see `dfs versions ls {shell_quote(path)}`"
+        raise NotFound(f"{error}; {hint}") from error
 
 
-def _print_restored(cli: Cli, path: str, at_ms: int, report: VersionsReport, as_json: bool) -> None:
-    failures = _failures(cli, report)
+def _print_restored(cli: Cli, path: str, at_ms: int, report: VersionsReport, *, dry_run: bool, as_json: bool) -> None:
+    if dry_run and not as_json:
+        for action, name, source in report.steps:
+            output.line(f"{action:7} {display(name)}{f' from {display(source)}' * bool(source)}")
+    failures = cli.failures()
+    for name, error in report.failures:
+        failures.add(error, name)
     if as_json:
-        counts = output.fields(report, "restored_count unchanged_count removed_count directory_count skipped inexact")
-        output.print_json({"path": path, **counts, "failure_count": failures.count, "failures": failures.kept})
+        output.print_json(restore_json(path, report, with_steps=dry_run))
     else:
         when = output.local_time(report.snapshot.created_ms if report.snapshot else at_ms, with_seconds=True)
         source = f" (snapshot {display(report.snapshot.name)})" if report.snapshot else ""
         output.message(
             f"{display(path)} as of {when}{source}: {count_text(report.restored_count, 'file')} restored, "
             f"{report.removed_count} deleted, {report.unchanged_count} unchanged{_failed_text(failures)}"
+            f"{' (dry run)' * dry_run}"
         )
-    if report.directory_count:
+    if report.directory_count and not dry_run:
         created = count_text(report.directory_count, "missing directory", "missing directories")
         cli.warn_once(f"created {created} with the mode 0700, because the former permissions are unknown")
-    if report.inexact:
-        files = count_text(len(report.inexact), "file")
-        cli.warn_once(f"used a later content for {files} without a version then (first: {display(report.inexact[0])})")
-    if report.skipped:
-        entries = count_text(len(report.skipped), "entry", "entries")
-        cli.warn_once(f"left {entries} whose state at that time is unknown (first: {display(report.skipped[0])})")
     failures.finish()
 
 
@@ -307,7 +324,7 @@ def versions_rm(cli: Cli, typed: str, version_id: str | None, skip_trash: bool, 
     delete marker, the one before it becomes current. Locked versions stay, and the exit code is then 1.
     """
     path = cli.resolve(typed)
-    with _listing_hint(path):
+    with _listing_hint(cli, path):
         report = cli.client.versioning.remove(path, version_id, skip_trash=skip_trash, bypass=bypass)
     failures = _failures(cli, report)
     if as_json:

@@ -80,7 +80,7 @@ def find_versions(
 ) -> Iterator[Version]:
     """Return the versions of `path`, newest first. `root` is the directory of the access key, or `/`."""
     routes = _routes(ask, _live(path), root, follows_last=not with_history)
-    trashed = {entry.trash_id: it for route in routes if with_trash for entry, it in _in_trash(ask, route.path)}
+    trashed = {entry.trash_id: it for route in routes if with_trash for entry, it in in_trash(ask, route.path)}
     saved = (it for it in _in_snapshots(ask, routes) if with_absent or it.status is not None)
     names = _versioned_names(ask, path, routes, root) if with_history else []
     histories = [versions_of_name(ask, name) for name in names]
@@ -177,7 +177,7 @@ def _target(ask: Ask, link: FileStatus) -> str:
         return paths.normalise(paths.decode_name(link.link), paths.parent(link.path))
 
 
-def _in_trash(ask: Ask, path: str) -> Iterator[tuple[TrashEntry, Version]]:
+def in_trash(ask: Ask, path: str) -> Iterator[tuple[TrashEntry, Version]]:
     after = 0
     while True:
         reply: m.ListTrashReply = ask(m.ListTrash(after, containing=path), m.ListTrashReply)

@@ -11,8 +11,9 @@ from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.versioning import lookup
 from dfs.client.versioning.removal import Removal
 from dfs.client.versioning.report import VersionsReport
-from dfs.client.versioning.restore import restore_version
-from dfs.client.versioning.tree_restore import PastTree, TreeRestore
+from dfs.client.versioning.restore import restore_saved, restore_version
+from dfs.client.versioning.sources import read_past
+from dfs.client.versioning.tree_restore import TreeRestore, not_restorable
 from dfs.errors import InvalidArgument, ReadOnly
 from dfs.feature_level import LEVEL_VERSIONS
 from dfs.net import messages as m
@@ -81,25 +82,33 @@ class Versioning:
         return restore_version(self._client, version, self._target(target or version.path), force=force)
 
     def restore_at(
-        self, path: AnyPath, at_ms: int, *, target: AnyPath | None = None, force: bool = False
+        self, path: AnyPath, at_ms: int, *, target: AnyPath | None = None, force: bool = False, dry_run: bool = False
     ) -> VersionsReport:
-        """Restore a file, or all files of a directory, as they were at a time. The options are those of `restore`.
+        """Restore a file or a directory as it was at a time. `target` and `force` are as in `restore`.
 
-        Without `target`, files that were added since are deleted if that keeps them as versions. This is not atomic,
-        and can be repeated. If no file has a version from that time, restore the last snapshot up to that time as
-        `restore` does, or raise `NotFound`.
+        The result is exact if the report has no `failures`. Without `target`, entries that are known to be newer are
+        deleted if that keeps them as versions. This is not atomic, and can be repeated. `dry_run` only reports.
+
+        A path that is not versioned returns from the trash if it was deleted since. Otherwise, restore the last
+        snapshot up to that time as `restore` does, or raise `NotFound`.
         """
         client, source, place = self._client, self._resolved(path), self._target(target or path)
-        if paths.split_snapshot(source) or lookup.root_of(client, source):
-            if (past := PastTree(client, source, place, at_ms)).files:
-                return TreeRestore(client, past, force=force).run()
-        elif source == place and (entry := lookup.entry_at(client, source)) and entry.kind is Kind.DIRECTORY:
+        entry, is_versioned = (
+            lookup.entry_at(client, source),
+            paths.split_snapshot(source) or lookup.root_of(client, source),
+        )
+        if is_versioned or (entry is None and self._core.has_feature_level(LEVEL_VERSIONS)):
+            past = read_past(client, source, at_ms)
+            if past.entries if is_versioned else past.uses_trash:
+                return TreeRestore(client, past, place, force=force, dry_run=dry_run).run()
+            if is_versioned:
+                raise not_restorable(past)
+        elif source == place and entry is not None and entry.kind is Kind.DIRECTORY:
             raise InvalidArgument(
                 f"{paths.shown(source)} is not versioned; `dfs snapshot restore` rolls a directory back to a snapshot"
             )
         version = lookup.at_time(client, paths.normalise(path), at_ms)
-        status = restore_version(client, version, place, force=force)
-        return VersionsReport(status.file_count if status.kind is Kind.DIRECTORY else 1, snapshot=version.snapshot)
+        return restore_saved(client, version, place, force=force, dry_run=dry_run)
 
     def remove(
         self, path: AnyPath, version_id: str | None = None, *, skip_trash: bool = False, bypass: bool = False

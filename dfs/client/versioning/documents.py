@@ -1,8 +1,9 @@
-"""The JSON documents of a version, for `--json` and the dashboard. Their keys are stable."""
+"""The JSON documents of a version and of a restore, for `--json` and the dashboard. Their keys are stable."""
 
 from __future__ import annotations
 
 from dfs.client.calls.versions import Version
+from dfs.client.versioning.report import VersionsReport
 from dfs.documents import Json, fields, file_json, snapshot_json, trash_entry_json
 from dfs.formatting import utc_time
 
@@ -29,4 +30,15 @@ def version_json(version: Version) -> Json:
         "lock": lock.mode.name.lower() if lock and lock.mode else None,
         "locked_until_ms": lock.until_ms if lock and lock.mode else None,
         "has_legal_hold": bool(lock and lock.is_held),
+    }
+
+
+def restore_json(path: str, report: VersionsReport, *, with_steps: bool) -> Json:
+    """Describe a restore to a time."""
+    return {
+        "path": path,
+        **fields(report, "restored_count unchanged_count removed_count directory_count skipped inexact"),
+        "failure_count": len(report.failures),
+        "failures": [{"path": name, "code": error.code, "message": str(error)} for name, error in report.failures],
+        **({"steps": [step._asdict() for step in report.steps]} if with_steps else {}),
     }

@@ -46,13 +46,18 @@ def root_of(client: NamespaceCalls, path: str) -> m.VersioningStatus | None:
     return next(list_roots(core_of(client).ask, place, is_effective=True), None)
 
 
+def roots_below(client: NamespaceCalls, path: str) -> list[str]:
+    if (entry := entry_at(client, path)) is None or entry.kind is not Kind.DIRECTORY:
+        return []
+    return [it.path for it in list_roots(core_of(client).ask, path, is_effective=False)]
+
+
 def history(client: NamespaceCalls, path: str, *, recursive: bool, after: str = "") -> Iterator[Version]:
     """Yield the file versions of a resolved path, and with `recursive` also those below it."""
     ask, root = core_of(client).ask, root_of(client, path)
     if root is None and paths.split_snapshot(path) is None:
-        is_tree = recursive and (entry := entry_at(client, path)) is not None and entry.kind is Kind.DIRECTORY
-        for below in list_roots(ask, path, is_effective=False) if is_tree else ():
-            yield from versions_below(ask, below.path)
+        for below in roots_below(client, path) if recursive else ():
+            yield from versions_below(ask, below)
         return
     if root is None or root.path != path:
         yield from versions_of_name(ask, path, after)
@@ -112,12 +117,11 @@ def is_same_file(one: FileStatus | None, other: FileStatus | None) -> bool:
 
 
 def at_time(client: NamespaceCalls, path: str, at_ms: int) -> Version:
-    """Return the file version that was current at a time, or else the last snapshot up to that time."""
+    """Return a path that is not versioned as the last snapshot up to a time has it."""
     found = client.versions(path, with_trash=False, with_absent=True, with_history=True)
     version = next((it for it in found if it.time_ms <= at_ms), None)
     if version is None:
-        what = "has no version" if root_of(client, path) else "is not versioned, and has no snapshot"
-        raise NotFound(f"{shown(path)} {what} from {utc_time(at_ms)} or earlier")
+        raise NotFound(f"{shown(path)} is not versioned, and has no snapshot from {utc_time(at_ms)} or earlier")
     if version.status is None:
-        raise NotFound(f"{shown(path)} did not exist at {utc_time(at_ms if version.is_marker else version.time_ms)}")
+        raise NotFound(f"{shown(path)} did not exist at {utc_time(version.time_ms)}")
     return version

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice, takewhile
 from typing import Final
 
 from dfs import paths
 from dfs.client.calls.versions import Version
 from dfs.client.namespace import NamespaceCalls, core_of
-from dfs.client.versioning.lookup import by_name, history, root_of, with_id
+from dfs.client.versioning.lookup import by_name, history, root_of, roots_below, with_id
 from dfs.client.versioning.report import VersionsReport
 from dfs.errors import InvalidArgument
+from dfs.feature_level import LEVEL_TIMELINES
 from dfs.net import messages as m
 
 BATCH_MAX: Final = 250  # versions per command, so that the masters' other clients do not wait long
@@ -39,7 +41,19 @@ class Removal:
         for versions in contents, markers:
             while batch := list(islice(versions, BATCH_MAX)):
                 self._delete(batch, 0, only_old=True)
+        core = core_of(self._client)
+        if core.has_feature_level(LEVEL_TIMELINES) and not paths.split_snapshot(path):
+            for top in [path] if root_of(self._client, path) else roots_below(self._client, path):
+                self._forget(top)
         return self._report
+
+    def _forget(self, top: str) -> None:
+        """Delete the records of former directories and links, which count towards name quotas."""
+        after, has_more = "", True
+        while has_more:
+            request = partial(m.ForgetPast, path=top, after=after, bypass=self._options[1])
+            reply = core_of(self._client).change(request, m.TreeStepReply)
+            after, has_more = reply.after, reply.has_more
 
     def _names(self, path: str) -> Iterator[Iterator[Version]]:
         """Yield the versions of each name, oldest first."""

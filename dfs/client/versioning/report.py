@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from dfs import errors
 from dfs.errors import DfsError
@@ -16,6 +16,14 @@ _OF_ONE_PATH: Final = (
     *(errors.AlreadyExists, errors.Conflict, errors.HasSnapshots, errors.InvalidName, errors.IsADirectory),
     *(errors.LimitExceeded, errors.NotADirectory, errors.NotFound),
 )
+
+
+class RestoreStep(NamedTuple):
+    """One change of `Versioning.restore_at`: `delete`, `mkdir`, `chmod` or `restore`."""
+
+    action: str
+    path: str
+    source: str  # of a restored file: its `Version.version_id`, or the path of a version under another name
 
 
 @dataclass(slots=True)
@@ -29,8 +37,11 @@ class VersionsReport:
     directory_count: int = 0  # missing directories that got the mode 0700, because their own is unknown
     snapshot: SnapshotStatus | None = None  # the source of a restore that found no file versions
     skipped: list[str] = field(default_factory=list)  # paths that stay as they are, because their state then is unknown
-    inexact: list[str] = field(default_factory=list)  # files that got a later content, because theirs was not kept
-    failures: list[tuple[str, DfsError]] = field(default_factory=list)  # with their paths
+    inexact: list[str] = field(default_factory=list)  # files that got the nearest content, because theirs is unknown
+    failures: list[tuple[str, DfsError]] = field(
+        default_factory=list
+    )  # with their paths, which include those two lists
+    steps: list[RestoreStep] = field(default_factory=list, compare=False)  # of a restore, or of its dry run
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from dfs import paths
 from dfs.client.calls.versions import Version
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.versioning.lookup import entry_at, root_of
+from dfs.client.versioning.report import RestoreStep, VersionsReport
 from dfs.errors import AlreadyExists, InvalidArgument, QuotaExceeded, Unsupported
 from dfs.feature_level import LEVEL_INODES, LEVEL_PRESERVING_COPIES
 from dfs.net import messages as m
@@ -76,6 +77,17 @@ def restore_version(client: NamespaceCalls, version: Version, target: str, *, fo
             client.delete(target)  # a copy would write through a symbolic link
     preserve = core_of(client).has_feature_level(LEVEL_PRESERVING_COPIES)
     return client.copy(source, target, recursive=not is_regular, overwrite=overwrite, preserve=preserve)
+
+
+def restore_saved(
+    client: NamespaceCalls, version: Version, target: str, *, force: bool, dry_run: bool
+) -> VersionsReport:
+    """Restore a path of a snapshot as a whole."""
+    if dry_run and (current := entry_at(client, target)) is not None:
+        check_replaceable(current, is_kept=keeps_versions(root_of(client, target)), force=force)
+    status = version.status if dry_run else restore_version(client, version, target, force=force)
+    count = status.file_count if status is not None and status.kind is Kind.DIRECTORY else 1
+    return VersionsReport(count, snapshot=version.snapshot, steps=[RestoreStep("restore", target, version.version_id)])
 
 
 def _source(client: NamespaceCalls, version: Version) -> str:

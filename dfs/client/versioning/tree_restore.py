@@ -1,179 +1,203 @@
-"""Restore the files of a versioned tree as they were at a time.
+"""Make a tree match a `PastTree`.
 
-The restore only adds versions and delete markers, which are newer than that time. Repeating it therefore selects the
-same versions, and a restore to a later time undoes it.
+Whatever the restore replaces or deletes is recorded with a newer time. Repeating it therefore selects the same
+sources, and a restore to a later time undoes it. A dry run takes the same decisions, and sends no change.
 """
 
 from __future__ import annotations
 
-import time
+import stat
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from itertools import zip_longest
-from stat import S_ISREG
-from typing import Final, TypeVar
+from typing import Final
 
-from dfs import paths
-from dfs.client.calls.versions import Version
+from msgspec.structs import replace
+
+from dfs import acl, paths
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
-from dfs.client.versioning.lookup import by_name, entry_at, history, root_of
-from dfs.client.versioning.report import VersionsReport, recording_failure
+from dfs.client.versioning.lookup import root_of
+from dfs.client.versioning.past import Doubt, PastTree, Source
+from dfs.client.versioning.report import RestoreStep, VersionsReport, recording_failure
 from dfs.client.versioning.restore import advising_on_quotas, check_replaceable, keeps_versions, make_missing
+from dfs.client.versioning.sources import read_tree
+from dfs.errors import AccessDenied, Conflict, NotFound
+from dfs.formatting import utc_time
 from dfs.net import messages as m
-from dfs.net.parts import FileStatus, Kind
-from dfs.net.stamps import stamp_of
-from dfs.upload_names import UPLOADS
+from dfs.net.attributes import removal
+from dfs.net.parts import CONTENT_XATTRS, DEVICE_XATTR, FileStatus, Kind, NewAttributes
+from dfs.paths import shown
 
-T = TypeVar("T")
 REQUESTS_MAX: Final = 16  # concurrent changes, which share the masters' log writes
-
-
-class PastTree:
-    """What the history says about the names at and below `source` at a time. Its paths begin with `target` instead."""
-
-    def __init__(self, client: NamespaceCalls, source: str, target: str, at_ms: int) -> None:
-        self.source, self.target, self.at_ms = source, target, at_ms
-        self.files: dict[str, FileStatus] = {}  # `path` is that of the version
-        self.added: set[str] = set()  # the names that had no file then, but got one later
-        self.inexact: list[str] = []  # the files that get their next content, because that one was not kept
-        self.unknown: set[str] = set()  # the names that may have had a file then, of which no version tells
-        self._older: set[str] = set()  # directories that have had files before
-        self._settings = root.settings if (root := root_of(client, source)) else m.VersioningSettings()
-        for versions in by_name(history(client, source, recursive=True)):
-            self._add(versions)
-
-    def _add(self, versions: Iterator[Version]) -> None:
-        then = successor = None
-        old_count = 0
-        for version in versions:
-            if version.time_ms <= self.at_ms:
-                then = version
-                break
-            successor, old_count = version, old_count + (not version.is_latest and not version.is_marker)
-        path = paths.normalise(f"{self.target}/{version.path.removeprefix(self.source)}")
-        if successor is not None and successor.stamp and 0 < successor.stamp.since_us // 1000 <= self.at_ms:
-            then = successor
-            self.inexact.append(path)
-        if then is not None:
-            self._older.add(paths.parent(path))
-        if then is not None and then.status is not None:
-            self.files[path] = then.status
-        elif successor is not None:
-            is_unknown = then is None and _may_be_older(successor, old_count, self._settings)
-            (self.unknown if is_unknown else self.added).add(path)
-
-    def directories(self) -> set[str]:
-        """Return the directories that `files` need."""
-        return self._with_ancestors(map(paths.parent, self.files))
-
-    def added_directories(self) -> set[str]:
-        """Return the directories whose first file came later. Directories themselves have no versions."""
-        return self._with_ancestors(map(paths.parent, self.added)) - self._with_ancestors(self._older)
-
-    def _with_ancestors(self, directories: Iterable[str]) -> set[str]:
-        return {it for one in set(directories) for it in paths.ancestry(one) if paths.is_below(it, self.target)}
-
-
-def _may_be_older(first: Version, old_count: int, settings: m.VersioningSettings) -> bool:
-    """Whether a file may have existed before its first version: it predates versioning, or a version has expired."""
-    assert first.stamp is not None, "not a file version"
-    began_ms = first.stamp.since_us // 1000 or first.time_ms
-    return first.stamp.is_null or settings.is_due(began_ms, old_count, int(time.time() * 1000))
+_ACLS: Final = acl.ACCESS, acl.DEFAULT
+_RESTORED_XATTRS: Final = "user.", *_ACLS, CONTENT_XATTRS, DEVICE_XATTR  # of entries other than regular files
 
 
 class TreeRestore:
-    """One run that makes the target match a `PastTree`. Only a restore in place deletes files."""
+    """One run. Only a restore in place deletes entries. Its paths are those below `past.top`, until `_placed`."""
 
-    def __init__(self, client: NamespaceCalls, past: PastTree, *, force: bool) -> None:
-        self._client, self._past, self._force, self._report = client, past, force, VersionsReport()
-        self._is_kept = keeps_versions(root_of(client, past.target))
+    def __init__(self, client: NamespaceCalls, past: PastTree, target: str, *, force: bool, dry_run: bool) -> None:
+        self._client, self._past, self._target, self._force, self._is_dry = client, past, target, force, dry_run
+        self._is_in_place, self._is_kept = past.top == target, keeps_versions(root_of(client, target))
+        self._present = {_moved(path, target, past.top): it for path, it in read_tree(client, target).items()}
+        self._files = {path: it for path, it in past.entries.items() if not it.is_directory}
+        self._directories = {it for path in past.entries for it in past.lineage(path)} - self._files.keys()
         self._blocked: set[str] = set()  # directories that could not be created
-        self._present: dict[str, FileStatus] = {}
-        if (top := entry_at(client, past.target)) is not None:
-            self._present[past.target] = top
-            self._present.update(client.walk(past.target) if top.kind is Kind.DIRECTORY else ())
+        self._report = VersionsReport()
 
     @advising_on_quotas()
     def run(self) -> VersionsReport:
-        past, report = self._past, self._report
-        is_in_place = past.source == past.target
-        if is_in_place and self._is_kept:
-            self._delete_added()
-            self._delete_directories()
-        if past.target not in self._present:
-            report.directory_count += make_missing(self._client, paths.parent(past.target))
+        report = self._report
+        if self._is_in_place:
+            self._delete_newer()
+        if self._past.top not in self._present and not self._is_dry:
+            report.directory_count += make_missing(self._client, paths.parent(self._target))
         self._make_directories()
-        changes = self._each(self._restore, (it for it in past.files if paths.parent(it) not in self._blocked))
-        report.restored_count, report.unchanged_count = changes.count(True), changes.count(False)
-        newer = (path for path, entry in self._present.items() if is_in_place and self._is_newer(entry))
-        report.skipped, report.inexact = sorted(past.unknown.union(newer)), past.inexact
+        files = [it for it in sorted(self._files) if paths.parent(it) not in self._blocked]
+        for path, is_changed in self._each(self._restore_file, files):
+            report.restored_count += is_changed
+            report.unchanged_count += not is_changed
+            if is_changed:
+                self._add_step("restore", path, self._files[path].version_id)
+        for path, doubt in self._past.doubts.items():
+            self._report_doubt(path, doubt)
         return report
 
-    def _each(self, work: Callable[[str], T], names: Iterable[str]) -> list[T]:
-        """Return the results for the paths that have not failed."""
+    def _placed(self, path: str) -> str:
+        return _moved(path, self._past.top, self._target)
 
-        def attempt(path: str) -> list[T]:
+    def _add_step(self, action: str, path: str, source: str = "") -> None:
+        self._report.steps.append(RestoreStep(action, self._placed(path), source))
+
+    def _each(self, work: Callable[[str], bool], names: Iterable[str]) -> list[tuple[str, bool]]:
+        """Return the paths that have not failed, with their results."""
+
+        def attempt(path: str) -> list[tuple[str, bool]]:
             done = []
-            with recording_failure(self._report, path):
-                done.append(work(path))
+            with recording_failure(self._report, self._placed(path)):
+                done.append((path, work(path)))
             return done
 
         results = in_order(attempt, names, Cancellation(), workers=REQUESTS_MAX, window=2 * REQUESTS_MAX)
         return [it for result in results for it in result]
 
-    def _delete_added(self) -> None:
-        added = [path for path, entry in self._present.items() if path in self._past.added and S_ISREG(entry.mode)]
-        sizes = self._each(self._delete, added)
-        self._report.removed_count, self._report.removed_size = len(sizes), sum(sizes)
+    def _report_doubt(self, path: str, doubt: Doubt) -> None:
+        if path in self._files:
+            result = "may differ from its content at that time"
+            self._report.inexact.append(self._placed(path))
+        elif path in self._directories:
+            result = "may have had other entries at that time"
+        else:
+            result = "is not restored"
+            self._report.skipped.append(self._placed(path))
+        error = Conflict(f"{shown(self._placed(path))} {result}, because {doubt}")
+        self._report.failures.append((self._placed(path), error))
 
-    def _delete_directories(self) -> None:
-        """Delete the added directories that have no files left, and those that have the name of a past file."""
-        past, deleted = self._past, set[str]()
-        for path in sorted(past.added_directories().union(past.files) & self._present.keys()):
-            if self._present[path].kind is Kind.DIRECTORY and deleted.isdisjoint(paths.ancestry(path)):
-                with recording_failure(self._report, path):
-                    if (self._force and path in past.files) or not self._client.lstat(path).file_count:
-                        self._delete(path)
-                        deleted.add(path)
-        self._present = {path: it for path, it in self._present.items() if deleted.isdisjoint(paths.ancestry(path))}
+    # --- deleting
 
-    def _delete(self, path: str) -> int:
-        """Move an entry to the trash, and return its size."""
-        reply = self._client.delete(path, recursive=self._present[path].kind is Kind.DIRECTORY)
+    def _is_newer(self, path: str) -> bool:
+        """Whether a present entry is known not to have had its name then. A file that will be replaced is not."""
+        if self._past.gap_at(path) is not None:
+            return False
+        return path not in (self._directories if self._present[path].kind is Kind.DIRECTORY else self._files)
+
+    def _delete_newer(self) -> None:
+        """Delete the files one at a time, and then each tree of empty directories as a whole."""
+        newer = {path: it for path, it in self._present.items() if self._is_newer(path)}
+        if not self._is_kept:
+            for path in sorted(newer.keys() - self._files.keys() - self._directories):
+                self._report.skipped.append(path)
+                text = f"{shown(path)} is newer, but stays, because versioning is not enabled and would not keep it"
+                self._report.failures.append((path, Conflict(text)))
+            return
+        for path, _ in self._each(self._delete, [path for path, it in newer.items() if it.kind is Kind.FILE]):
+            self._report.removed_count += 1
+            self._report.removed_size += newer[path].size
+            self._add_step("delete", path)
+        tops = [path for path, it in newer.items() if it.kind is Kind.DIRECTORY and paths.parent(path) not in newer]
+        for path, _ in self._each(self._delete_emptied, tops):
+            self._add_step("delete", path)
+
+    def _delete_emptied(self, path: str) -> bool:
+        if not self._is_dry and self._client.lstat(path).file_count:
+            raise Conflict(f"the directory {shown(path)} is newer, but stays, because it still has files")
+        return self._delete(path)
+
+    def _delete(self, path: str) -> bool:
+        if not self._is_dry:
+            self._client.delete(self._placed(path), recursive=self._present[path].kind is Kind.DIRECTORY)
         del self._present[path]
-        return reply.size
+        return True
+
+    def _check_replaceable(self, path: str) -> None:
+        """The history also keeps a symbolic link or special file that is known to be newer."""
+        entry = self._present[path]
+        is_recorded = self._is_kept and self._past.gap_at(path) is None and entry.kind is Kind.FILE
+        if not (self._is_in_place and (is_recorded or (self._force and self._is_kept))):
+            check_replaceable(entry, is_kept=self._is_kept, force=self._force)
+
+    # --- creating
 
     def _make_directories(self) -> None:
-        for path in sorted(self._past.directories()):
-            if (entry := self._present.get(path)) is not None and entry.kind is Kind.DIRECTORY:
-                continue
+        for path in sorted(self._directories):
             self._blocked.add(path)
-            if paths.parent(path) in self._blocked:
-                continue
-            with recording_failure(self._report, path):
-                if entry is not None:
-                    check_replaceable(entry, is_kept=self._is_kept, force=self._force)
-                    self._delete(path)
-                self._report.directory_count += make_missing(self._client, path)
-                self._blocked.remove(path)
+            if path == self._past.top or paths.parent(path) not in self._blocked:
+                with recording_failure(self._report, self._placed(path)):
+                    self._restore_directory(path, self._past.entries.get(path))
+                    self._blocked.remove(path)
 
-    def _restore(self, path: str) -> bool:
-        """Return whether the file had to be changed."""
-        wanted, entry = self._past.files[path], self._present.get(path)
+    def _restore_directory(self, path: str, wanted: Source | None) -> None:
+        entry = self._present.get(path)
+        if entry is not None and entry.kind is Kind.DIRECTORY:
+            if self._is_in_place and wanted is not None and wanted.status.inode != entry.inode:
+                self._restore_access(entry, wanted.status)
+            return
+        if entry is not None:
+            self._check_replaceable(path)
+            self._delete(path)
+        new = NewAttributes(mode=0o700) if wanted is None else replace(_attributes(wanted.status), drops_xattrs=True)
+        if not self._is_dry:
+            self._client.make_directory(self._placed(path), attributes=new)
+        self._report.directory_count += wanted is None
+        self._add_step("mkdir", path)
+
+    def _restore_access(self, entry: FileStatus, wanted: FileStatus) -> None:
+        """Give a directory the permissions of the one whose place it has taken, because they protect the files."""
+        if _access(entry) == _access(wanted):
+            return
+        if not self._is_dry:
+            xattrs = removal(_ACLS) + _attributes(wanted).xattrs
+            self._client.set_attributes(entry.path, NewAttributes(wanted.mode, xattrs=xattrs))
+            with suppress(AccessDenied):  # an access key with an owner cannot give anything to another
+                self._client.chown(entry.path, wanted.uid, wanted.gid)
+        self._add_step("chmod", entry.path)
+
+    def _restore_file(self, path: str) -> bool:
+        """Return whether the name had to be changed."""
+        wanted, entry, place = self._files[path].status, self._present.get(path), self._placed(path)
         if entry is not None:
             if self._is_copy(entry, wanted):
                 return False
-            check_replaceable(entry, is_kept=self._is_kept, force=self._force)
-            if not S_ISREG(entry.mode):
+            self._check_replaceable(path)
+            if not (stat.S_ISREG(entry.mode) and stat.S_ISREG(wanted.mode)):
                 self._delete(path)  # a copy would write through a symbolic link
-        self._client.copy(wanted.path, path, overwrite=path in self._present, preserve=True)
+        if self._is_dry:
+            return True
+        if stat.S_ISREG(wanted.mode):
+            self._client.copy(wanted.path, place, overwrite=path in self._present, preserve=True)
+        else:
+            new = _attributes(wanted)
+            core_of(self._client).change(lambda it: m.CreateFile(it, place, new, True, False, wanted.link), m.StatReply)
         return True
 
     def _is_copy(self, entry: FileStatus, wanted: FileStatus) -> bool:
         """Whether a file is the version, or shares all its data. Sizes, times and checksums alone could be forged."""
+        if not (stat.S_ISREG(entry.mode) and stat.S_ISREG(wanted.mode)):
+            return _special(entry) == _special(wanted)
         if (entry.inode, entry.version) == (wanted.inode, wanted.version):
             return entry.size == wanted.size
-        if not S_ISREG(entry.mode) or (entry.size, entry.mtime_ns) != (wanted.size, wanted.mtime_ns):
+        if (entry.size, entry.mtime_ns) != (wanted.size, wanted.mtime_ns):
             return False
         return all(one == other for one, other in zip_longest(self._extents(entry.path), self._extents(wanted.path)))
 
@@ -185,8 +209,27 @@ class TreeRestore:
             yield from ((it.handle, it.chunk_offset, it.length) for it in reply.extents)
             count, has_more = count + len(reply.extents), reply.has_more
 
-    def _is_newer(self, entry: FileStatus) -> bool:
-        """Whether an entry that has stayed does not belong to the past tree."""
-        if entry.kind is Kind.DIRECTORY or entry.path in self._past.files or f"/{UPLOADS}/" in entry.path:
-            return False
-        return entry.path not in self._blocked and stamp_of(entry).time_us // 1000 > self._past.at_ms
+
+def not_restorable(past: PastTree) -> NotFound:
+    """Return the error for a tree without entries."""
+    path, when = shown(past.top), utc_time(past.at_us // 1000)
+    if (doubt := past.doubts.get(past.top)) is None:
+        return NotFound(f"{path} did not exist at {when}")
+    return NotFound(f"{path} has no version from {when}, because {doubt}")
+
+
+def _moved(path: str, source: str, target: str) -> str:
+    return paths.join(target, relative) if (relative := path.removeprefix(source).lstrip("/")) else target
+
+
+def _attributes(status: FileStatus) -> NewAttributes:
+    xattrs = tuple(it for it in status.xattrs if it[0].startswith(_RESTORED_XATTRS))
+    return NewAttributes(status.mode, status.uid, status.gid, xattrs=xattrs)
+
+
+def _access(status: FileStatus) -> tuple[object, ...]:
+    return status.mode, status.uid, status.gid, [it for it in status.xattrs if it[0] in _ACLS]
+
+
+def _special(status: FileStatus) -> tuple[object, ...]:
+    return stat.S_IFMT(status.mode), status.link, dict(status.xattrs).get(DEVICE_XATTR)

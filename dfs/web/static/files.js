@@ -5,7 +5,7 @@ import { get, post } from "./api.js";
 import { markBadges, markNotice, settingsDialog } from "./buckets.js";
 import { h, redraw } from "./dom.js";
 import { count, duration, exactTime, name, size, time } from "./format.js";
-import { listedTotals, loadHistory, restoreVersion, versionActions, versionBadges, versionedBadge, versioningNotice } from "./history.js";
+import { listedTotals, loadHistory, restoreToTime, restoreVersion, versionActions, versionBadges, versionedBadge, versioningNotice } from "./history.js";
 import { openMenu } from "./menu.js";
 import { leafOf, parentOf, snapshotsOf, splitSnapshot } from "./paths.js";
 import { previewDialog } from "./preview.js";
@@ -184,7 +184,7 @@ function historyCards(state, history) {
     (deleted.entries.length > 0 || deleted.has_more || !history.entries.length) && h("section.card.listing",
       deleted.entries.length ? table("deleted", ["Deleted entry|grow", "Deleted|num wide", "|num"], deleted.entries.map((entry) => deletedRow(state, entry)))
         : empty(deleted.has_more || start ? "This part of the directory has no deleted files." : "No deleted file is kept here."),
-      h("footer", h("span.muted", prose("Open an entry to see its versions. `dfs versions restore --at TIME` restores a whole directory.")),
+      h("footer", h("span.muted", "Open an entry to see its versions."),
         pager(deleted, start && link("files", { path }), () => link("files", { path, start: deleted.next })))),
   ];
 }
@@ -197,7 +197,8 @@ function versionsView(state) {
     : empty(state.session.root === "/" ? "Neither this path nor a directory above it has a snapshot. The operator can create one."
       : "Your directory has no snapshot that covers this path. Only the operator can see those of the directories above it.");
   return [
-    h("div.toolbar", crumbs(state.session.root, path, data?.history ? "Versions" : "Snapshots")),
+    h("div.toolbar", crumbs(state.session.root, path, data?.history ? "Versions" : "Snapshots"),
+      data?.history && may(state, "read") && may(state, "write") && button("Restore to a time…", () => restoreToTime(state, splitSnapshot(path).live))),
     data?.history && historyCards(state, data.history),
     data?.trash.length > 0 && h("section.card.listing", trashTable(state, data.trash),
       h("footer", h("span.muted", "In the trash: this path, or a directory that contained it. Restoring never replaces an existing file."))),

@@ -7,7 +7,7 @@ import { h } from "./dom.js";
 import { count, duration, exactTime, number, time } from "./format.js";
 import { leafOf, withSuffix } from "./paths.js";
 import { previewDialog } from "./preview.js";
-import { badge } from "./widgets.js";
+import { badge, prose, wrapped } from "./widgets.js";
 
 /** Load a page of a path's versions and one of the deleted entries below it. Resolve to null if it is not versioned. */
 export async function loadHistory(path, { after = "", start = "" }) {
@@ -58,6 +58,40 @@ const restoreCopy = (state, { path, entry, time_ms }) => formDialog({
   action: "Restore a copy",
   run: ({ target }) => post("versions/copy", { path: entry.path, target }).then((made) => report(state, [["Restored a copy as ", pathLink(made.path), "."]])),
 });
+
+const LISTED_MAX = 100;
+
+const shortList = (items, render) => h("ul", items.slice(0, LISTED_MAX).map((item) => h("li", render(item))),
+  items.length > LISTED_MAX && h("li", prose(`${number(items.length - LISTED_MAX)} more, which \`dfs versions restore --dry-run\` lists`)));
+const restoreCounts = (result) => `${count(result.restored_count, "file")} restored, ${number(result.removed_count)} deleted, ${number(result.unchanged_count)} unchanged.`;
+const restoreFailures = ({ failures }) => ["The restore is not exact:", shortList(failures, ({ message }) => prose(message))];
+
+/** Ask for a time, show the plan, and restore a file or directory once the user has confirmed it. */
+export async function restoreToTime(state, path) {
+  const title = `Restore ${quoted(leafOf(path))} to a time`;
+  let query;
+  const plan = await formDialog({
+    title,
+    fields: [{ name: "at", label: "Time", value: exactTime(Date.now()), required: true, hint: "In this browser's time zone. Nothing changes yet." }],
+    action: "Show the plan",
+    run: ({ at }) => {
+      query = { path, at_ms: /^\d{4}-\d\d-\d\d[ T]\d/.test(at) ? Date.parse(at.replace(" ", "T")) : NaN };
+      if (!(query.at_ms >= 0)) throw new Error("the time must look like 2025-01-31 12:30:00");
+      return post("versions/history/restore-at", { ...query, dry_run: 1 });
+    },
+  });
+  return plan && confirmDialog({
+    title,
+    message: [h("p", `Plan for ${exactTime(query.at_ms)}: ${restoreCounts(plan)}`), plan.failure_count > 0 && h("div.notice.bad", restoreFailures(plan)),
+      shortList(plan.steps, (step) => [h("code", step.action), " ", wrapped(step.path)])],
+    action: "Restore",
+    isDanger: true,
+    run: async () => {
+      const result = await post("versions/history/restore-at", query), summary = [pathLink(path), `: ${restoreCounts(result)} `];
+      return result.failure_count ? report(state, [], [[summary, restoreFailures(result)]]) : report(state, [summary]);
+    },
+  });
+}
 
 export const versionActions = (state, version) => [
   { label: "Preview", run: () => previewDialog(version.entry.path), refusal: refusal(state, "read") },

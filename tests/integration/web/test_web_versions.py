@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+from datetime import UTC, datetime
 
 import pytest
 
 from dfs.client import DefaultRetention, LockMode, VersioningState
+from dfs.testing.cluster import wait_until
 from dfs.web.files import PAGE_SIZE
 from tests.support.frontends.web import Visitor
 
@@ -136,3 +138,24 @@ def test_a_change_that_versioning_forbids_is_403(client, home, root, operator):
     client.versioning.set(other, VersioningState.ENABLED, keep_count=1)
     reply = operator.send("POST", "/api/move", path=other, directory=root)
     assert (reply.status, reply.json["code"]) == (403, "not_permitted")
+
+
+def test_a_user_sees_the_plan_and_the_differences_of_a_restore_to_a_time(client, root, page_with_key):
+    put(client, f"{root}/plan.txt", b"good")
+    (lost,) = put(client, f"{root}/{MARKUP}", b"good")
+    wait_until(lambda: client.touch(root).mtime_ms > lost.time_ms, 60, "a later time")
+    for name in "plan.txt", MARKUP, "junk":
+        put(client, f"{root}/{name}", b"bad")
+    client.versioning.remove(lost.path, lost.version_id, skip_trash=True, bypass=True)
+    page = page_with_key("read,list,write")
+    page.open(f"files?path={root}/.snapshot")
+    page.press("Restore to a time…")
+    page.submit("Show the plan", Time=datetime.fromtimestamp(lost.time_ms / 1000, UTC).isoformat(" ", "milliseconds"))
+    page.shows("dialog", f"delete {root}/junk")
+    page.shows("dialog .message .notice.bad", MARKUP)
+    screenshot(page, "plan")
+    assert client.exists(f"{root}/junk")
+    page.submit("Restore")
+    page.shows(".outcome .notice.bad", "1 file restored, 1 deleted, 0 unchanged. The restore is not exact")
+    screenshot(page, "inexact")
+    assert client.read_file(f"{root}/plan.txt")[1] == b"good"

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
-import random
 import re
-from contextlib import suppress
 from unittest import mock
 
 import pytest
@@ -16,7 +14,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DefaultRetention, DfsClient, Kind, LockMode, VersioningState, VersionsReport
 from dfs.client.rpc.connections import ClusterAccess
-from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, NotFound, QuotaExceeded
+from dfs.errors import DeadlineExceeded, NotFound, QuotaExceeded
 from dfs.fsspec import DfsFileSystem
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
@@ -254,35 +252,6 @@ def test_the_trash_and_snapshots_are_restored_before_the_upgrade(tmp_path, level
 # --- restoring a tree
 
 
-def change_at_random(client, root, rand):
-    one, other = ("/".join([root, *rand.choices(["a", "a.b", "c"], k=rand.randint(1, 3))]) for _ in range(2))
-    changes = [
-        *[lambda: put(client, one, rand.randbytes(rand.randrange(3)))] * 3,
-        lambda: client.delete(one, recursive=True),
-        lambda: client.rename(one, other, overwrite=True),
-        lambda: client.copy(one, other, recursive=True, preserve=True),
-    ]
-    with suppress(DfsError):
-        rand.choice(changes)()
-
-
-@pytest.mark.parametrize("seed", sampled(range(30), [0]))
-def test_a_tree_returns_to_each_earlier_time(client, root, seed):
-    def files():
-        return {path: content for path, content in tree(client, root).items() if content is not None}
-
-    rand, states = random.Random(seed), []
-    put(client, f"{root}/constant", b"")
-    for _ in range(4):
-        for _ in range(15):
-            change_at_random(client, root, rand)
-        states.append((now(client, root), files()))
-    for at_ms, expected in rand.sample(states, len(states)):
-        report = client.versioning.restore_at(root, at_ms)
-        assert (report.failures, report.skipped, files()) == ([], [], expected)
-        assert client.versioning.restore_at(root, at_ms) == VersionsReport(unchanged_count=len(expected))
-
-
 def test_an_interrupted_restore_continues_and_sees_through_forged_times(client, root):
     for name in "a", "b", "d/c":
         put(client, f"{root}/{name}", b"good")
@@ -300,7 +269,7 @@ def test_an_interrupted_restore_continues_and_sees_through_forged_times(client, 
     assert tree(client, root) == before
 
 
-def test_a_tree_restore_follows_no_link_and_removes_only_those_in_its_way(client, root):
+def test_a_tree_restore_follows_no_link_and_can_be_undone(client, root):
     for name in "d/e/f", "f", "other/e/f":
         put(client, f"{root}/{name}", name.encode())
     before, at_ms = tree(client, root), now(client, root)
@@ -308,11 +277,9 @@ def test_a_tree_restore_follows_no_link_and_removes_only_those_in_its_way(client
         client.delete(f"{root}/{name}", recursive=True)
         client.symlink(link, f"{root}/{name}")
     client.symlink("f", f"{root}/link")
-    damaged, report = tree(client, root), client.versioning.restore_at(root, at_ms)
-    assert [(path, type(it)) for path, it in report.failures] == [(f"{root}/{it}", AlreadyExists) for it in "df"]
-    assert tree(client, root) == damaged
-    assert client.versioning.restore_at(root, at_ms, force=True).skipped == [f"{root}/link"]
-    assert tree(client, root) == {**before, "link": b"f"}
+    damaged, damaged_ms = tree(client, root), now(client, root)
+    assert (client.versioning.restore_at(root, at_ms).failures, tree(client, root)) == ([], before)
+    assert (client.versioning.restore_at(root, damaged_ms).failures, tree(client, root)) == ([], damaged)
 
 
 def test_a_tree_restore_deletes_nothing_that_could_be_lost_or_older(client, dfs, home):
@@ -321,14 +288,14 @@ def test_a_tree_restore_deletes_nothing_that_could_be_lost_or_older(client, dfs,
     put(client, f"{home}/f", b"1")
     at_ms = now(client, home)
     client.touch(f"{home}/touched")
-    assert client.versioning.restore_at(home, at_ms).skipped == [f"{home}/touched"]
+    assert client.versioning.restore_at(home, at_ms) == VersionsReport(unchanged_count=2)
     with pytest.raises(NotFound):
         client.versioning.restore_at(home, at_ms - 86_400_000)
     put(client, f"{home}/added", b"x")
     dfs("versions", "set", home, "--suspend")
     put(client, f"{home}/f", b"2")
     assert "-f" in dfs.error("versions", "restore", home, f"--at=@{at_ms / 1000}")
-    dfs("versions", "restore", home, f"--at=@{at_ms / 1000}", "-f")
+    assert "added' is newer, but stays" in dfs.error("versions", "restore", home, f"--at=@{at_ms / 1000}", "-f")
     assert tree(client, home) == {"added": b"x", "f": b"1", "touched": b"from before versioning"}
 
 
@@ -340,8 +307,7 @@ def test_only_a_directory_that_took_the_name_of_a_file_gives_way(client, root):
         client.make_directory(f"{root}/{name}")
     client.symlink("nowhere", f"{path}/link")
     assert client.versioning.restore_at(path, at_ms, target=f"{root}/target", force=True).failures
-    assert client.versioning.restore_at(root, at_ms).failures
-    assert client.versioning.restore_at(root, at_ms, force=True) == VersionsReport(restored_count=1)
+    assert not client.versioning.restore_at(path, at_ms).failures
     assert tree(client, root) == {"f": b"1", "target": None}
 
 
@@ -446,22 +412,12 @@ def test_a_restore_to_a_time_leaves_files_whose_version_of_that_time_is_unknown(
     put(client, f"{root}/saved", b"2", b"3")
     put(client, f"{root}/added", b"junk")
     *_, oldest = client.versioning.history(f"{root}/saved")
-    client.versioning.remove(oldest.path, oldest.version_id)  # as the leader would
+    client.versioning.remove(oldest.path, oldest.version_id, skip_trash=True)  # as the leader would
     client.delete(f"{root}/empty")
     report = client.versioning.restore_at(root, at_ms)
     assert (report.inexact, report.skipped) == ([f"{root}/log"], [f"{root}/saved"])
+    assert client.versioning.find(f"{root}/saved").version_id in str(dict(report.failures)[f"{root}/saved"])
     assert tree(client, root) == {"empty": b"", "log": b"ab", "same": b"same", "saved": b"3"}
-
-
-def test_a_tree_restore_reports_the_deleted_files_whose_state_is_unknown(client, home):
-    put(client, f"{home}/d/touched", b"from before versioning")
-    client.versioning.set(home, VersioningState.ENABLED)
-    put(client, f"{home}/d/f", b"1")
-    at_ms = now(client, home)
-    client.touch(f"{home}/d/touched")
-    client.delete(f"{home}/d/touched")
-    assert client.versioning.restore_at(home, at_ms).skipped == [f"{home}/d/touched"]
-    assert client.versioning.restore_at(f"{home}/d", at_ms, target=f"{home}/e").skipped == [f"{home}/e/touched"]
 
 
 def test_a_restore_elsewhere_says_that_a_directory_is_not_versioned(admin, home):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Iterator
-from itertools import chain
 from typing import Final, NamedTuple
 
 from dfs import paths
+from dfs.errors import Conflict
+from dfs.formatting import utc_time
 from dfs.master.state.content import extents
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.lineage import gaps_of
@@ -32,6 +33,7 @@ def list_past(parts: StateParts, query: m.ListPast) -> m.ListPastReply:
     name, root = parts.find_name(query.path).entered(), _root_above(parts, query.path)
     if root is None or not parts.namespace.has_timelines:
         return m.ListPastReply((PastRecord(query.path, PastKind.UNRECORDED, 0),), None)
+    _check_not_lost(parts, query.at_us // 1000)
     reader = _Reader(parts, root, query.path, query.at_us)
     top, walk = (name.past, entries_after) if query.is_in_history else (name.live, visible_after)
     read = reader.of_history if query.is_in_history else reader.of_live
@@ -46,6 +48,16 @@ def list_past(parts: StateParts, query: m.ListPast) -> m.ListPastReply:
         if count >= VISITS_MAX or room <= 0:
             return m.ListPastReply(tuple(records), (relative, query.is_in_history))
     return m.ListPastReply(tuple(records), None if query.is_in_history else ("", True))
+
+
+def _check_not_lost(parts: StateParts, at_ms: int) -> None:
+    """Refuse a time between a copy of the metadata and its restore. The files would seem not to have changed."""
+    for base_ms, began_ms in gaps_of(parts, 0):
+        if 0 < (last_ms := base_ms - parts.clock_offset_ms) < at_ms < began_ms - parts.clock_offset_ms:
+            raise Conflict(
+                f"the metadata was restored from a copy that has no changes after {utc_time(last_ms)}; "
+                f"`--at @{last_ms / 1000:.3f}` restores its state"
+            )
 
 
 def _root_above(parts: StateParts, path: str) -> str | None:
@@ -65,17 +77,11 @@ class _Reader(NamedTuple):
     at_us: int
 
     def of_ancestors(self) -> Iterator[PastRecord]:
-        """Yield the unrecorded periods, which include those that a metadata restore has lost, and the gaps above."""
+        """Yield the unrecorded periods of the root, and what the timelines above `top` say about it."""
         parts = self.parts
         history = history_of(parts.find_name(self.root).live)
         assert history is not None, "a versioned directory has no history"
-        offset_ms = parts.clock_offset_ms
-        lost = (
-            Span(PastKind.UNRECORDED, (base_ms - offset_ms) * 1000, (began_ms - offset_ms) * 1000)
-            for base_ms, began_ms in gaps_of(parts, 0)
-            if base_ms
-        )
-        for span in chain(unrecorded_in(history.attributes), lost):
+        for span in unrecorded_in(history.attributes):
             if span.covers(self.at_us):
                 yield PastRecord(self.top, span.kind, span.since_us)
         for above in paths.ancestry(self.top)[len(paths.split(self.root)) : -1]:

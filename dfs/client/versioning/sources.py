@@ -1,0 +1,104 @@
+"""Read what the history, the snapshots and the trash have of a tree, for `PastTree` to decide."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from dfs import paths
+from dfs.client.calls.versions import Version, in_trash
+from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.versioning.lookup import by_name, entry_at, history
+from dfs.client.versioning.past import PastTree, Source
+from dfs.errors import Conflict, NotFound, Unsupported
+from dfs.net import messages as m
+from dfs.net.parts import CallId, FileStatus, Kind
+from dfs.net.stamps import TEMPORARY_NAME, stored_stamp
+
+
+def read_past(client: NamespaceCalls, top: str, at_ms: int) -> PastTree:
+    at_us = at_ms * 1000 + 999
+    records = [it for it in _records(client, top, at_us) if not _is_temporary(top, it.path)]
+    for record in records:
+        if record.kind is m.PastKind.UNSEALED:
+            core_of(client).change(partial(_sealing, record.path), m.StatReply)
+    versions = (it for it in history(client, top, recursive=True) if not _is_temporary(top, it.path))
+    past = PastTree(top, at_us, by_name(versions), records)
+    if past.gaps:
+        live = {path: Source(status, "", at_us) for path, status in read_tree(client, top).items()}
+        saved = () if paths.split_snapshot(top) else (*_trashed(client, past), *_in_snapshots(client, top, at_ms))
+        past.fill_gaps([live, *saved])
+    return past
+
+
+def read_tree(client: NamespaceCalls, top: str) -> dict[str, FileStatus]:
+    """Return the entries at and below a path, if any, except the temporary ones that have no versions."""
+    return {} if (status := entry_at(client, top)) is None else dict(_entries(client, top, status, top))
+
+
+def _is_temporary(top: str, path: str) -> bool:
+    return TEMPORARY_NAME.search(f"{path}/", len(top.rstrip("/"))) is not None
+
+
+def _sealing(path: str, call: CallId) -> m.AppendExtents:
+    """An empty append changes no content, but makes the records that were appended part of a version."""
+    return m.AppendExtents(call, path, (), ())
+
+
+def _records(client: NamespaceCalls, top: str, at_us: int) -> Iterator[m.PastRecord]:
+    cursor: tuple[str, bool] | None = "", False
+    while cursor is not None:
+        try:
+            reply = core_of(client).ask(m.ListPast(top, at_us, *cursor), m.ListPastReply)
+        except Unsupported:  # masters of an earlier release
+            reply = m.ListPastReply((m.PastRecord(top, m.PastKind.UNRECORDED, 0),), None)
+        yield from reply.records
+        cursor = reply.next
+
+
+def _entries(client: NamespaceCalls, top: str, status: FileStatus, place: str) -> Iterator[tuple[str, FileStatus]]:
+    """List the tree at `place` by the paths that it has, or had, below `top`."""
+    yield top, replace(status, path=place)
+    after, has_more = "", status.kind is Kind.DIRECTORY
+    while has_more:
+        page = core_of(client).ask(m.ListTree(place, after, m.LIST_LIMIT_MAX), m.ListDirectoryReply)
+        for entry in page.entries:
+            if not _is_temporary(top, path := paths.join(top, entry.path)):
+                yield path, replace(entry, path=paths.join(place, entry.path))
+        after, has_more = page.entries[-1].path if page.entries else "", page.has_more
+
+
+def _in_snapshots(client: NamespaceCalls, top: str, at_ms: int) -> Iterator[dict[str, Source]]:
+    """Yield the trees of the last snapshot up to a time, and of the first after it."""
+    nearest: dict[bool, Version] = {}
+    for version in client.versions(top, with_trash=False, with_absent=True, with_history=True):
+        if version.snapshot is not None and False not in nearest:
+            nearest[version.time_ms > at_ms] = version
+    for version in nearest.values():
+        if version.status is not None:
+            entries = _entries(client, top, version.status, version.status.path)
+            yield {path: Source(it, version.version_id, version.time_ms * 1000 + 999) for path, it in entries}
+
+
+def _trashed(client: NamespaceCalls, past: PastTree) -> Iterator[dict[str, Source]]:
+    """Yield the trees in or above a gap that were deleted after that time."""
+    above_gaps = {it for gap in past.gaps for it in past.lineage(gap)}
+    later = (it for it in client.list_trash() if it.deleted_ms * 1000 > past.at_us and paths.overlap(it.path, past.top))
+    tops = {max(it.path, past.top, key=len) for it in later}
+    for top in sorted(it for it in tops if (it in above_gaps or past.gap_at(it)) and not _is_temporary(past.top, it)):
+        for entry, version in in_trash(core_of(client).ask, top):
+            is_outermost = top in (entry.path, past.top)
+            if version.status is None or entry.deleted_ms * 1000 <= past.at_us or not is_outermost:
+                continue
+            # A deleted old version had lost its name before it went to the trash.
+            stamp = stored_stamp(version.status.xattrs) if entry.kind is Kind.FILE else None
+            seen_us = entry.deleted_ms * 1000 if stamp is None else stamp.time_us
+            with suppress(Conflict, NotFound):  # the entry has expired, or the masters are too old to list it
+                entries = _entries(client, top, version.status, paths.at_inode(version.status.inode))
+                yield {
+                    path: Source(replace(it, path=paths.at_inode(it.inode)), version.version_id, seen_us)
+                    for path, it in entries
+                }
