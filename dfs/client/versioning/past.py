@@ -33,10 +33,6 @@ class Source(NamedTuple):
     def written_us(self) -> int:
         return stamp_of(self.status).time_us if S_ISREG(self.status.mode) else self.status.ctime_us
 
-    def covers(self, at_us: int) -> bool:
-        """Whether the entry had not changed from `at_us` until it was seen."""
-        return max(self.status.ctime_us, self.written_us) <= at_us <= self.seen_us
-
 
 class Doubt(NamedTuple):
     """The kind of gap that leaves a path uncertain, and the copy of it that is closest in time."""
@@ -64,6 +60,7 @@ class PastTree:
         self.gaps: dict[str, PastRecord] = {}
         self.doubts: dict[str, Doubt] = {}
         self._is_unrecorded = any(it.kind is PastKind.UNRECORDED for it in records)
+        self._is_displaced = any(it.is_displaced for it in records)
         self._deleted_us: dict[str, int] = {}  # since when a name had no file
         self._neighbours: dict[str, list[Source]] = defaultdict(list)  # the versions just before and after that time
         self._continued: dict[str, Source] = {}  # later states of files that were being written
@@ -139,7 +136,7 @@ class PastTree:
     def fill_gaps(self, trees: Sequence[Mapping[str, Source]]) -> None:
         """Complete `entries` and `doubts` from the live tree, and from those of snapshots and trash entries."""
         for tree in trees if self._is_unrecorded else ():
-            if self.top in tree and all(it.covers(self.at_us) for it in tree.values()):
+            if self.top in tree and all(map(self._is_unchanged, tree.values())):
                 self.entries, self.gaps = dict(tree), {}
         if not self.gaps:
             return
@@ -184,10 +181,14 @@ class PastTree:
             saved = (it for it in candidates if it.version_id)
             self.doubts[path] = Doubt(gap.kind, min(saved, key=lambda it: abs(it.seen_us - self.at_us), default=None))
 
+    def _is_unchanged(self, copy: Source) -> bool:
+        """Whether an entry had not changed from that time until it was seen."""
+        return not self._is_displaced and max(copy.status.ctime_us, copy.written_us) <= self.at_us <= copy.seen_us
+
     def _is_proven(self, path: str, copy: Source) -> bool:
         """Whether a file had not changed since that time, or is the very version that the history has lost."""
         is_lost = not self._is_unrecorded and self._lost_stamps.get(path) == [copy.written_us]
-        return S_ISREG(copy.status.mode) and (copy.covers(self.at_us) or (is_lost and copy.written_us <= self.at_us))
+        return S_ISREG(copy.status.mode) and (self._is_unchanged(copy) or (is_lost and copy.written_us <= self.at_us))
 
     def _best_guess(self, path: str, gap: PastRecord, copies: Sequence[Source]) -> Source | None:
         """Return the last entry that a name got up to that time, or else the next state of a file."""

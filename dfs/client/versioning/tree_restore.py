@@ -150,7 +150,8 @@ class TreeRestore:
     def _restore_directory(self, path: str, wanted: Source | None) -> None:
         entry = self._present.get(path)
         if entry is not None and entry.kind is Kind.DIRECTORY:
-            if self._is_in_place and wanted is not None and wanted.status.inode != entry.inode:
+            is_certain = self._is_in_place and self._past.gap_at(path) is None
+            if is_certain and wanted is not None and wanted.status.inode != entry.inode:
                 self._restore_access(entry, wanted.status)
             return
         if entry is not None:

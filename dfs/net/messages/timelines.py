@@ -28,6 +28,7 @@ class PastRecord(p.Part, frozen=True, array_like=True):
     stamp_us: int = 0  # of a LOST or MOVED file: when it got its last content; 0 if the record stands for several
     status: p.FileStatus | None = None  # of an ENTRY, or of the version that has a MOVED file
     is_inherited: bool = False  # the record belongs to an ancestor of the requested path
+    is_displaced: bool = False  # if UNRECORDED: an ancestor was moved since, so unchanged entries had other paths
 
 
 @message(0x0E10)

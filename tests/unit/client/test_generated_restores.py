@@ -29,11 +29,16 @@ REFUSALS = (
 )
 
 
+def without_permissions(tree):
+    return {name: it[:-3] if isinstance(it, str) else it for name, it in tree.items()}
+
+
 class History:
     def __init__(self, cluster, client, seed):
         self.cluster, self.client, self.rng, self.states = cluster, client, random.Random(seed), []
         losses = [self.write_in_place, self.remove_versions, self.expire, self.change_state]
         self.losses = [it for it in losses if seed % 4 and self.rng.random() < 0.6]
+        self.has_changed_modes = False
         client.make_directory(ROOT, parents=True)
 
     def path(self, existing):
@@ -129,6 +134,9 @@ class History:
         assert report.steps == plan.steps
         assert may_fail or not report.failures
         found, named = self.cluster.tree(target), [path for path, _ in report.failures]
+        if self.has_changed_modes:  # which makes no version
+            found, wanted = without_permissions(found), without_permissions(wanted)
+        self.has_changed_modes |= any(it.action == "chmod" for it in report.steps)
         for name in wanted.keys() | found.keys():
             assert found.get(name) == wanted.get(name) or any(paths.is_below(target + name, it) for it in named), name
             assert name in found or name not in before or type(before[name]) is not type(wanted.get(name)), name

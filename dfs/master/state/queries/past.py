@@ -81,10 +81,13 @@ class _Reader(NamedTuple):
         parts = self.parts
         history = history_of(parts.find_name(self.root).live)
         assert history is not None, "a versioned directory has no history"
+        ancestors = paths.ancestry(self.top)[len(paths.split(self.root)) : -1]
+        inner = (parts.find_name(it).live for it in ancestors[1:])
+        is_displaced = any(isinstance(it, Directory) and it.moved_us > self.at_us for it in inner)
         for span in unrecorded_in(history.attributes):
             if span.covers(self.at_us):
-                yield PastRecord(self.top, span.kind, span.since_us)
-        for above in paths.ancestry(self.top)[len(paths.split(self.root)) : -1]:
+                yield PastRecord(self.top, span.kind, span.since_us, is_displaced=is_displaced)
+        for above in ancestors:
             past = parts.find_name(above).entered().past
             for record in self.of_history(above, past) if past else ():
                 if paths.is_below(record.path, self.top):
