@@ -51,7 +51,7 @@ programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm, promtool and the AWS S
 	@if ! command -v npm >/dev/null; then echo 'npm is not installed: skipping the AWS SDK for JavaScript'; else \
 		cp tests/support/s3_clients/package*.json $(VENV) && npm ci --loglevel=error --no-audit --no-fund --ignore-scripts --prefix $(VENV); fi
 
-compat: $(VENV)/.dev ## run the public-interface tests of all earlier releases, or of RELEASE=354a3d2e, against this code
+compat: $(VENV)/.dev ## run the public-interface tests of all earlier releases, or of RELEASE=e75988ad, against this code
 	@$(BIN)/python -m tests.compat.release_tests.run $(if $(RELEASE),--release $(RELEASE)) --jobs $(or $(JOBS),3) -- $(ARGS)
 
 flaky: $(VENV)/.dev ## run the test modules changed since BASE=main, or ARGS, N=3 times while pausing their daemons; SEED=7

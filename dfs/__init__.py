@@ -5,4 +5,4 @@ The client library is `dfs.client`.
 
 from __future__ import annotations
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"

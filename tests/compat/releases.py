@@ -19,6 +19,7 @@ RELEASES = {
     "b8476f0b": 3,
     "79159725": 4,  # 0.4.0
     "354a3d2e": 5,  # 0.5.0
+    "e75988ad": 6,  # 0.6.0
 }
 LAST_RELEASE = list(RELEASES)[-1]
 

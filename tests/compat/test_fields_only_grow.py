@@ -35,6 +35,8 @@ PACKAGES = {  # package -> its prefix in the list
     "mount.changes.truncation": "mount",
     "mount.data.copies": "mount",
     "mount.write_back": "mount",
+    "csi.channel": "csi",  # a new mount service takes over from that of an earlier release
+    "csi.state": "csi",
 }
 SERIALIZED_PACKAGES = tuple(f"dfs.{package}." for package in PACKAGES)
 RETIRED = "retired"
@@ -66,7 +68,7 @@ def entries(*, with_inner: bool = True) -> dict[str, Entry]:
         for module in modules(f"dfs.{package}"):
             own = dict(own_entries(module, shown))
             if not with_inner:
-                is_json = any(isinstance(thing, msgspec.json.Decoder) for thing in vars(module).values())
+                is_json = shown == "csi" or any(isinstance(it, msgspec.json.Decoder) for it in vars(module).values())
                 own = {name: entry for name, entry in own.items() if entry.kind != "object" or is_json}
                 own = {} if all(entry.kind == "numbers" for entry in own.values()) else own
             for name, entry in own.items():
