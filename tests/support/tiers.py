@@ -89,7 +89,7 @@ FULL = (
     "tests/chaos/test_short_runs.py::test_guarantees_hold_under_power_loss_",
     "tests/chaos/test_short_runs.py::test_guarantees_hold_with_erasure_coding",
     "tests/chaos/test_swarm.py::test_features_work_together",
-    "tests/compat/test_stored_data.py::test_archived_cluster_opens_intact_and_is_writable[stored-v5-clean]",
+    "tests/compat/test_stored_data.py::test_archived_cluster_opens_intact_and_is_writable[stored-v6-clean]",
     "tests/differential/test_mount.py::test_trees_match_after_",
     "tests/integration/chaos/test_chaos_tool.py",
     "tests/integration/chunk/test_chunk_disks.py",
