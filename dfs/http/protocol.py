@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,6 +28,7 @@ WRITE_BUFFER_SIZE: Final = 32 * 1024  # bytes above which a response waits; the 
 RECEPTION: Final = "dfs.reception"  # the key of a request's `Reception` in the `state` of its ASGI scope
 DISCONNECTED: Final = "the client disconnected before the end of the request body"
 _FRAMING: Final = (b"content-length", b"transfer-encoding")
+_STANDARD_NAME: Final = re.compile(rb"\n(?!x-amz-)[^:\r]+")  # with the line feed before it
 
 
 @dataclass(slots=True)
@@ -52,6 +54,11 @@ class Reception:
     failure: str = DISCONNECTED  # the reason if it never ends
 
 
+def _with_s3_spelling(head: bytes) -> bytes:
+    """Capitalize the header names, which uvicorn sends in lower case. Some clients, such as htslib, need `ETag`."""
+    return _STANDARD_NAME.sub(lambda name: name[0].title(), head).replace(b"\nEtag:", b"\nETag:")
+
+
 class _ResponseTransport:
     """The part of a transport that uvicorn uses to send a response, with the protocol's own `close`.
 
@@ -67,7 +74,7 @@ class _ResponseTransport:
 
     def write(self, data: bytes) -> None:
         if (cycle := self._cycle) is not None and cycle.response_started:  # so this is not "100 Continue"
-            self._cycle = None
+            self._cycle, data = None, _with_s3_spelling(data)
             if cycle.expected_content_length and cycle.scope["method"] != "HEAD":
                 self._head = data
                 return
@@ -215,8 +222,8 @@ class StrictProtocol(HttpToolsProtocol):
         if self._owes_response:
             return
         if self._receiving is None:
-            head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain; charset=utf-8\r\nconnection: close\r\n"
-            self.transport.write(f"{head}content-length: {len(message)}\r\n\r\n{message}".encode())
+            head = "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n"
+            self.transport.write(f"{head}Content-Length: {len(message)}\r\n\r\n{message}".encode())
         self.close()
 
     def _end_input(self, failure: str) -> None:

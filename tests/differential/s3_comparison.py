@@ -41,6 +41,8 @@ class Comparison:
         """Return (MinIO's value, dfs's value) of each fact that differs for no reason in the table of differences."""
         reference = self._reference_call(call)
         minio, dfs = self._minio.answer(reference), self._dfs.answer(call)
+        if misspelled := _spelling_differences(minio.pop("spellings"), dfs.pop("spellings")):
+            return misspelled
         if (minio["status"], minio.get("code")) != (dfs["status"], dfs.get("code")):
             if not _is_intended_outcome(call, minio, dfs):
                 return {"status": (minio["status"], dfs["status"]), "code": (minio.get("code"), dfs.get("code"))}
@@ -87,6 +89,12 @@ class Comparison:
         if is_copy and re.match("x-amz-checksum-|Checksum" + ("|expires|x-amz-mp-" if ours else ""), name):
             return intended("s3-copy-metadata")
         return _is_intended_value(call, status, name, theirs, ours)
+
+
+def _spelling_differences(minio: dict[str, str], dfs: dict[str, str]) -> dict[str, tuple]:
+    """Compare the names of the headers that both send. MinIO capitalizes some `x-amz-` names, which S3 does not."""
+    expected = {name: name if name.startswith("x-amz-") else minio[name] for name in minio.keys() & dfs.keys()}
+    return {f"spelling of {name}": (it, dfs[name]) for name, it in expected.items() if it != dfs[name]}
 
 
 def _drop_prefixes_before_marker(call: Call, minio: dict) -> None:

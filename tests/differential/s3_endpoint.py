@@ -58,6 +58,14 @@ class Call:
         )
 
 
+class Headers(dict):
+    """The headers of a response by their names in lower case. `spellings` has the names as they were sent."""
+
+    def __init__(self, pairs):
+        super().__init__((name.lower(), value) for name, value in pairs)
+        self.spellings = {name.lower(): name for name, _ in pairs}
+
+
 def checksum(algorithm: str, data: bytes) -> str:
     if algorithm == "crc32":
         digest = zlib.crc32(data).to_bytes(4)
@@ -80,7 +88,7 @@ class Endpoint:
     def answer(self, call: Call) -> dict:
         """Return the facts of the response. A truncated listing is followed to its end."""
         status, headers, body = self.send(self._resolved(call))
-        facts = _facts(call, status, headers, body)
+        facts = _facts(call, status, headers, body) | {"spellings": headers.spellings}
         if status == 200:
             self._remember(call, headers, body)
         pages = 0
@@ -123,7 +131,7 @@ class Endpoint:
             ):  # a server may answer and close before the end of the body
                 connection.request(call.method, target, body, headers)
             response = connection.getresponse()
-            return response.status, {name.lower(): value for name, value in response.getheaders()}, response.read()
+            return response.status, Headers(response.getheaders()), response.read()
 
     def _signed(self, call):
         stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())

@@ -49,6 +49,8 @@ class Application:
             return Response(200, {"Content-Length": str(len(selected))}, pieces)
         if request.path == "/large":
             return Response(body=bytes(LARGE_SIZE))
+        if request.path == "/headers":
+            return Response(200, {"etag": "1", "x-amz-meta-etag": "etag: 2"}, b"\r\netag: 3")
         if request.path == "/refuse":
             return Response(403)
         try:

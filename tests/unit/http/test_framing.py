@@ -117,6 +117,15 @@ def test_malformed_input_does_not_replace_the_response_before_it(server):
     assert read_all(sock).partition(b"\r\n\r\n")[2] == bytes(LARGE_SIZE)
 
 
+@pytest.mark.parametrize(("method", "body"), [(b"GET", b"\r\netag: 3"), (b"HEAD", b"")])
+def test_header_names_are_spelled_as_in_s3(server, method, body):
+    sock = server[1]().sock
+    sock.sendall(method + b" /headers HTTP/1.1\r\nConnection: close\r\n\r\n")
+    head, _, rest = read_all(sock).partition(b"\r\n\r\n")
+    assert {b"ETag: 1", b"x-amz-meta-etag: etag: 2", b"Connection: close"} <= set(head.splitlines())
+    assert rest == body
+
+
 def test_trailers_do_not_become_headers(server):
     application, connect = server
     sock = connect().sock
