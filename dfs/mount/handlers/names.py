@@ -11,6 +11,7 @@ import os
 import stat
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -456,17 +457,19 @@ class Names:
         if flags == RENAME_EXCHANGE:
             self._exchange((parent, name), (new_parent, new_name))
             return ()
-        self._commit(node := parent.children.get(name))  # the new name publishes the content
         source, target = parent.entry_path(name), new_parent.entry_path(new_name)
+        refusal = self._commit_for_rename(node := parent.children.get(name), target)
         if node is not None and INACTIVE in node.acls:
             self.metadata.before_rename(node, self._contents.get(node), target)
-        overwrite, asked_s = not flags & RENAME_NOREPLACE, time.monotonic()
+        overwrite, asked_s = not flags & RENAME_NOREPLACE and refusal is None, time.monotonic()
         try:
             if flags & RENAME_WHITEOUT:
                 status = self._rename_with_whiteout(header, source, target, overwrite=overwrite)
             else:
                 status = self._client.rename(source, target, overwrite=overwrite)
         except errors.AlreadyExists:
+            if refusal is not None:  # a crash of this machine must not lose both the old and the new content
+                raise refusal from None
             if overwrite:  # the kernel has checked that both are directories
                 raise os_error(errno.ENOTEMPTY) from None
             raise
@@ -476,7 +479,24 @@ class Names:
             self._changed(moved, status, asked_s)
         if flags & RENAME_WHITEOUT:
             parent.listing = None  # it lacks the whiteout
+        if refusal is not None:
+            with suppress(errors.DfsError):  # the rename has succeeded, and a failed commit is retried
+                self._commit(node)
         return ()
+
+    def _commit_for_rename(self, node: Node | None, target: str) -> errors.QuotaExceeded | None:
+        """Commit a file, because its new name publishes the content.
+
+        If a quota refuses the data but `target` has room, return that error: the commit must follow the rename.
+        """
+        try:
+            self._commit(node)
+        except errors.QuotaExceeded as error:
+            if node is None or (content := self._contents.get(node)) is None:
+                raise
+            self._client.core.upload.check_quota(target, content.size * content.status.replication)
+            return error
+        return None
 
     def _rename_with_whiteout(self, header: k.Header, source: str, target: str, *, overwrite: bool) -> FileStatus:
         owner = self.new_attributes(header, self.with_attributes(header), stat.S_IFCHR, 0).creator

@@ -77,6 +77,22 @@ def test_a_retry_uploads_nothing_while_the_quota_has_no_room(here, monkeypatch, 
     assert here.client.read_file(f"/full-{flags}/f")[1] == data
 
 
+@pytest.mark.parametrize("flags", [os.O_RDWR, os.O_WRONLY | os.O_APPEND], ids=["write", "append"])
+def test_a_file_above_its_quota_moves_only_to_a_new_name_that_has_room(here, flags):
+    node, created, parent = over_quota(here, f"small-{flags}")
+    here.close(created)
+    here.write(handle := here.open(node, flags), b"result")
+    with pytest.raises(errors.QuotaExceeded):
+        here.close(handle)
+    here.client.put(b"old", f"/taken-{flags}")
+    for target in (parent, "g"), (over_quota(here, f"also-small-{flags}")[2], "g"), (k.ROOT, f"taken-{flags}"):
+        with pytest.raises(errors.QuotaExceeded):
+            here.ask(k.Rename("f", *target, 0), parent)
+    assert here.client.read_file(f"/taken-{flags}")[1] == b"old"
+    here.ask(k.Rename("f", k.ROOT, f"moved-{flags}", 0), parent)
+    assert here.client.read_file(f"/moved-{flags}")[1] == b"result"
+
+
 def refused_draft(machine, directory):
     """Close a file whose commit fails, then remove the cause. Return its node."""
     node, handle, _ = over_quota(machine, directory)
