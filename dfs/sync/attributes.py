@@ -63,7 +63,7 @@ class Preserve(NamedTuple):
         """Whether an extended attribute is copied and removed. A copy must not publish a bucket or expire its files."""
         if name.startswith((SYSTEM_XATTRS, BUCKET_XATTRS)):
             return self.acls and name in ACLS
-        return self.xattrs and name != SOURCE_XATTR and (self.is_privileged or name.startswith("user."))
+        return self.xattrs and not name.startswith(SOURCE_XATTR) and (self.is_privileged or name.startswith("user."))
 
     def may_set_group(self, gid: int) -> bool:
         return self.groups and (self.allowed_groups is None or gid in self.allowed_groups)

@@ -124,7 +124,7 @@ class Download(Direction):
 
     def begin_changes(self) -> None:
         if self._source is not None:  # a job that always has --force would never read a new record
-            self._source.record(creates=not self.plan_options.is_forced)
+            self._source.record(creates=not self.plan_options.is_forced, prefers_parent=self.options.preserve.xattrs)
         if self._backup is not None and self._backup_path:  # the plan must see it, or would remove it with its parent
             self.prepare_parent(self._backup_path)
             self._backup.create()

@@ -1,7 +1,8 @@
-"""Record which cluster a local directory is a copy of, in an extended attribute of that directory.
+"""Record which cluster a local directory is a copy of, in an extended attribute.
 
 The record must be stored with the copy, because a backup job may run in a new container each time. A file would appear
-in `diff -r`, and be restored with the data.
+in `diff -r`, and be restored with the data. With -X, an attribute of the copy is a difference too, so the parent
+directory has the record if possible.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from dfs.errors import LocalError
 from dfs.net.messages import GetMasterStatus, GetMasterStatusReply
 from dfs.sync.attributes import SOURCE_XATTR
 from dfs.sync.xattrs import set_local_xattrs
-from dfs.system.extended_attributes import HAS_XATTRS, get_xattr
+from dfs.system.extended_attributes import HAS_XATTRS, get_xattr, list_xattrs, set_xattr
+from dfs.system.file_handle import file_handle
 
 
 class SourceCluster:
@@ -27,8 +29,11 @@ class SourceCluster:
         self._target = Path(os.path.realpath(target))
         self._identity = _identity(client)
         self._recorded: bytes | None = None
-        with contextlib.suppress(OSError):  # no directory, no record, or no support in the file system
-            self._recorded = get_xattr(self._target, SOURCE_XATTR)
+        self._location = self._target, SOURCE_XATTR  # the directory and the attribute that have the record
+        for location in self._location, (self._target.parent, _name_in_parent(self._target)):
+            with contextlib.suppress(OSError):  # no directory, no record, or no support in the file system
+                self._recorded, self._location = get_xattr(*location), location
+                break
 
     @property
     def is_same(self) -> bool:
@@ -40,14 +45,41 @@ class SourceCluster:
         """Whether the target is known to be a copy of another cluster."""
         return self._recorded is not None and self._identity is not None and not self.is_same
 
-    def record(self, *, creates: bool) -> None:
+    def record(self, *, creates: bool, prefers_parent: bool) -> None:
         """Replace the record of another cluster, and with `creates` add a missing one if the file system allows it."""
-        change = {SOURCE_XATTR: b"%d" % self._identity if self._identity else None}
+        (directory, name), value = self._location, b"%d" % self._identity if self._identity else None
         if self.is_foreign:
-            set_local_xattrs(self._target, change)
-        elif creates and self._identity and self._recorded is None and HAS_XATTRS:
+            set_local_xattrs(directory, {name: value})
+        elif creates and value and self._recorded is None and HAS_XATTRS:
+            if prefers_parent and _record_in_parent(self._target, value):
+                return
             with contextlib.suppress(LocalError):
-                set_local_xattrs(self._target, change)
+                set_local_xattrs(directory, {name: value})
+
+
+def _name_in_parent(target: Path) -> str:
+    """Return the attribute for the record of a directory in its parent, or "" if there can be none.
+
+    It contains the file handle, which survives a rename, and which no later directory reuses.
+    """
+    with contextlib.suppress(OSError):
+        if HAS_XATTRS and not os.path.ismount(target) and (handle := file_handle(target)):
+            return f"{SOURCE_XATTR}.{handle.hex()}"
+    return ""
+
+
+def _record_in_parent(target: Path, value: bytes) -> bool:
+    """Add a record to the parent of `target`, remove those of its former entries, and return whether that worked."""
+    if not (name := _name_in_parent(target)):
+        return False
+    try:
+        if records := {it for it in list_xattrs(target.parent) if it.startswith(f"{SOURCE_XATTR}.")}:
+            for stale in records.difference(map(_name_in_parent, target.parent.iterdir())):
+                set_xattr(target.parent, stale, None)
+        set_xattr(target.parent, name, value)
+    except OSError:
+        return False
+    return True
 
 
 def _identity(client: object) -> int | None:

@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.errors import ConnectionFailed
+from dfs.system.file_handle import file_handle
 from tests.support.in_process.cluster import MemoryCluster
 
 pytestmark = pytest.mark.guarantee("A local backup survives another cluster")
@@ -150,6 +151,49 @@ def test_two_clusters_share_a_target_without_delete(client, other):
 def test_record_does_not_appear_as_a_change(client):
     assert sync(client, f"-nq {JOB}").output == ""
     assert files(".") == {f"backup/{path}": content for path, content in PHOTOS.items()}
+
+
+@pytest.fixture
+def _with_file_handles(tmp_path):
+    if not file_handle(tmp_path):
+        pytest.skip("the file system has no file handles")
+
+
+@pytest.mark.usefixtures("_with_file_handles")
+def test_copy_with_extended_attributes_has_only_those_of_its_source(client):
+    assert os.listxattr("backup") == []
+    sync(client, "-aX . dfs:/uploaded")
+    assert client.listxattr("/uploaded") == []
+
+
+def test_record_follows_a_renamed_target_and_applies_without_extended_attributes(client, other):
+    put(other, {"data/a": b"new"})
+    Path("backup").rename("renamed")
+    sync(other, JOB)
+    assert "another cluster" in sync(other, "--delete dfs:/ renamed", 1).stderr
+
+
+@pytest.mark.usefixtures("_with_file_handles")
+def test_record_ends_with_its_target(client, other):
+    put(other, {"data/a": b"new"})
+    shutil.rmtree("backup")
+    Path("backup/data").mkdir(parents=True)  # ext4 reuses the inode number
+    Path("backup/stale").touch()
+    sync(other, JOB)
+    assert len(os.listxattr(".")) == 1
+
+
+@pytest.mark.parametrize("cause", ["existing record", "mount point", "unusable parent"])
+def test_target_keeps_the_record_that_its_parent_does_not_get(client, other, monkeypatch, cause):
+    if cause == "existing record":  # as from release 0.6.0
+        sync(client, "--delete dfs:/ disk/copy")
+    elif cause == "mount point":
+        monkeypatch.setattr(os.path, "ismount", lambda path: Path(path).name == "copy")
+    else:
+        monkeypatch.setattr("dfs.sync.source_cluster.set_xattr", failing(errno.EACCES))
+    sync(client, "-aX --delete dfs:/ disk/copy")
+    assert (os.listxattr("disk"), os.listxattr("disk/copy")) == ([], ["user.dfs.sync.source"])
+    assert "another cluster" in sync(other, "-aX --delete dfs:/ disk/copy", 1).stderr
 
 
 # --- the summary
