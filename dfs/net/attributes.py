@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from dfs import acl
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NoAttribute
 from dfs.inheritance import Inheritance
-from dfs.net.parts import BUCKET_XATTRS, CONTENT_XATTRS, NewAttributes
+from dfs.net.parts import BUCKET_XATTRS, CONTENT_XATTRS, FileStatus, NewAttributes
 from dfs.net.stamps import PAST_XATTR, STAMP_XATTR, Stamp
 
 PLAIN_MAX: Final = 65_536  # interned combinations; exceeding this costs only memory
@@ -86,7 +86,7 @@ def is_privileged(mode: int, xattrs: Iterable[tuple[str, bytes]]) -> bool:
     return bool(mode & SET_IDS) or any(name == CAPABILITY for name, _ in xattrs)
 
 
-def inheritance_of(directory: Attributes) -> Inheritance:
+def inheritance_of(directory: Attributes | FileStatus) -> Inheritance:
     """Return what the new entries of a directory inherit."""
     gid = directory.gid if directory.mode & stat.S_ISGID else None
     default = dict(directory.xattrs).get(acl.DEFAULT) if directory.xattrs else None

@@ -132,8 +132,29 @@ def test_archive_copy_equals_that_of_gnu_cp(client, tmp_path, monkeypatch, seed)
     Path(top, "copy").rename(target)
     result = CliRunner().invoke(cli, ["cp", "-a", source, target], obj=Cli(client=client), catch_exceptions=False)
 
-    assert (result.exit_code, result.output) == (0, "")
+    assert (result.exit_code, result.stdout) == (0, "")
     local = [str(path) for path in tmp_path.rglob("*") if path.name != "shared"]
     stored = [path for path, _ in client.walk(top) if not path.endswith("/shared")]
     expected = described({path: local_entry(path) for path in local})
     assert described({path: stored_entry(client, path) for path in stored}) == expected
+
+
+@pytest.mark.parametrize("inherited", ["group", "default ACL"])
+def test_archive_copy_warns_if_it_lacks_what_its_directory_passes_on(client, tmp_path, inherited):
+    def warnings(flag, source, target):
+        result = CliRunner().invoke(cli, ["cp", flag, f"{top}/{source}", f"{top}/{target}"], obj=Cli(client=client))
+        assert result.exit_code == 0
+        return result.stderr
+
+    top = str(tmp_path)
+    client.put(b"", f"{top}/private/file", parents=True)
+    client.make_directory(f"{top}/team")
+    if inherited == "group":
+        client.set_attributes(f"{top}/team", NewAttributes(mode=0o2770, gid=54321))
+    else:
+        client.setxattr(f"{top}/team", acl.DEFAULT, access_list(7))
+    for source in "private", "private/file":
+        assert f"does not inherit the {inherited} of" in warnings("-a", source, "team")
+    assert warnings("-a", "private", "elsewhere") == warnings("-r", "private", "team/shared") == ""
+    client.chmod(f"{top}/team/shared/file", 0o777)
+    assert warnings("-a", "team/shared", "team/again") == warnings("-p", "team/shared/file", "team/program") == ""

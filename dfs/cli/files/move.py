@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from dfs import acl
 from dfs import paths as path_rules
 from dfs.cli import output
 from dfs.cli.context import Cli, without_address
@@ -31,6 +32,7 @@ from dfs.errors import (
     Unsupported,
 )
 from dfs.formatting import shell_quote
+from dfs.net.attributes import inheritance_of
 from dfs.net.messages import DeleteReply, VersioningStatus
 from dfs.net.parts import FileStatus, Kind
 
@@ -180,7 +182,7 @@ def cp_command(
     def copy_as_supported(source: str, target: str) -> None:
         nonlocal preserve
         try:
-            cli.client.copy(source, target, recursive=recursive, overwrite=force or asks, preserve=preserve)
+            made = cli.client.copy(source, target, recursive=recursive, overwrite=force or asks, preserve=preserve)
         except Unsupported as error:
             if not preserve:
                 raise
@@ -189,12 +191,16 @@ def cp_command(
             )
             preserve = False
             copy_as_supported(source, target)
+        else:
+            if preserve:
+                _warn_of_missing_inheritance(cli, made)
 
     def copy(source: Operand, target: str) -> bool:
         if source.typed.rstrip("/").endswith("/.") and target != cli.resolve(paths[-1]):
-            raise LocalError(
-                f"cannot merge {source.typed!r} into the existing directory {paths[-1]!r}; copy it to a new name"
-            )
+            problem = f"cannot merge {source.typed!r} into the existing directory {paths[-1]!r}"
+            if preserve:
+                raise LocalError(f"{problem}; copy it to a new name")
+            report(cli.command, f"warning: {problem}; copying it to {target!r}")  # scripts of 0.5.0 rely on this
         if recursive and (force or asks) and is_link_to(cli.client, source.path, target):
             raise LocalError(f"{source.typed!r} and {target!r} are the same file; nothing was copied")
         try:
@@ -208,6 +214,20 @@ def cp_command(
         return True
 
     _to_target(cli, paths, copy, exact=exact, asks=asks, verbose=verbose)
+
+
+def _warn_of_missing_inheritance(cli: Cli, copy: FileStatus) -> None:
+    """Warn if an exact copy lacks the group or the ACL that gives the users of a shared directory access to it."""
+    with contextlib.suppress(DfsError):  # the copy itself succeeded, so do not fail the command
+        parent = cli.client.stat(path_rules.parent(copy.path))
+        _, gid, acls = inheritance_of(parent).apply(copy.mode, copy.gid, 0)
+        missing = ["group"] if gid != copy.gid else []
+        access = dict(acls).get(acl.ACCESS)
+        if access and acl.with_mode(access, copy.mode) != dict(copy.xattrs).get(acl.ACCESS):
+            missing.append("default ACL")
+        if missing:
+            problem = f"{copy.path!r} does not inherit the {' and the '.join(missing)} of its directory"
+            report(cli.command, f"warning: {problem}; to share a copy, use -r without -a or -p")
 
 
 @command("mv")

@@ -116,6 +116,14 @@ def test_cp_refuses_to_merge_the_contents_of_a_directory(client: MemoryClient, r
     assert sorted(client.nodes) == ["/", "/d", "/d/f", "/new", "/new/f"]
 
 
+def test_cp_r_of_the_contents_of_a_directory_makes_a_subdirectory_and_warns(client: MemoryClient, run: Run) -> None:
+    client.put(io.BytesIO(b"1"), "/d/f", parents=True)
+    client.make_directory("/existing")
+    done = run("cp", "-r", "/d/.", "/existing")
+    assert (done.exit_code, "warning: cannot merge '/d/.'" in done.stderr) == (0, True)
+    assert content(client, "/existing/d/f") == b"1"
+
+
 def test_cp_and_mv_go_into_an_existing_directory(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"1"), "/a")
     client.put(io.BytesIO(b"2"), "/b")
