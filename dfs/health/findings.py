@@ -13,7 +13,8 @@ class Finding:
 
     `summary` is a phrase that names its subject, for lists such as the first line of `dfs status`. `node` is the name
     of the node that the finding is about, if there is exactly one. `cause` is the reason that the node reports for the
-    state of a disk. `is_skipped` marks a check that could not run, which counts as OK.
+    state of a disk. `is_skipped` marks a check that could not run, which counts as OK. `is_warning` overrides the
+    level of a code that is less serious for the user of an access key.
     """
 
     code: Code | None
@@ -26,9 +27,12 @@ class Finding:
     node: str = ""
     cause: str = ""
     is_skipped: bool = False
+    is_warning: bool = False
 
     @property
     def level(self) -> Level:
+        if self.is_warning:
+            return Level.WARN
         return Level.OK if self.code is None else self.code.level
 
     @property

@@ -120,12 +120,16 @@ def _check_probes(server: ServerStatus, own_failure: str) -> Iterator[Finding]:
 
 
 def check_reach(seen: Observation) -> Iterator[Finding]:
-    """Report the nodes that the holder of an access key cannot reach, given an observation with probes."""
+    """Report the nodes that the holder of an access key cannot reach, given an observation with probes.
+
+    The cluster tolerates a node that is down, so that is only a warning, unless no chunk server is left.
+    """
     why, ask = "reads and writes from this machine may be slow or fail", "ask the cluster's administrator"
     for master in seen.unresponsive:
         todo = f"unless it is down, {_FIREWALL_HINT}"
-        yield problem(Code.NODE_UNREACHABLE, master.address, "this master does not answer", why, todo)
-    reached_count = 0
+        finding = problem(Code.NODE_UNREACHABLE, master.address, "this master does not answer", why, todo)
+        yield replace(finding, is_warning=True)
+    reached_count, lost = 0, []
     for server in seen.servers:
         name, address = server.info.name, server.info.address
         if name in seen.probe_failures:
@@ -134,7 +138,8 @@ def check_reach(seen: Observation) -> Iterator[Finding]:
         elif is_running(server) and not (may_be_offline(server) or server.probe_failure):
             reached_count += 1
         elif not may_be_offline(server):
-            yield problem(Code.NODE_UNREACHABLE, f"{name} ({address})", "the leader cannot reach it", why, ask)
+            lost.append(problem(Code.NODE_UNREACHABLE, f"{name} ({address})", "the leader cannot reach it", why, ask))
+    yield from (replace(finding, is_warning=reached_count > 0) for finding in lost)
     if reached_count:
         yield ok("ports", "this machine", f"reaches {reached_count} of {count_text(len(seen.servers), 'chunk server')}")
 

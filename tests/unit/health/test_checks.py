@@ -22,7 +22,7 @@ from dfs.health.checks import nodes as node_checks
 from dfs.health.checks.chunks import check_chunks, full_text
 from dfs.health.checks.machine import DirectoryFacts, MachineFacts, diagnose_config, diagnose_machine, diagnose_secret
 from dfs.health.checks.masters import check_masters
-from dfs.health.checks.servers import check_servers
+from dfs.health.checks.servers import check_reach, check_servers
 from dfs.health.codes import Code, Level
 from dfs.health.diagnosis import diagnose
 from dfs.health.findings import Finding
@@ -463,6 +463,16 @@ def chunk_server(number: int, state: str = "alive", disk: str = "ok", free: int 
     free = free if disk == "ok" else 0
     reports = (DiskReport("/d", 1 << 40, free, 1, disk, "why" if disk != "ok" else ""),)
     return ServerStatus(info, state, 31.0, 1 << 40, free, 1, reports)
+
+
+@pytest.mark.parametrize(("other", "level"), [("alive", Level.WARN), ("dead", Level.FAIL)])
+def test_nodes_that_are_down_are_a_warning_for_a_key_while_a_server_is_reachable(other: str, level: Level) -> None:
+    seen = Observation(
+        cluster=status(chunk_server(1, "dead"), chunk_server(2, other)),
+        unresponsive=(UnresponsiveMaster("m1", "10.0.0.9:1", ConnectionFailed("refused")),),
+    )
+    found = [(finding.code, finding.level) for finding in check_reach(seen)]
+    assert found[:2] == [(Code.NODE_UNREACHABLE, Level.WARN), (Code.NODE_UNREACHABLE, level)]
 
 
 def diagnose_cluster(
