@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from dfs.client.rpc.connections import ClusterAccess, ReadRules
     from dfs.client.versioning.report import VersionsReport
     from dfs.client.writer import DfsWriter
-    from dfs.net.messages import DefaultRetention, VersioningSettings, VersioningState, VersioningStatus
+    from dfs.net.messages import DefaultRetention, DeletedVersion, VersioningSettings, VersioningState, VersioningStatus
     from dfs.net.parts import FileStatus, Kind, NewAttributes
     from dfs.net.stamps import LockMode, Stamp, VersionLock
 
@@ -26,6 +26,7 @@ __all__ = [
     "Appender",
     "ClusterAccess",
     "DefaultRetention",
+    "DeletedVersion",
     "DfsClient",
     "DfsFile",
     "DfsWriter",
@@ -45,6 +46,7 @@ __all__ = [
     "VersionsReport",
 ]
 _MODULES = {  # of the names that dfs.client.filesystem does not have
+    "DeletedVersion": "dfs.net.messages",
     "Version": "dfs.client.calls.versions",
     "VersionsReport": "dfs.client.versioning.report",
     **dict.fromkeys(

@@ -11,6 +11,7 @@ from pathlib import Path
 from dfs.client import (
     ClusterAccess,
     DefaultRetention,
+    DeletedVersion,
     DfsClient,
     FileChecksum,
     ReadRules,
@@ -61,7 +62,7 @@ CLASSES = {
     ),
     "File versions": (
         *(Versioning, VersionsReport, VersioningStatus, VersioningSettings, DefaultRetention),
-        *(Stamp, VersionLock, VersionPage, KeyVersion),
+        *(Stamp, VersionLock, VersionPage, KeyVersion, DeletedVersion),
     ),
     "Mirrors": (pull, promote, Retention, PullEvents, PullResult, Promotion, MirrorStatus),
     "For administrators": (
@@ -101,7 +102,16 @@ def members(cls: type) -> list[str]:
 
 
 def fields(cls: type) -> str:
-    """Return the fields of a data class as source code, or "" for any other class."""
+    """Return the fields of a data class as source code, with the inherited ones, or "" for any other class."""
+    sources = [own_fields(base) for base in reversed(cls.__mro__) if base is cls or has_fields(base)]
+    return "```python\n" + "\n".join(filter(None, sources)) + "\n```" if any(sources) else ""
+
+
+def has_fields(cls: type) -> bool:
+    return bool(getattr(cls, "__struct_fields__", ()))
+
+
+def own_fields(cls: type) -> str:
     source = textwrap.dedent(inspect.getsource(cls))
     (node,) = ast.parse(source).body
     assert isinstance(node, ast.ClassDef)
@@ -109,7 +119,7 @@ def fields(cls: type) -> str:
     if not found:
         return ""
     lines = source.splitlines()[found[0].lineno - 1 : found[-1].end_lineno]
-    return "```python\n" + textwrap.dedent("\n".join(lines)) + "\n```"
+    return textwrap.dedent("\n".join(lines))
 
 
 def described(cls: type) -> str:
