@@ -49,14 +49,16 @@ def unwanted(tmp_path: Path) -> Iterator[Path]:
 def test_unsolicited_descriptors_are_closed_before_the_handshake(
     server: LoopbackChunkServer, unwanted: Path, per_message: int
 ) -> None:
+    """A user other than root can have only RLIMIT_NOFILE descriptors in flight, often 1,024. Those of a connection
+    still count for a moment after its peer has closed it, so the total of all connections must be lower."""
     with unwanted.open() as file:
         rights = array.array("i", [file.fileno()] * per_message)
-        for _ in range(20):
+        for _ in range(3):
             with socket.socket(socket.AF_UNIX) as sock:
                 sock.settimeout(WAIT_S)
                 sock.connect(f"\0dfs/{server.store.server_id.hex()}")
                 with suppress(ConnectionError):
-                    for _ in range(20):
+                    for _ in range(3):
                         sock.sendmsg([b"D"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)])
                 with suppress(ConnectionResetError):  # until the server has closed, it may still receive descriptors
                     while sock.recv(4096):
