@@ -51,9 +51,14 @@ def read_report(report: Path) -> dict[tuple[str, str], float]:
     for case in ET.parse(report).iter("testcase"):
         # A module that was skipped during collection has no tier.
         if (tier := case.find("properties/property[@name='tier']")) is not None:
-            names = itertools.takewhile(str.islower, case.attrib["classname"].split("."))  # without the test's class
-            seconds["/".join(names) + ".py", tier.attrib["value"]] += float(case.attrib["time"])
+            seconds[module_of(case), tier.attrib["value"]] += float(case.attrib["time"])
     return seconds
+
+
+def module_of(case: ET.Element) -> str:
+    """Return the path of the module of a JUnit test case. A module that was skipped as a whole has no class name."""
+    names = (case.attrib["classname"] or case.attrib["name"]).split(".")
+    return "/".join(itertools.takewhile(str.islower, names)) + ".py"  # without the test's class
 
 
 def budget_problems(durations: Durations, modules: Iterable[str]) -> list[str]:

@@ -79,11 +79,14 @@ def test_unsafe_secret_gets_the_correct_mode_suggested(mode: int, owner: int, ri
     assert secret_mode_for(mode, owner, user=1000) == right
 
 
-def test_mode_0440_on_own_secret_is_accepted_only_for_root(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_root", [False, True])
+def test_mode_0440_on_own_secret_is_accepted_only_for_root(tmp_path: Path, is_root: bool) -> None:
+    if is_root != (os.geteuid() == 0):
+        pytest.skip("needs root" if is_root else "needs a user other than root")
     path = tmp_path / "secret"
     make_secret(path)
     path.chmod(0o440)
-    if os.geteuid():
+    if not is_root:
         with pytest.raises(ConfigError, match="chmod 600"):
             ClusterKey.load(path, "demo")
     else:
