@@ -103,12 +103,8 @@ def members(cls: type) -> list[str]:
 
 def fields(cls: type) -> str:
     """Return the fields of a data class as source code, with the inherited ones, or "" for any other class."""
-    sources = [own_fields(base) for base in reversed(cls.__mro__) if base is cls or has_fields(base)]
+    sources = [own_fields(base) for base in reversed(cls.__mro__) if base.__module__.startswith("dfs.")]
     return "```python\n" + "\n".join(filter(None, sources)) + "\n```" if any(sources) else ""
-
-
-def has_fields(cls: type) -> bool:
-    return bool(getattr(cls, "__struct_fields__", ()))
 
 
 def own_fields(cls: type) -> str:
