@@ -93,10 +93,13 @@ INTERNAL_ATTRIBUTE = re.compile(
 )
 
 # The current in-process cluster replaces that of a release, which assembles the daemons from their internal parts.
+# So does the fork server, which every test uses from release 0.6.0 on.
 REPLACED = (
     "tests/support/in_process/cluster.py",
     "tests/support/doubles/memory_log.py",
     "tests/support/doubles/memory_store.py",
+    "tests/support/fork_server.py",
+    "tests/support/forking.py",
 )
 # Replacements in the source of a release, for the parts of the harness that have moved or were renamed.
 RENAMED = {
