@@ -67,6 +67,8 @@ BACKLOG_HIGH = 8 * 1024 * 1024  # bytes queued for a follower at which replicati
 BACKLOG_LOW = 1024 * 1024  # bytes queued at which replication resumes
 CHECKPOINT_BACKLOG = 4 * 1024 * 1024  # bytes of a checkpoint that may be queued for a follower
 APPLY_BATCH_SIZE = 1024  # bytes of new entries after which a busy follower applies; about a dozen small commands
+SLOW_APPLY_S = 0.0005  # a batch of entries that each take this long would delay the follower's replies
+UNBATCHED_ENTRIES = 32  # entries after a slow one that a follower applies without delay
 _NEVER_S = float("inf")
 _ENDLESS = 1 << 60  # disables a limit of the library; dfs enforces its own
 _log = get_logger(__name__)
@@ -204,6 +206,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self._is_stopped = False
         self._has_new_acks = False  # an acknowledgement arrived since the last tick, so the commit index may advance
         self._size_at_tick = 0  # journal.appended_size at the last tick
+        self._batch_from_index = 0  # the applied index from which a follower applies in batches again
         self._installation: Installation | None = None  # a received checkpoint that is being loaded
         self._leftover: Loading | None = None  # an installed checkpoint whose previous state is being freed
         self._nodes: dict[str, Any] = {peer: MasterHandle(peer) for peer in peers}  # other voters and learners
@@ -358,7 +361,9 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             return applied < committed or self.sent_index < last or (self._has_new_acks and committed < last)
         # While entries keep arriving, a follower applies several at once, because most of the cost is CPU cache misses.
         return applied < committed and (
-            committed == last or self.journal.appended_size - self._size_at_tick >= APPLY_BATCH_SIZE
+            committed == last
+            or applied < self._batch_from_index
+            or self.journal.appended_size - self._size_at_tick >= APPLY_BATCH_SIZE
         )
 
     @property
@@ -648,12 +653,16 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self.on_configuration()
         elif command == CHECKSUM:
             self.on_checksum_entry(self.applied_index + 1)
+        began_s = time.monotonic()
         try:
             return apply_entry(self.machine, command, self.applied_index + 1)
         except DfsError as error:  # continuing would make the masters diverge
             if error.__cause__ is not None:
                 _log.exception("apply_failed", index=self.applied_index + 1)
             self.fail(error)
+        finally:
+            if time.monotonic() - began_s >= SLOW_APPLY_S:
+                self._batch_from_index = self.applied_index + 1 + UNBATCHED_ENTRIES
 
     # --- checkpoints -----------------------------------------------------------------------------------------
 

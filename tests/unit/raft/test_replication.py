@@ -112,7 +112,11 @@ def test_serializer_states_match_the_library() -> None:
     assert states == (library_storage.IDLE, library_storage.WRITING, library_storage.WRITTEN, library_storage.FAILED)
 
 
-def test_busy_follower_applies_small_entries_in_batches(node: SingleNode) -> None:
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_busy_follower_applies_small_entries_in_batches_unless_they_are_slow(
+    node: SingleNode, monkeypatch: pytest.MonkeyPatch, is_slow: bool
+) -> None:
+    monkeypatch.setattr("dfs.raft.engine.SLOW_APPLY_S", 0 if is_slow else float("inf"))
     node.get("b", append(1, entries(2, 3), previous_term=0, commit=2))
     assert not node.engine.is_turn_due
     last = 3 + APPLY_BATCH_SIZE // len(node.journal.entries[-1][0])
@@ -120,7 +124,7 @@ def test_busy_follower_applies_small_entries_in_batches(node: SingleNode) -> Non
     assert node.engine.is_turn_due
     node.engine.tick()
     node.get("b", append(last, entries(last + 1, last + 1), commit=last))
-    assert not node.engine.is_turn_due
+    assert node.engine.is_turn_due == is_slow
 
 
 def test_follower_applies_a_fully_committed_log_immediately(node: SingleNode) -> None:
