@@ -1,6 +1,7 @@
 """Measure what file versions cost: the rate of small PUTs, requests for a key with many versions, and master memory.
 
 One client uses the S3 gateway of a local cluster with three masters. The cases of each comparison alternate.
+With --sweeps, measure instead how changes of a large versioned directory delay the requests for other directories.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
-from statistics import median
+from statistics import mean, median
 from typing import Final
 
 from bench.demo import directory_with_space
@@ -40,6 +41,8 @@ from dfs.net.stamps import LockMode
 CONTENT: Final = memoryview(os.urandom(4096))
 FEW: Final = 10  # versions of a key, and entries of a page
 WRITERS: Final = 16  # that create the many versions
+PROBE_PAUSE_S: Final = 0.02  # between requests, so that they arrive at any point of a step
+SWEEP_TIMEOUT_S: Final = 3600
 
 
 def compare(title: str, count: int, cases: Mapping[str, Callable[[int], object]]) -> None:
@@ -103,6 +106,61 @@ def measure_sweeps(client: DfsClient) -> None:
         print(f"{title}, {count} files: {time.perf_counter() - began_s:.1f} s")
 
 
+def probe(client: DfsClient, is_done: Callable[[], bool]) -> dict[str, list[float]]:
+    """Return the times of requests for an unversioned directory, in milliseconds. A failure ends the benchmark."""
+    requests = {"stat": partial(client.stat, "/other"), "put": partial(client.put, b"x", "/other/f", overwrite=True)}
+    times: dict[str, list[float]] = {name: [] for name in requests}
+    while not (times["put"] and is_done()):
+        for name, request in requests.items():
+            time.sleep(PROBE_PAUSE_S)
+            began_s = time.perf_counter()
+            request()
+            times[name].append(1000 * (time.perf_counter() - began_s))
+    return times
+
+
+def measure_interference(owner: DfsClient, other: DfsClient, count: int) -> None:
+    """Compare the requests of `other` before and during each change that `owner` makes to `count` versioned files."""
+    for path in "/other", "/seed", "/kept", "/kept/tree":
+        owner.make_directory(path)
+    owner.put(CONTENT, "/file")
+    for number in range(width := min(count, 1000)):
+        owner.copy("/file", f"/seed/{number}")
+    for number in range(count // width):
+        owner.copy("/seed", f"/kept/tree/{number}", recursive=True)
+    owner.versioning.set("/kept", m.VersioningState.ENABLED)
+
+    def expire() -> None:
+        owner.versioning.set("/kept", keep_s=1)
+        while owner.stat("/kept").size:
+            time.sleep(1)
+
+    def complete(change: Callable[[], object]) -> float:
+        began_s = time.perf_counter()
+        change()
+        owner.objects("/kept").list_keys(limit=1)
+        return time.perf_counter() - began_s
+
+    changes: dict[str, Callable[[], object]] = {
+        "move": partial(owner.rename, "/kept/tree", "/kept/moved"),
+        "delete": partial(owner.delete, "/kept/moved", recursive=True),
+        "expire": expire,
+    }
+    with ThreadPoolExecutor(1) as pool:
+        for title, change in changes.items():
+            before = probe(other, pool.submit(time.sleep, min(20, count / 2000)).done)
+            during = probe(other, (work := pool.submit(complete, change)).done)
+            print(f"{title}, {count // width * width} files: {work.result():.0f} s")
+            for name in before:
+                pairs = {it.__name__: (it(before[name]), it(during[name])) for it in (median, mean, p99)}
+                texts = (f"{it} {old:.2f} -> {new:.2f} ms ({new / old:.1f}x)" for it, (old, new) in pairs.items())
+                print(f"  {name}: {', '.join(texts)}; longest {max(during[name]):.0f} ms", flush=True)
+
+
+def p99(times: list[float]) -> float:
+    return sorted(times)[len(times) * 99 // 100]
+
+
 def measure_memory(count: int) -> tuple[float, float]:
     """Return the bytes of a key's first and second old version: locked, with S3 metadata, without a chunk."""
     state, sequence = MasterState(), itertools.count()
@@ -136,10 +194,19 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench scale versions", description=__doc__)
     parser.add_argument("--count", type=int, default=1000, help="requests of each case (default: 1000)")
     parser.add_argument("--versions", type=int, default=100_000, help="of one key (default: 100000)")
+    parser.add_argument("--sweeps", type=int, metavar="FILES", help="files in the large directory, such as 200000")
     given = parser.parse_args()
-    if min(given.count, given.versions) <= 0:
+    if min(given.count, given.versions, 1 if given.sweeps is None else given.sweeps) <= 0:
         parser.error("all values must be positive")
     exit_on_signals()
+    if given.sweeps:
+        with (
+            cluster_in(directory_with_space(GIB), Network(), fsync="yes") as cluster,
+            cluster.client(timeout_s=SWEEP_TIMEOUT_S) as owner,
+            cluster.client() as other,
+        ):
+            measure_interference(owner, other, given.sweeps)
+        return
     with (
         cluster_in(directory_with_space(GIB), Network(), fsync="yes") as cluster,
         gateway_of(cluster) as gateway,

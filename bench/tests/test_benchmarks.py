@@ -263,6 +263,7 @@ def test_slow_downloads_benchmark_serves_more_downloads_than_a_key_has_slots() -
 def test_versions_benchmark_runs() -> None:
     command = [sys.executable, "-m", "bench", "scale", "versions", "--count=5", "--versions=50"]
     assert subprocess.check_output(command, cwd=ROOT, text=True).count("; rate ") == 5
+    assert subprocess.check_output([*command, "--sweeps=300"], cwd=ROOT, text=True).count("; longest ") == 6
 
 
 def test_a_version_takes_at_most_1400_bytes_of_master_memory() -> None:
