@@ -55,6 +55,7 @@ from dfs.master.files.delegation_policy import DelegationPolicy
 from dfs.master.files.inline import InlineChunks
 from dfs.master.files.lock_queues import LockQueues
 from dfs.master.files.open_inodes import OpenInodes
+from dfs.master.files.pacing import Pacer
 from dfs.master.files.queries import NamespaceQueries
 from dfs.master.files.recalls import Recalls
 from dfs.master.files.recent_changes import RecentChanges
@@ -140,6 +141,7 @@ class Master:
         self.log = open_log(state, self.on_leadership)
         self.leadership = leadership = Leadership(self.log, config, name, clock, state)
         self.meter = MasterMeter()
+        self.pacer = Pacer(self.meter)
         self.runner = TaskRunner(leadership)
 
         # Chunk servers
@@ -281,7 +283,7 @@ class Master:
             DelegationPolicy(state, leadership, self.recalls, self.locator).component(),
             self.delegates.component(),
             self.lock_queues.component(),
-            SweepDriver(state, leadership).component(),
+            SweepDriver(state, leadership, self.pacer).component(),
             RecentRelocations().component(),
             reports.component(),
             self.compactor.component(),
@@ -297,7 +299,7 @@ class Master:
             OpenInodes(state, leadership).component(),
             self.tails.component(),
             self.schedules.component(),
-            VersionExpiryTask(state, leadership).component(),
+            VersionExpiryTask(state, leadership, self.pacer).component(),
             KeyRequests(state, self.access_control, self.changes, self.clock).component(),
             self.master_status.component(),
             self.cluster_status.component(),

@@ -72,11 +72,13 @@ class TrashTask:
     async def run_once(self) -> None:
         before = len(self._state.parts.trash)
         for _ in range(TRASH_ROUNDS_MAX):
+            if self._state.parts.sweeps:
+                break  # no tree is freed during a sweep, and the command would add a step that is not paced
             due_ms = self._state.parts.next_trash_expiry_ms()
             if due_ms is None or due_ms > self._state.parts.clock_at(self._clock.wall_ms()):
                 break
             await self._leadership.propose_or_raise(ExpireTrash(TRASH_BATCH))
-        while self._state.parts.is_blocked:  # each command advances the work that requests are waiting for
+        while self._state.parts.restore or self._state.parts.index_build:  # requests wait; each command is one step
             await self._leadership.propose_or_raise(ExpireTrash(TRASH_BATCH))
         expired = before - len(self._state.parts.trash)
         if expired > 0:

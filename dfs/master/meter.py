@@ -6,6 +6,7 @@ import asyncio
 import time
 from typing import Final
 
+from dfs.errors import Overloaded
 from dfs.metrics import CountersByLabel, Histogram, HistogramsByLabel
 
 LAG_INTERVAL_S: Final = 0.1  # sampling interval for event loop lag
@@ -18,6 +19,7 @@ class MasterMeter:
         self.requests = HistogramsByLabel()  # by message
         self.errors = CountersByLabel()  # by code
         self.in_progress: dict[str, int] = {}  # by message
+        self.served_s: dict[str, float] = {}  # by message: the monotonic time of the last reply except `Overloaded`
         self.loop_lag = Histogram()
         self.leaderships = 0  # number of times this master became the leader
 
@@ -29,6 +31,8 @@ class MasterMeter:
     def end(self, name: str, begun_s: float, error_code: str = "") -> None:
         self.in_progress[name] -= 1
         self.requests.observe(name, time.perf_counter() - begun_s)
+        if error_code != Overloaded.code:
+            self.served_s[name] = time.monotonic()
         if error_code:
             self.errors.add(error_code)
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from unittest.mock import patch
 
 import pytest
 
+from dfs.errors import NotFound, Overloaded
+from dfs.feature_level import LEVEL_VERSIONS
+from dfs.master.state.commands import RaiseLevel
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode, VersionLock
 from tests.support.sim.cluster.convergence import converge
 from tests.support.sim.cluster.regressions import VERSION_FAULTS
-from tests.support.sim.cluster.scenarios import simulated
+from tests.support.sim.cluster.scenarios import simulated, wait_until
 from tests.support.sim.source_mutations import Mutations
 
 MUTATIONS = Mutations()
@@ -20,9 +24,9 @@ def detects(name):
     return MUTATIONS.detects(*VERSION_FAULTS[name])
 
 
-async def enable(cluster, **settings):
-    await cluster.change(m.MakeDirectory, "/d")
-    await cluster.change(m.SetVersioning, "/d", m.VersioningState.ENABLED, **settings)
+async def enable(cluster, root="/d", **settings):
+    await cluster.change(m.MakeDirectory, root)
+    await cluster.change(m.SetVersioning, root, m.VersioningState.ENABLED, **settings)
 
 
 def versions(cluster, path="/d/file"):
@@ -108,6 +112,68 @@ async def test_exactly_the_due_versions_expire(cluster):
             await cluster.step(pause_s)
         await converge(cluster, [])
     assert len(versions(cluster)) == 2
+
+
+async def fill(cluster, root, count, **settings):
+    await enable(cluster, root, **settings)
+    for number in range(count):
+        await cluster.put(f"{root}/old/{number}", [100])
+
+
+@simulated("abc")
+async def test_a_sweep_delays_neither_a_sweep_nor_the_expiry_elsewhere(cluster):
+    await fill(cluster, "/large", 80)
+    await fill(cluster, "/d", 3, keep_s=1)
+    cluster.commit_s = 0.2
+    with patch("dfs.master.state.versions.sweeps.STEP_MAX", 1):
+        await cluster.change(m.Delete, "/large/old", recursive=True)
+        await cluster.change(m.Rename, "/d/old", "/d/new")
+        await wait_until(cluster, lambda: cluster.commands["ExpireVersions"])
+        assert [sweep.path for sweep in cluster.parts.sweeps] == ["/large/old"]
+        await cluster.settle(lambda: cluster.parts.sweeps)
+
+
+@simulated("abc")
+async def test_a_large_history_does_not_delay_the_expiry_elsewhere(cluster):
+    await fill(cluster, "/large", 40)
+    await cluster.change(m.Delete, "/large/old", recursive=True)
+    with patch.multiple("dfs.master.files.version_expiry", STEP_MAX=2, STEPS_MAX=2):
+        await cluster.change(m.SetVersioning, "/large", keep_s=1)
+        await cluster.step(2)
+        await enable(cluster, keep_s=1)
+        for _ in range(2):
+            await cluster.put("/d/file", [100])
+        await wait_until(cluster, lambda: cluster.parts.find("/d").file_count == 1)
+        assert cluster.parts.find("/large").file_count > 50
+
+
+@pytest.mark.parametrize(("path", "steps"), [("/other", range(20, 45)), ("/d/old", range(4, 9))])
+def test_a_sweep_takes_short_steps_only_for_requests_that_do_not_wait_for_it(path, steps):
+    @simulated("abc")
+    async def scenario(cluster):
+        await fill(cluster, "/d", 50)
+        await cluster.put("/other", [100])
+        await cluster.step(1)
+        cluster.commit_s = 0.2
+        with patch("dfs.master.state.versions.sweeps.STEP_MAX", 12), patch("dfs.master.files.pacing.BUSY_STEP_MAX", 1):
+            await cluster.change(m.Delete, "/d/old", recursive=True)
+            while cluster.parts.sweeps:
+                with suppress(Overloaded, NotFound):
+                    await cluster.ask(m.Stat(path))
+                await cluster.step(0.1)
+        assert cluster.commands["ContinueSweep"] in steps
+
+    scenario()
+
+
+@simulated("abc", level=LEVEL_VERSIONS)
+async def test_a_sweep_needs_no_new_command_before_the_upgrade_is_finished(cluster):
+    await cluster.master.leadership.propose_or_raise(RaiseLevel(LEVEL_VERSIONS))
+    await fill(cluster, "/d", 3)
+    with patch("dfs.master.state.versions.sweeps.STEP_MAX", 1):
+        await cluster.change(m.Rename, "/d/old", "/d/new")
+        await cluster.settle(lambda: cluster.parts.sweeps)
+    assert (cluster.parts.level, cluster.commands["ContinueSweep"]) == (LEVEL_VERSIONS, 0)
 
 
 @pytest.mark.full

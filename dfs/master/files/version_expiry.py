@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+from collections import Counter, deque
 from contextlib import suppress
 from itertools import islice
 from typing import Final
@@ -10,6 +10,7 @@ from typing import Final
 from dfs.errors import Conflict, Overloaded
 from dfs.log import get_logger
 from dfs.master.component import Component
+from dfs.master.files.pacing import Pacer
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireVersions
@@ -18,54 +19,65 @@ from dfs.master.state.versions.expiry import ExpiryScan
 
 STEP_MAX: Final = 200  # names and versions examined at a time; the paths of all fit in one command
 STEPS_MAX: Final = 25  # per run, which then takes a few percent of the leader's time
-REST_FACTOR: Final = 10  # after each round over all directories, the task skips this many runs per run that it took
+REST_FACTOR: Final = 10  # after its scan, a directory is skipped for this many runs per run that the scan took
 
 log = get_logger(__name__)
 
 
 class VersionExpiryTask:
-    """Scans the versioned directories in turn. A new leader starts over."""
+    """Scans the versioned directories, one step of each in turn. A new leader starts over."""
 
     name = "version_expiry"
     interval_s = 1.0
 
-    def __init__(self, state: MasterState, leadership: Leadership) -> None:
-        self._state, self._leadership = state, leadership
-        self._scans: list[ExpiryScan] = []
-        self._rest = 0
+    def __init__(self, state: MasterState, leadership: Leadership, pacer: Pacer) -> None:
+        self._state, self._leadership, self._pacer = state, leadership, pacer
+        self._scans: deque[ExpiryScan] = deque()
+        self._rests: Counter[str] = Counter()  # by directory: the runs to skip after its scan
+        self._expired: Counter[str] = Counter()  # by directory: the versions that are not logged yet
 
     def component(self) -> Component:
         return Component(tasks=[self])
 
     async def run_once(self) -> None:
-        if not self._scans and self._rest:
-            self._rest -= 1
-            return
-        if not self._scans:
-            self._scans = [ExpiryScan(root) for root in sorted(self._state.parts.versioned) if self._expires(root)]
-        if not self._scans:
-            return
-        self._rest += REST_FACTOR
-        for _ in range(STEPS_MAX):
-            if self._scans and not self._state.parts.is_blocked and not await self._step(self._scans[-1]):
-                self._scans.pop()
-            await asyncio.sleep(0)
+        scanned = {scan.root for scan in self._scans}
+        due = self._state.parts.versioned.keys() - scanned - self._rests.keys()
+        self._rests -= Counter(self._rests.keys() - scanned)
+        self._scans += [ExpiryScan(root) for root in sorted(due) if self._expires(root)]
+        self._rests.update({scan.root: REST_FACTOR for scan in self._scans if self._is_settled(scan.root)})
+        budget = STEPS_MAX * STEP_MAX
+        while budget > 0 and any(self._is_settled(scan.root) for scan in self._scans):
+            async with self._pacer.step(STEP_MAX) as limit:
+                budget -= limit
+                self._scans.rotate(-1)
+                if self._is_settled(self._scans[-1].root) and not await self._step(self._scans[-1], limit):
+                    self._scans.pop()
+        while self._expired:
+            root, count = self._expired.popitem()
+            log.info("versions_expired", directory=root, count=count)
+
+    def _is_settled(self, root: str) -> bool:
+        try:
+            self._state.parts.require_settled(root)
+        except Overloaded:
+            return False
+        return self._state.parts.is_indexed
 
     def _expires(self, root: str) -> bool:
         parts = self._state.parts
         return not parts.versioned.get(root, True) and parts.keeper.settings(root).expires
 
-    async def _step(self, scan: ExpiryScan) -> bool:
+    async def _step(self, scan: ExpiryScan, limit: int) -> bool:
         """Examine the next versions of a directory, and return whether it may have more."""
         parts = self._state.parts
         directory = parts.keeper.node(scan.root)
         if not isinstance(directory, Directory) or not self._expires(scan.root):
             return False
         # The wall clock, because the calendar time stays in the future after a clock was wrong.
-        seen = list(islice(scan.advance(directory, self._leadership.clock.wall_ms()), STEP_MAX))
+        seen = list(islice(scan.advance(directory, self._leadership.clock.wall_ms()), limit))
         if expired := tuple(filter(None, seen)):
             command = ExpireVersions(scan.root, parts.keeper.settings(scan.root), expired)
-            with suppress(Conflict, Overloaded):  # the next round decides again
+            with suppress(Conflict, Overloaded):  # the next scan decides again
                 await self._leadership.propose_or_raise(command)
-                log.info("versions_expired", directory=scan.root, count=len(expired))
-        return len(seen) == STEP_MAX
+                self._expired[scan.root] += len(expired)
+        return len(seen) == limit

@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-import math
 
+from dfs.feature_level import LEVEL_SWEEP_TURNS
 from dfs.master.component import Component
+from dfs.master.files.pacing import Pacer
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import ExpireTrash
+from dfs.master.state.commands import ContinueSweep, ExpireTrash
+from dfs.master.state.versions import sweeps
 from dfs.master.tasks import run_and_log_errors
 
 
 class SweepDriver:
-    """Starts once a command leaves a sweep, because requests wait for it. After a failure, `TrashTask` goes on."""
+    """Starts once a command leaves a sweep, because requests wait for it. A periodic run resumes after a failure."""
 
     name = "version_sweeps"
-    interval_s = math.inf
+    interval_s = 1.0
 
-    def __init__(self, state: MasterState, leadership: Leadership) -> None:
-        self._state, self._leadership = state, leadership
+    def __init__(self, state: MasterState, leadership: Leadership, pacer: Pacer) -> None:
+        self._state, self._leadership, self._pacer = state, leadership, pacer
+        self._turn = 0
         self._running: asyncio.Task[None] | None = None
 
     def component(self) -> Component:
-        return Component(on_applied=self._start)
+        return Component(tasks=[self], on_applied=self._start)
 
     def _start(self, _command: object) -> None:
         if self._state.parts.sweeps and self._leadership.is_leader and (not self._running or self._running.done()):
@@ -31,4 +34,8 @@ class SweepDriver:
 
     async def run_once(self) -> None:
         while self._state.parts.sweeps:
-            await self._leadership.propose_or_raise(ExpireTrash(0))
+            async with self._pacer.step(sweeps.STEP_MAX) as limit:
+                self._turn += 1
+                has_turns = self._state.level >= LEVEL_SWEEP_TURNS
+                command = ContinueSweep(self._turn, limit) if has_turns else ExpireTrash(0)
+                await self._leadership.propose_or_raise(command)

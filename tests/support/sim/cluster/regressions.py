@@ -94,6 +94,6 @@ VERSION_FAULTS = {  # only histories with versioned directories can find these
     ),
     "versions expire despite keep_count": Mutation(VersioningSettings.is_due, ">= self.keep_count", ">= 0"),
     "versions expire by their own age": Mutation(ExpiryScan.advance, "replaced_us // 1000", "stamp.time_us // 1000"),
-    "the expiry of versions ends after one step": Mutation(VersionExpiryTask._step, "len(seen) == STEP_MAX", "False"),
+    "the expiry of versions ends after one step": Mutation(VersionExpiryTask._step, "len(seen) == limit", "False"),
 }
 REGRESSIONS |= VERSION_FAULTS

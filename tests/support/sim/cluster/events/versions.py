@@ -122,6 +122,16 @@ async def change_tree(run: Run) -> None:
         run.happen(run.rng.choice(("", "", "", "backup", "export", "kill_leader", "restart_masters")))
 
 
+@event(3)
+async def change_two_trees(run: Run) -> None:
+    """Start sweeps in different directories at once, so that they take turns."""
+    for root in ROOTS:
+        for name in NAMES:
+            await run.cluster.put(f"{root}/a/{name}", [100], 2)
+    for root in ROOTS:
+        run.spawn(run.cluster.change(m.Delete, f"{root}/a", recursive=True))
+
+
 @event(6)
 async def delete_versions(run: Run) -> None:
     chosen = dict(_version(run) for _ in range(run.rng.randint(1, 2)))
