@@ -693,7 +693,7 @@ class HeldTail(Part, frozen=True, array_like=True):
     length: int
 
 
-SIZE_TOTAL_MAX = 1 << 59  # stored bytes plus trash bytes of a cluster; keeps every sum within 64 bits
+SIZE_TOTAL_MAX = 1 << 59  # stored bytes of a file; before LEVEL_SIZE_SHARES, also of all files and the trash together
 LOCK_END = 1 << 63  # the `end` of a lock that extends to the end of the file, however large it grows
 
 
@@ -707,3 +707,8 @@ class FileLock(Part, frozen=True, array_like=True, gc=False):
     start: int
     end: int
     pid: int = 0  # of the locking process on the holder's machine
+
+
+def saturated(total: int) -> int:
+    """Limit a sum of file sizes to the 64 bits of a message or checkpoint field. Sparse files can exceed them."""
+    return min(total, (1 << 64) - 1)

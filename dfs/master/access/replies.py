@@ -27,6 +27,7 @@ from dfs.net.parts import (
     QuotaStatus,
     ServerStatus,
     SpaceStatus,
+    saturated,
 )
 from dfs.paths import ROOT, is_below, shown
 
@@ -230,8 +231,8 @@ def cluster_status(key: m.KeyRecord, root: Directory | None, status: m.GetCluste
             space,
             file_count=root.file_count,
             directory_count=root.directory_count,
-            live_size=root.size,
-            chunk_stored_size=root.stored_size,
+            live_size=saturated(root.size),
+            chunk_stored_size=saturated(root.stored_size),
             inode_count=root.file_count + root.directory_count + 1,
         )
     servers = tuple(map(_server, status.servers))

@@ -34,6 +34,7 @@ from dfs.master.state.tree.tails import TailRecord
 from dfs.master.state.views import ChunkView, Extent, RegisteredServer
 from dfs.net import messages as m
 from dfs.net import parts
+from dfs.net.parts import saturated
 from dfs.net.security.auth import TOKEN_CACHE_SIZE, ClusterKey, Rights, sign_token
 from dfs.small_data import INLINE_SIZE_MAX
 
@@ -113,7 +114,9 @@ def _located_file(
     since_level_3 = node.inode, link_count, node.mtime_rest_ns
     rest = attributes.mode, attributes.uid, attributes.gid, node.mtime_us, attributes.link, *since_level_3
     if isinstance(node, Directory):
-        return parts.LocatedFile(path, parts.Kind.DIRECTORY, node.size, node.mtime_ms, 0, 0, (), False, *rest)
+        return parts.LocatedFile(
+            path, parts.Kind.DIRECTORY, saturated(node.size), node.mtime_ms, 0, 0, (), False, *rest
+        )
     is_partial |= not attributes.is_regular  # older clients then fetch the target of the symlink
     return parts.LocatedFile(
         path,

@@ -33,6 +33,7 @@ from dfs.master.state.commands import ExpireKeyTrash
 from dfs.master.state.tree.key_trash import STEP_MAX
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.net.parts import saturated
 
 STEP_CHUNKS: Final = 4  # the most space that one step frees on each server; a step delays writes by some seconds
 SETTLE_BEATS: Final = 3  # heartbeats until a server reports the space of deleted replicas
@@ -200,7 +201,7 @@ class SpaceReclaimer:
         entries = oldest_entries(self._state.parts, key_id, wanted_size).entries
         pending = iter(sorted(entries))
         while ids := tuple(islice(pending, STEP_MAX)):
-            size = sum(entries[trash_id].node.size for trash_id in ids)
+            size = saturated(sum(entries[trash_id].node.size for trash_id in ids))
             await self._leadership.propose_or_raise(ExpireKeyTrash(key_id, ids, size))
             fields = {"entries": len(ids), "size": size, "last_id": ids[-1], "last_path": entries[ids[-1]].path}
             log.warning("trash_expired_early", key=self._name(key_id), **fields, reason="the cluster is full")
@@ -218,7 +219,7 @@ class SpaceReclaimer:
             earlier = self._expired.get(command.key_id) or m.ExpiredTrash("", 0, 0, 0)
             count, size = earlier.entry_count + len(command.trash_ids), earlier.size + command.size
             time_ms = self._state.parts.calendar_ms
-            self._expired[command.key_id] = m.ExpiredTrash(self._name(command.key_id), count, size, time_ms)
+            self._expired[command.key_id] = m.ExpiredTrash(self._name(command.key_id), count, saturated(size), time_ms)
 
     def _forget_old(self) -> None:
         """After `trash_keep`, the entries would have expired in any case."""

@@ -16,6 +16,7 @@ from dfs.feature_level import (
     LEVEL_INHERITANCE,
     LEVEL_INODES,
     LEVEL_REMOVED_QUOTAS,
+    LEVEL_SIZE_SHARES,
     LEVEL_TIMELINES,
     LEVEL_VERSIONED_LINKS,
     LEVEL_VERSIONS,
@@ -333,6 +334,11 @@ class StateParts:
         return sum([totals.file_count + totals.directory_count for totals in areas])
 
     @property
+    def total_size(self) -> int:
+        """The bytes that count towards `SIZE_TOTAL_MAX` before `LEVEL_SIZE_SHARES`."""
+        return self.namespace.root.stored_size + self.trash.size + self.unlinked.totals.size
+
+    @property
     def may_lack_room_for_versions(self) -> bool:
         """False spares a command the count of what it keeps, which is at most two entries for each existing one."""
         return bool(self.quotas) or 3 * self.node_count > NODES_MAX
@@ -378,6 +384,11 @@ class StateParts:
             self.require_former_room(resolved, stored_size)
         self.require_total(nodes, stored_size * (1 + len(resolved.aliases)))
 
+    def require_file_room(self, nodes: int, growth: int, resolved: ResolvedPath) -> None:
+        """Do the same for a write that adds `growth` stored bytes to one new or existing file."""
+        self.require_room(nodes, growth, resolved)
+        self.require_file_size(growth + (0 if resolved.node is None else stored_size_of(resolved.node)))
+
     def require_former_room(self, resolved: ResolvedPath, stored_size: int) -> None:
         """Raise `QuotaExceeded` if a deleted, open file would outgrow the quotas above its former path."""
         left, where = self._former_room(resolved)
@@ -406,14 +417,18 @@ class StateParts:
 
     def require_total(self, nodes: int, stored_size: int) -> None:
         """Raise `LimitExceeded` if this growth would exceed the file system's global limits."""
-        root = self.namespace.root
         if nodes and self.node_count + nodes > NODES_MAX:
             raise LimitExceeded(error_texts.TOO_MANY_NODES(limit=NODES_MAX, held=self.trash.node_count))
-        if (
-            stored_size > 0
-            and root.stored_size + self.trash.size + self.unlinked.totals.size + stored_size > SIZE_TOTAL_MAX
-        ):
+        if self.level < LEVEL_SIZE_SHARES and stored_size > 0 and self.total_size + stored_size > SIZE_TOTAL_MAX:
             raise LimitExceeded(error_texts.TOTAL_SIZE_EXCEEDED(limit=SIZE_TOTAL_MAX, held=self.trash.size))
+
+    def require_file_size(self, stored_size: int) -> None:
+        """Raise `LimitExceeded` unless one file may have this size, including replicas.
+
+        All files together have no limit: holes cost nothing, so any client could exhaust it for the others.
+        """
+        if stored_size > SIZE_TOTAL_MAX and self.level >= LEVEL_SIZE_SHARES:
+            raise LimitExceeded(f"the file would exceed the limit of {SIZE_TOTAL_MAX} bytes, including replicas")
 
     def update_tables(
         self, declared: Callable[[Table[Any, Any]], Callable[[Any, *EventTs], None] | None], *event: *EventTs

@@ -72,6 +72,7 @@ def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitMan
             names += above not in made
             made.add(above)
         size = sum(extent.length for extent in file.extents) * replication
+        parts.require_file_size(size)
         growth += growths(resolved, names, size - (0 if resolved.node is None else stored_size_of(resolved.node)))
     parts.quotas.check(growth)
     parts.require_total(sum(item.names for item in growth), sum(item.stored_size for item in growth))

@@ -336,7 +336,7 @@ def _require_room_for(parts: StateParts, resolved: ResolvedPath, stored_size: in
     Call this before `pack_new`: holes can be arbitrarily large, and `pack_new` cannot encode offsets beyond 64 bits.
     """
     replaced_size = 0 if resolved.node is None else stored_size_of(resolved.node)
-    parts.require_room(len(resolved.missing) + (resolved.node is None), stored_size - replaced_size, resolved)
+    parts.require_file_room(len(resolved.missing) + (resolved.node is None), stored_size - replaced_size, resolved)
 
 
 def require_extents(parts: StateParts, resolved: ResolvedPath, count: int) -> None:

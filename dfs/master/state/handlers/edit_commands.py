@@ -117,7 +117,7 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
             error_texts.APPEND_TOO_FRAGMENTED(path=shown(command.path), held=held, limit=packing.EXTENTS_MAX)
         )
     require_extents(parts, resolved, held + len(content.extents))
-    parts.require_room(int(file is None), size * replication, resolved)
+    parts.require_file_room(int(file is None), size * replication, resolved)
     if file is None:
         packed = pack_new(content.extents, content.lengths)
         file = File(0, 0, parts.now_us, parts.now_us, attributes, size, packed, hole_size=holes)
@@ -174,7 +174,7 @@ def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
 def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: ResolvedPath, file: File) -> m.StatReply:
     file_extents.require_room(parts, command.path, file, packing.count(file.extents) + 1)
     gap = command.size - file.size
-    parts.require_room(0, gap * file.replication, resolved)
+    parts.require_file_room(0, gap * file.replication, resolved)
     edit = Edit(EditKind.RESIZE, file.version, file.size)
     _write(parts, resolved, (file.size, file.size), [(packing.HOLE, 0, gap)], edit, command.mtime_ns)
     return stat_reply(resolved)
@@ -212,7 +212,7 @@ def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
     span, new = (command.offset - gap, stop), [*([(packing.HOLE, 0, gap)] if gap else []), *pieces]
     count = file_extents.count_after(parts.chunks, file, *span, extent_tree.count_of(new))
     file_extents.require_room(parts, command.path, file, count)
-    parts.require_room(0, (size - file.size) * file.replication, resolved)
+    parts.require_file_room(0, (size - file.size) * file.replication, resolved)
     written = () if command.is_same_content else _written_spans(command)
     end = command.offset + length if written or size > file.size else 0  # punching a hole extends no file
     edit = Edit(EditKind.WRITE, file.version, file.size, written, end)
@@ -301,6 +301,7 @@ def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
     if parts.is_indexed and not command.keep_sources and len(inodes) <= len(sources):
         raise InvalidArgument("concat cannot remove sources that are hard links to each other or to the target")
     added = sum(source.size for _, source in sources)
+    parts.require_file_size((file.size + added) * file.replication)
     growth = growths(resolved, 0, added * file.replication)
     parts.require_former_room(resolved, added * file.replication)
     if not command.keep_sources:

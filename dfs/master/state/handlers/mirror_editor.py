@@ -166,6 +166,7 @@ class Editor:
         if pieces and not file.attributes.is_regular:
             raise InvalidArgument(f"{shown(resolved.path)} is not a regular file, so it cannot have content")
         size = start.size + sum([extent.length for extent in change.extents])
+        parts.require_file_size(size * self._replication)
         freed = stored_size_of(start) + (0 if old is None or old is start else stored_size_of(old))
         is_in_place = old is not None and old.attributes.is_regular and file.attributes.is_regular
         is_linked = old is not None and self._links is not None and self._links.count(resolved) > 1

@@ -86,6 +86,7 @@ def compose_file(parts: StateParts, command: m.ComposeFile) -> m.StatReply:
     file_extents.require_room(parts, command.path, None, extent_tree.count_of(pieces))
     replaced_size = 0 if resolved.node is None else stored_size_of(resolved.node)
     size = sum(source.length for source in command.ranges)
+    parts.require_file_size(size * replication)
     growth = growths(resolved, len(resolved.missing) + (resolved.node is None), size * replication - replaced_size)
     removed = _removed_directory(parts, command) if command.removed else None
     if removed is not None and removed.node is not None:

@@ -34,5 +34,5 @@ def check_put(parts: StateParts, query: m.CheckPut) -> m.Done:
             raise AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(path)))
     growth = query.size * replication - (0 if old is None else stored_size_of(old))
     with parts.quotas.keeping(kept_usage(parts, {path: Effect.PUT})):
-        parts.require_room(len(resolved.missing) + (old is None), growth, resolved)
+        parts.require_file_room(len(resolved.missing) + (old is None), growth, resolved)
     return m.Done()

@@ -94,7 +94,7 @@ def _open_tail(parts: StateParts, command: BeginTail, *, is_lost: bool) -> Done:
     new = NewAttributes(mode=REOPENED_MODE if is_lost else None, creator=command.creator)
     attributes = new_file(parts.namespace.inheritance_at(resolved), replication, new)
     reserved = command.size_max * replication + parts.keeper.kept_by_records(resolved) if command.reserves else 0
-    parts.require_room(len(resolved.missing) + (file is None), reserved or replication, resolved)
+    parts.require_file_room(len(resolved.missing) + (file is None), reserved or replication, resolved)
     parts.require_total(0, command.size_max * replication)
     parts.tails.require_memory()
     serial = parts.namespace.next_id if parts.level >= LEVEL_ID_SKIPS else 0

@@ -55,7 +55,7 @@ from dfs.master.state.tree.quotas import Growth
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.attributes import DIRECTORY_MODE, WHITEOUT_MODE, new_entry, new_file
-from dfs.net.parts import TIME_MS_MIN, TIME_NOW, Kind, NewAttributes, split_time
+from dfs.net.parts import TIME_MS_MIN, TIME_NOW, Kind, NewAttributes, saturated, split_time
 from dfs.paths import ROOT, SNAPSHOTS, basename, join, parent, shown, split
 
 EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
@@ -143,10 +143,12 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
     if command.skip_trash or not parts.trash_keep_ms or has_other_names:
         parts.namespace.discard(resolved, parts.now_us)
         parts.forget_directory(command.path, node)
-        return m.DeleteReply(kind, 0 if has_other_names else file_count, node.size, 0, 0, parts.now_us)
+        return m.DeleteReply(kind, 0 if has_other_names else file_count, saturated(node.size), 0, 0, parts.now_us)
     trash_id = parts.namespace.move_to_trash(resolved, parts.now_us, parts.clock_ms)
     parts.forget_directory(command.path, node)
-    return m.DeleteReply(kind, file_count, node.size, parts.calendar_ms + parts.trash_keep_ms, trash_id, parts.now_us)
+    return m.DeleteReply(
+        kind, file_count, saturated(node.size), parts.calendar_ms + parts.trash_keep_ms, trash_id, parts.now_us
+    )
 
 
 def _rename_effects(parts: StateParts, _sent: m.Rename, found: m.Rename) -> Effects:

@@ -280,7 +280,7 @@ def _save(parts: StateParts, delegate: Delegate, call: CallId, step: _Step, exec
 
     def link(_: StateParts, found: m.CommitFile) -> m.Message:
         resolved = resolve_file(parts, found, found.path)
-        parts.require_room(len(resolved.missing) + 1, file.size * file.replication, resolved)
+        parts.require_file_room(len(resolved.missing) + 1, file.size * file.replication, resolved)
         parts.namespace.create_file(resolved, file, parts.now_us)
         return m.Done()
 

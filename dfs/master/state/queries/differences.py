@@ -20,7 +20,7 @@ from dfs.master.state.tree.nodes import BLOCK_MAX, Directory, EntryTable, File, 
 from dfs.master.state.versions.roots import history_of
 from dfs.net import messages as m
 from dfs.net.attributes import xattrs_size
-from dfs.net.parts import FileStatus
+from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus
 from dfs.net.stamps import HISTORY
 from dfs.paths import join, shown
 
@@ -67,7 +67,7 @@ def _without_histories(parts: StateParts, status: FileStatus, directory: Directo
         status,
         file_count=status.file_count - sum(it.file_count for it in histories),
         directory_count=status.directory_count - sum(it.directory_count + 1 for it in histories),
-        size=status.size - sum(it.size for it in histories),
+        size=min(directory.size - sum(it.size for it in histories), SIZE_TOTAL_MAX),
     )
 
 

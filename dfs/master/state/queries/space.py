@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from dfs.ids import ServerId
 from dfs.master.state.content.chunkmap import Tally
 from dfs.master.state.parts import NODES_MAX, StateParts
-from dfs.net.parts import SIZE_TOTAL_MAX, SpaceStatus
+from dfs.net.parts import SIZE_TOTAL_MAX, SpaceStatus, saturated
 
 
 def space_status(parts: StateParts, live: Collection[ServerId] | None, coded: Iterable[Tally] = ()) -> SpaceStatus:
@@ -32,8 +32,8 @@ def tallied_space(parts: StateParts, replicated: Collection[Tally], coded: Itera
     return SpaceStatus(
         file_count=root.file_count,
         directory_count=root.directory_count,
-        live_size=root.size,
-        trash_size=parts.trash.size,
+        live_size=saturated(root.size),
+        trash_size=saturated(parts.trash.size),
         trash_count=len(parts.trash),
         chunk_count=len(parts.chunks),
         chunk_stored_size=stored,
@@ -48,7 +48,7 @@ def tallied_space(parts: StateParts, replicated: Collection[Tally], coded: Itera
         inline_count=len(parts.chunks.inline),
         inline_size=parts.chunks.inline.size,
         unlinked_count=parts.unlinked.totals.file_count,
-        unlinked_size=parts.unlinked.totals.size,
+        unlinked_size=saturated(parts.unlinked.totals.size),
         inode_count=parts.node_count + 1,
         inode_limit=NODES_MAX,
     )

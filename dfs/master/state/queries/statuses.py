@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from dfs.master.state.content.extents import count as extent_count
 from dfs.master.state.tree.nodes import File, Node
-from dfs.net.parts import SIZE_TOTAL_MAX, SYSTEM_XATTRS, FileStatus, Kind
+from dfs.net.parts import SIZE_TOTAL_MAX, SYSTEM_XATTRS, FileStatus, Kind, saturated
 from dfs.net.stamps import PAST_XATTR
 from dfs.paths import (
     INODE_MARK,
@@ -17,7 +17,7 @@ from dfs.paths import (
 
 def status_of(path: str, node: Node, *, with_xattrs: bool = False) -> FileStatus:
     status = statuses_of(((path, node),), with_xattrs=with_xattrs)[0]
-    if status.stored_size > SIZE_TOTAL_MAX:  # only the sum of a directory's snapshots can be
+    if status.stored_size > SIZE_TOTAL_MAX:  # keeps the fields of stat(2) within 63 bits
         return replace(status, size=min(status.size, SIZE_TOTAL_MAX), stored_size=SIZE_TOTAL_MAX)
     return replace(status, link_count=0) if path.startswith(INODE_MARK) else status
 
@@ -80,8 +80,8 @@ def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = Fals
             status = FileStatus(
                 path,
                 Kind.DIRECTORY,
-                node.size,
-                node.stored_size,
+                saturated(node.size),
+                saturated(node.stored_size),
                 time_us // 1000,
                 node.inode,
                 0,

@@ -20,6 +20,7 @@ from dfs.master.state.versions.history import Name, as_regular, stamp_in, unmark
 from dfs.master.state.versions.roots import history_of, settings_of
 from dfs.net import messages as m
 from dfs.net.attributes import xattrs_size
+from dfs.net.parts import saturated
 from dfs.net.stamps import HISTORY_MARK, NULL_ID, check_version_id
 from dfs.paths import NAME_SIZE_MAX, split
 
@@ -27,7 +28,7 @@ from dfs.paths import NAME_SIZE_MAX, split
 def versioning_status(parts: StateParts, path: str) -> m.VersioningStatus:
     if (history := history_of(parts.keeper.node(path))) is None:
         return m.VersioningStatus(path, m.VersioningSettings())
-    usage = history.file_count, count_nodes(history), history.size, history.stored_size
+    usage = history.file_count, count_nodes(history), saturated(history.size), saturated(history.stored_size)
     return m.VersioningStatus(path, settings_of(history), parts.versioned[path], *usage)
 
 

@@ -43,6 +43,7 @@ from dfs.net.attributes import (
     with_replication,
     without_content_xattrs,
 )
+from dfs.net.parts import saturated
 from dfs.net.stamps import HISTORY_MARK, split_version
 from dfs.paths import (
     INODE_MARK,
@@ -479,7 +480,7 @@ class Namespace:
         for trash_id in trash_ids if self.adopt is not None else ():
             self.force(trash_path(trash_id))
         entries = self.trash.remove(trash_ids)
-        size = sum(entry.node.size for entry in entries)
+        size = saturated(sum(entry.node.size for entry in entries))
         for trash_id, entry in zip(trash_ids, entries, strict=True):
             if self.index is None:
                 self.sharing.release(entry.node)

@@ -27,7 +27,7 @@ from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, Node, node_below
-from dfs.net.parts import QuotaStatus
+from dfs.net.parts import QuotaStatus, saturated
 from dfs.paths import is_below, join, parent, shown
 
 QUOTAS_MAX = 10_000  # directories with a quota
@@ -300,7 +300,7 @@ class QuotaTable(dict[str, Quota]):
 
 def status(path: str, quota: Quota, directory: Directory) -> QuotaStatus:
     used = directory.file_count + directory.directory_count
-    return QuotaStatus(path, quota.names, quota.stored_size, used, directory.stored_size)
+    return QuotaStatus(path, quota.names, quota.stored_size, used, saturated(directory.stored_size))
 
 
 # --- checkpoint rows

@@ -17,7 +17,7 @@ from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.master.state.tree.namespace import descend
 from dfs.master.state.tree.nodes import Directory, Node, account
 from dfs.net.messages.mirrors import Origin, PullNotes
-from dfs.net.parts import SnapshotStatus
+from dfs.net.parts import SnapshotStatus, saturated
 from dfs.paths import check_name, is_below, shown
 
 SNAPSHOTS_MAX = 10_000  # per cluster; in the worst case each one ends up holding a full copy of its tree's metadata
@@ -119,9 +119,8 @@ class SnapshotTable:
     def status(self, path: str, name: str) -> SnapshotStatus:
         root = self.get(path, name)
         created_ms = self._snapshot_dirs[path].created_ms[name]
-        return SnapshotStatus(
-            path, name, created_ms, root.file_count, root.directory_count, root.size, root.stored_size
-        )
+        sizes = saturated(root.size), saturated(root.stored_size)
+        return SnapshotStatus(path, name, created_ms, root.file_count, root.directory_count, *sizes)
 
     # --- changes
 

@@ -16,7 +16,7 @@ from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.master.state.tree.inodes import DETACHED
 from dfs.master.state.tree.key_trash import KeyTrash, TrashCharge, TrashExcess, delete_sorted
 from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, account, count_nodes
-from dfs.net.parts import Kind, TrashEntry
+from dfs.net.parts import Kind, TrashEntry, saturated
 
 _SHARED_PER_NODE = 16  # skipping this many entries that a snapshot shares takes as long as freeing one node
 RELEASE_STEP_MAX = 2_000  # extents and nodes released after each command: a few milliseconds
@@ -93,7 +93,7 @@ class Trash:
         entry = self._entries[trash_id]
         kind = Kind.FILE if isinstance(entry.node, File) else Kind.DIRECTORY
         deleted_ms = max(0, entry.deleted_ms - offset_ms)
-        return TrashEntry(trash_id, entry.path, kind, entry.node.size, deleted_ms, deleted_ms + keep_ms)
+        return TrashEntry(trash_id, entry.path, kind, saturated(entry.node.size), deleted_ms, deleted_ms + keep_ms)
 
     def add(self, entry: Trashed) -> int:
         trash_id = self.next_id
@@ -112,7 +112,7 @@ class Trash:
         """Charge the entries from `first_id` on to the access key whose command has just added them."""
         for trash_id in range(first_id, self.next_id):
             node = self._entries[trash_id].node
-            self.of_keys.charge(TrashCharge(trash_id, key_id, count_nodes(node), node.size))
+            self.of_keys.charge(TrashCharge(trash_id, key_id, count_nodes(node), saturated(node.size)))
         self.of_keys.enforce(TrashExcess(key_id, first_id, size_max))
 
     def remove(self, trash_ids: Sequence[int]) -> list[Trashed]:
