@@ -91,6 +91,7 @@ class Code(enum.Enum):
     SCRUB_OVERDUE = "scrub_overdue", "disk", _WARN, _NOTE
 
     # chunks
+    LIMIT_REACHED = "limit_reached", "space", _FAIL, _DEGRADED
     CLUSTER_FULL = "cluster_full", "space", _FAIL, _DEGRADED
     TRASH_EXPIRED_EARLY = "trash_expired_early", "space", _WARN, _NOTE
     VERSIONS_NEVER_EXPIRE = "versions_never_expire", "space", _WARN, _NONE

@@ -243,7 +243,7 @@ def cluster_status(key: m.KeyRecord, root: Directory | None, status: m.GetCluste
     reduced = replace(reduced, has_hard_mounts=status.has_hard_mounts, protection=topology)
     own = tuple(it for it in status.expired_trash if it.key_name == key.name)
     waits = {"is_unconfirmed": status.is_unconfirmed, "is_audit_backlogged": status.is_audit_backlogged}
-    return replace(reduced, expired_trash=own, **waits)  # the reasons why its requests wait
+    return replace(reduced, expired_trash=own, reached_limits=status.reached_limits, **waits)  # why it cannot write
 
 
 def _server(server: ServerStatus) -> ServerStatus:

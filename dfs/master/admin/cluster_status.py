@@ -25,6 +25,7 @@ from dfs.master.servers.view import ClusterView, Liveness, ServerView, replaced_
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.rights import EVERY_KEY
 from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.queries.limits import reached_limits
 from dfs.master.state.queries.rejections import current_rejections
 from dfs.master.state.queries.space import tallied_space
 from dfs.master.state.views import RegisteredServer
@@ -103,6 +104,7 @@ class ClusterStatusReporter:
             is_unconfirmed=self._history.is_unconfirmed,
             is_audit_backlogged=self._audit.is_backlogged,
             has_hard_mounts=self._config.hard_mounts,
+            reached_limits=reached_limits(state.parts, now_ms),
             expired_trash=self._reclaimer.expired_trash(),
             protection=protection_status(
                 state.parts, self._monitor.server_set(), replicated, groups, self._config.replication

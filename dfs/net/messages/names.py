@@ -84,6 +84,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     expired_trash: tuple[ExpiredTrash, ...] = ()  # within the last `trash_keep`
     is_audit_backlogged: bool = False  # the leader refuses changes, because it cannot write its audit log
     has_hard_mounts: bool = False  # `hard_mounts` in the leader's cluster.ini
+    reached_limits: tuple[str, ...] = ()  # cluster-wide ones: entries, size, extents or sessions
 
     @property
     def is_state_missing(self) -> bool:

@@ -166,6 +166,10 @@ class SessionTable(OrderedDict[SessionId, Session]):
         session.results[call.sequence] = encode_result(result) if early is None else early
         return result if early is None else _decode_result(early)
 
+    def usage(self, now_ms: int) -> float:
+        """Return the used share of the table, or 0 if a new session could evict an idle one."""
+        return 0 if self.has_idle(IDLE_KEPT_MS, now_ms) else len(self) / self._sessions_max
+
     def has_idle(self, idle_ms: int, now_ms: int) -> bool:
         oldest = next(iter(self.values()), None)
         return oldest is not None and now_ms - oldest.last_used_ms >= idle_ms
