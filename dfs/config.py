@@ -176,6 +176,7 @@ class ClusterConfig:
     erasure_rate: int = 50 * MIB  # bytes of data per second that are converted to erasure groups; 0 = no limit
     trash_keep_s: float = 3 * 86400.0
     compliance_max_s: float = 3653 * 86400.0  # ten years
+    compliance_consent: bool = False  # whether access keys need the administrator's consent for compliance mode
     garbage_grace_s: float = 600.0
     orphan_grace_s: float = 86400.0
     backup_interval_s: float = 3600.0  # between metadata backups; 0 = never
@@ -419,6 +420,7 @@ _CLUSTER_VALUES: dict[str, tuple[str, Callable[[str], object]]] = {  # key in th
     "erasure_rate": ("erasure_rate", parse_rate),
     "trash_keep": ("trash_keep_s", parse_duration),
     "compliance_max": ("compliance_max_s", lambda text: parse_duration(text, COMPLIANCE_MAX_S)),
+    "compliance_consent": ("compliance_consent", _boolean),
     "garbage_grace": ("garbage_grace_s", parse_duration),
     "orphan_grace": ("orphan_grace_s", _positive_duration),
     "backup_interval": ("backup_interval_s", parse_duration),

@@ -87,6 +87,7 @@ def versioning_json(root: VersioningStatus) -> Json:
         "has_locks": settings.has_locks,
         "lock": retention.mode.name.lower() if retention.mode else None,
         "retain_s": retention.duration_ms // 1000 or None,
+        "allow_compliance_days": root.allow_compliance_days or None,
     }
 
 

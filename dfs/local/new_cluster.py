@@ -81,6 +81,7 @@ def cluster_ini(
         "encrypt = yes",
         "wait_for_chunk_servers = yes",
         "hard_mounts = yes",
+        "compliance_consent = yes",
         f"replication = {replication}",
     ]
     for number, host in enumerate(masters, start=1):

@@ -13,10 +13,10 @@ from dfs.master.files.lock_queues import LockQueues
 from dfs.master.leadership import Leadership
 from dfs.master.proposals import ProposalQueue
 from dfs.master.raft_state import MasterState
+from dfs.master.state.access.consent import compliance_period
 from dfs.master.state.operations.levels import in_logged_form
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.net.stamps import LockMode
 
 
 class Mutations:
@@ -61,15 +61,8 @@ class Mutations:
 
     def _check_compliance(self, message: m.Mutation) -> None:
         """Refuse a retention that nobody could shorten, if it is longer than the configuration allows."""
-        if isinstance(message, m.SetVersioning) and message.retention is not None:
-            mode, duration_ms = message.retention.mode, message.retention.duration_ms
-        elif isinstance(message, m.ChangeVersion) and message.retention is not None:
-            mode, duration_ms = message.retention[0], message.retention[1] - self._leadership.clock.wall_ms()
-        elif isinstance(message, (m.CommitFile, m.ComposeFile)) and message.lock is not None:
-            mode, duration_ms = message.lock.mode, message.lock.until_ms - self._leadership.clock.wall_ms()
-        else:
-            return
-        if mode is LockMode.COMPLIANCE and duration_ms > (limit_ms := round(self._config.compliance_max_s * 1000)):
+        period = compliance_period(message, self._leadership.clock.wall_ms())
+        if period is not None and period[1] > (limit_ms := round(self._config.compliance_max_s * 1000)):
             raise InvalidArgument(
                 f"a retention in compliance mode can last at most {rough_duration(limit_ms)}; choose a shorter one, "
                 "or have an administrator raise compliance_max in cluster.ini"

@@ -18,6 +18,7 @@ import msgspec
 
 from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError, InternalError, InvalidArgument, Overloaded
+from dfs.feature_level import LEVEL_CONSENT
 from dfs.log import get_logger
 from dfs.master.files.tails import TailCoordinator, is_tail_open
 from dfs.master.leadership import BARRIER_TIMEOUT_S, PROPOSE_TIMEOUT_S, Leadership
@@ -89,7 +90,8 @@ class ProposalQueue:
                 deadline.check("submitting the request to the masters")
             change.deadline_s = min(deadline.at_s, now_s + PROPOSE_TIMEOUT_S)
             if not caller.is_node:
-                change.entry = as_caller(caller, command)
+                needs_consent = self._state.level >= LEVEL_CONSENT and self._leadership.config.compliance_consent
+                change.entry = as_caller(caller, command, needs_consent=needs_consent)
                 self._count_pending(change)
             if self._sets_mtime_of_open_tail(command, caller):
                 self._seal_soon(change)

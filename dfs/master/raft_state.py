@@ -34,6 +34,7 @@ from dfs import errors
 from dfs.feature_level import LEVEL_KEPT_COPIES, LEVEL_KEY_LIMITS, LEVEL_REMOVED_QUOTAS
 from dfs.master.state import commands
 from dfs.master.state.access.authorization import authorize, valid_key
+from dfs.master.state.access.consent import require_consent
 from dfs.master.state.access.key_attributes import drop_privileges
 from dfs.master.state.access.key_replication import limit_copies, limit_replication
 from dfs.master.state.checkpoint import checkpoint
@@ -166,6 +167,8 @@ class MasterState:
         parts = self._parts
         key = valid_key(parts.keys, Caller(origin.key_id, origin.generation, origin.secret_number), parts.calendar_ms)
         handler = partial(_refuse_delete, key) if origin.is_trash_full else partial(_as_key, key, declared.handler)
+        if origin.needs_consent:
+            handler = partial(_with_consent, key, handler)
         if isinstance(command, m.Mutation):
             return self._apply_once(command, handler, key)
         return self._run(authorize(parts, key, command), handler)
@@ -312,6 +315,11 @@ def _as_key(key: m.KeyRecord, handler: Handler, parts: StateParts, found: m.Mess
     if parts.trash.next_id > first_id:
         parts.trash.charge(key.key_id, first_id, Subtree(parts, key.root).space_quota())
     return drop_privileges(parts, key, found, reply)
+
+
+def _with_consent(key: m.KeyRecord, handler: Handler, parts: StateParts, found: m.Message) -> m.Message:
+    require_consent(parts, key, found)
+    return handler(parts, found)
 
 
 def _refuse_delete(key: m.KeyRecord, _parts: StateParts, _found: m.Message) -> m.Message:

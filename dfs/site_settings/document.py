@@ -87,6 +87,7 @@ class Versioning(_Record, frozen=True):
     keep_count: _Limit = 0
     object_lock: bool = False
     retention: Retention | None = None
+    allow_compliance_days: _Limit = 0
 
 
 class Policy(_Record, frozen=True):

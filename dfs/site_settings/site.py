@@ -102,7 +102,7 @@ def _read(node: DfsClient, statuses: Mapping[str, FileStatus]) -> tuple[SiteSett
             found[policy.path] = replace(found[policy.path], erasure=Erasure(policy.code, policy.after_s))
     for root in node.versioning.list():
         if not root.is_mirrored:
-            found[root.path] = replace(found[root.path], versioning=saved_versioning(root.settings))
+            found[root.path] = replace(found[root.path], versioning=saved_versioning(root))
     return SiteSettings(keys, {path: it for path, it in found.items() if it != Directory()}), current
 
 
@@ -196,6 +196,7 @@ class Applier:
             keep_count=saved.keep_count,
             enable_locks=saved.object_lock,
             retention=default_retention(saved),
+            allow_compliance_days=saved.allow_compliance_days,
             inode=inode,
         )
 

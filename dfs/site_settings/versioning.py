@@ -10,8 +10,8 @@ from dfs.net.stamps import LockMode
 from dfs.site_settings.document import Retention, Versioning
 
 
-def saved_versioning(settings: m.VersioningSettings) -> Versioning:
-    stored = settings.retention
+def saved_versioning(root: m.VersioningStatus) -> Versioning:
+    settings, stored = root.settings, root.settings.retention
     retention = Retention(
         "compliance" if stored.mode is LockMode.COMPLIANCE else "governance", stored.days, stored.years
     )
@@ -21,6 +21,7 @@ def saved_versioning(settings: m.VersioningSettings) -> Versioning:
         settings.keep_count,
         settings.has_locks,
         retention if stored.mode else None,
+        root.allow_compliance_days,
     )
 
 
@@ -45,12 +46,25 @@ def consequences(new: Versioning, old: Versioning | None) -> Iterator[str]:
         yield "LOCKS: object lock cannot be disabled again, and no mirror can be pulled into the directory"
     if new.retention is not None:
         yield f"LOCKS new versions in {_retention_text(new.retention)}; existing files get no lock"
+    if new.allow_compliance_days:
+        yield f"LOCKS: {_consent_text(new)}"
 
 
 def versioning_text(saved: Versioning) -> str:
     expiry, retention = _expiry_text(saved), _retention_text(saved.retention) if saved.retention else ""
-    facts = saved.state, expiry and f"expiry {expiry}", "object lock" * saved.object_lock, retention
+    facts = (
+        saved.state,
+        expiry and f"expiry {expiry}",
+        "object lock" * saved.object_lock,
+        retention,
+        _consent_text(saved),
+    )
     return ", ".join(filter(None, facts))
+
+
+def _consent_text(saved: Versioning) -> str:
+    days = saved.allow_compliance_days
+    return f"keys may use compliance mode for {count_text(days, 'day')}" if days else ""
 
 
 def _expiry_text(saved: Versioning) -> str:

@@ -59,7 +59,9 @@ def test_default_file_matches_the_class_defaults() -> None:
         for line in DEFAULT.splitlines()
         if line.startswith(("[", "name", "secret_file", "run_dir", "address", "raft_address", "data_dir", "rack"))
     )
-    assert parse_config(bare, SOURCE) == replace(cluster, hard_mounts=False)  # only a new installation has it
+    assert cluster.hard_mounts
+    assert cluster.compliance_consent  # only a new installation has these two
+    assert parse_config(bare, SOURCE) == replace(cluster, hard_mounts=False, compliance_consent=False)
 
 
 def test_default_rates_apply_per_disk_and_configured_ones_per_server() -> None:

@@ -16,6 +16,7 @@ config:
   replication: 3
   # wait_for_chunk_servers: true # the default for a new installation without clusterSecret.existingSecret
   # hard_mounts: true # likewise
+  # compliance_consent: true # likewise
 
 clusterSecret:
   # A Secret with the key cluster.secret. If empty, the chart generates one, and keeps it after `helm uninstall`.

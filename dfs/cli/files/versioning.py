@@ -69,6 +69,12 @@ def versions_command() -> None:
     "--lock", type=click.Choice(["governance", "compliance", "none"]), help="Lock each new version in this mode."
 )
 @click.option("--retain", type=Duration(), metavar="DAYS", help="How long --lock protects a version, such as 30d.")
+@click.option(
+    "--allow-compliance",
+    type=Duration(),
+    metavar="DAYS",
+    help="Let keys lock versions in compliance mode for up to this long; 0d unsets.",
+)
 @_bypass_option
 @json_option
 @pass_cli
@@ -81,6 +87,7 @@ def versions_set(
     off: bool,
     lock: str | None,
     retain: float | None,
+    allow_compliance: float | None,
     bypass: bool,
     as_json: bool,
 ) -> None:
@@ -89,16 +96,24 @@ def versions_set(
     Old versions stay until you delete them, unless --keep or --keep-count is set. With both, a version expires once
     neither keeps it.
 
-    After --lock, versioning can no longer be suspended or turned off. In compliance mode, not even the administrator
-    can delete a locked version. Shortening or removing the default lock needs --bypass-governance.
+    After --lock or --allow-compliance, versioning can no longer be suspended or turned off. In compliance mode, not
+    even the administrator can delete a locked version. Shortening or removing the default lock needs
+    --bypass-governance.
     """
-    if off and (suspend or keep or keep_count or lock):
+    if off and (suspend or keep or keep_count or lock or allow_compliance):
         raise click.UsageError("--off cannot be combined with other settings")
     state = VersioningState.OFF if off else VersioningState.SUSPENDED if suspend else VersioningState.ENABLED
     keep_s, retention = None if keep is None else math.ceil(keep), _retention(lock, retain)
+    allowed_days = None if allow_compliance is None else _whole_days("--allow-compliance", allow_compliance, 0)
     try:
         root = cli.client.versioning.set(
-            cli.resolve(directory), state, keep_s=keep_s, keep_count=keep_count, retention=retention, bypass=bypass
+            cli.resolve(directory),
+            state,
+            keep_s=keep_s,
+            keep_count=keep_count,
+            retention=retention,
+            bypass=bypass,
+            allow_compliance_days=allowed_days,
         )
     except NotPermitted as error:
         raise NotPermitted(f"{error}{'' if bypass else '; add --bypass-governance'}") from error
@@ -106,15 +121,22 @@ def versions_set(
         output.print_json(versioning_json(root))
     else:
         output.message(_settings_text(root))
+    if allowed_days is not None and not cli.client.cluster_status().needs_compliance_consent:
+        cli.warn_once("--allow-compliance limits no key until the masters have compliance_consent = yes in cluster.ini")
 
 
 def _retention(lock: str | None, retain_s: float | None) -> DefaultRetention | None:
     if (lock in (None, "none")) != (retain_s is None):
         raise click.UsageError("use --retain together with --lock governance or --lock compliance")
-    days, rest = divmod(round((retain_s or 0) * 1000), DAY_MS)
-    if rest or (retain_s is not None and not days):
-        raise click.UsageError("--retain takes whole days, such as 30d")
+    days = 0 if retain_s is None else _whole_days("--retain", retain_s, 1)
     return None if lock is None else DefaultRetention(LockMode[lock.upper()], days)
+
+
+def _whole_days(option: str, duration_s: float, days_min: int) -> int:
+    days, rest = divmod(round(duration_s * 1000), DAY_MS)
+    if rest or days < days_min:
+        raise click.UsageError(f"{option} takes whole days, such as 30d")
+    return days
 
 
 def _settings_text(root: VersioningStatus) -> str:
@@ -132,6 +154,8 @@ def _settings_text(root: VersioningStatus) -> str:
         clauses.append(f"new versions are locked for {period} in {retention.mode.name.lower()} mode")
     elif settings.has_locks:
         clauses.append("object lock is enabled, without a default retention")
+    if root.allow_compliance_days:
+        clauses.append(f"keys may use compliance mode for {count_text(root.allow_compliance_days, 'day')}")
     if root.version_count:
         clauses.append(share_text([root]))
     return f"{display(root.path)}: {'; '.join(clauses)}"

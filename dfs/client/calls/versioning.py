@@ -12,10 +12,8 @@ from dfs.net import messages as m
 Ask: TypeAlias = Callable[[m.Message, type[Any]], Any]
 
 
-def versions_unsupported() -> Unsupported:
-    return Unsupported(
-        f"file versions need feature level {LEVEL_VERSIONS}; upgrade all nodes, then run `dfs admin finish-upgrade`"
-    )
+def versions_unsupported(what: str = "file versions", level: int = LEVEL_VERSIONS) -> Unsupported:
+    return Unsupported(f"{what} need feature level {level}; upgrade all nodes, then run `dfs admin finish-upgrade`")
 
 
 def list_roots(ask: Ask, path: str, *, is_effective: bool) -> Iterator[m.VersioningStatus]:

@@ -15,7 +15,7 @@ from dfs.client.versioning.restore import restore_saved, restore_version
 from dfs.client.versioning.sources import read_past
 from dfs.client.versioning.tree_restore import TreeRestore, not_restorable
 from dfs.errors import InvalidArgument, ReadOnly
-from dfs.feature_level import LEVEL_VERSIONS
+from dfs.feature_level import LEVEL_CONSENT, LEVEL_VERSIONS
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.paths import AnyPath
@@ -41,16 +41,26 @@ class Versioning:
         retention: m.DefaultRetention | None = None,
         bypass: bool = False,
         inode: int = 0,
+        allow_compliance_days: int | None = None,
     ) -> m.VersioningStatus:
         """Change the settings of a directory that are not None; raise `Conflict` if its state does not permit that.
 
         Locks cannot be disabled again, and a `retention` enables them. Weakening it raises `NotPermitted` without
         `bypass`, for which an access key needs the govern right. A nonzero `inode` is a precondition.
+
+        `allow_compliance_days` enables locks, and lets keys without the govern right use compliance mode for that long
+        if the cluster has `compliance_consent`; 0 withdraws that. It needs the govern right and feature level 7.
         """
         if not self._core.has_feature_level(LEVEL_VERSIONS):
             raise versions_unsupported()
+        if allow_compliance_days is not None and not self._core.has_feature_level(LEVEL_CONSENT):
+            if allow_compliance_days:  # a leader of release 0.6 would ignore it
+                raise versions_unsupported("limits on compliance mode", LEVEL_CONSENT)
+            allow_compliance_days = None
         fields = paths.normalise(path), state, keep_s, keep_count, enable_locks, retention, bypass, inode
-        return self._core.change(lambda call: m.SetVersioning(call, *fields), m.ListVersioningReply).entries[0]
+        return self._core.change(
+            lambda call: m.SetVersioning(call, *fields, allow_compliance_days), m.ListVersioningReply
+        ).entries[0]
 
     def effective(self, path: AnyPath) -> m.VersioningStatus | None:
         """Return the versioned directory at or above a path, which need not exist, or None."""

@@ -137,7 +137,8 @@ def _versioning(key: m.KeyRecord, status: m.VersioningStatus) -> m.VersioningSta
     is_inside = is_below(status.path, key.root)
     if is_inside and key.rights & m.KeyRights.LIST:
         return status
-    return m.VersioningStatus(status.path if is_inside else key.root, status.settings, status.is_mirrored)
+    reduced = m.VersioningStatus(status.path if is_inside else key.root, status.settings, status.is_mirrored)
+    return replace(reduced, allow_compliance_days=status.allow_compliance_days)
 
 
 def _room(limit: int, used: int) -> tuple[int, int]:
@@ -241,6 +242,7 @@ def cluster_status(key: m.KeyRecord, root: Directory | None, status: m.GetCluste
     )
     reduced = m.GetClusterStatusReply(servers, space, status.replication, status.chunk_size, level=status.level)
     reduced = replace(reduced, has_hard_mounts=status.has_hard_mounts, protection=topology)
+    reduced = replace(reduced, needs_compliance_consent=status.needs_compliance_consent)
     own = tuple(it for it in status.expired_trash if it.key_name == key.name)
     waits = {"is_unconfirmed": status.is_unconfirmed, "is_audit_backlogged": status.is_audit_backlogged}
     return replace(reduced, expired_trash=own, reached_limits=status.reached_limits, **waits)  # why it cannot write

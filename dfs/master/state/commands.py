@@ -485,6 +485,7 @@ class AsKey(m.Message, frozen=True, array_like=True):
     """Apply the log entry `entry` on behalf of an access key, if the key is valid and authorized at that point.
 
     `is_trash_full` refuses a delete. Only leaders of release format 3 set it, at a key's limit of trash.
+    `needs_consent` restricts compliance mode, because the leader has `compliance_consent` (feature level 7).
     """
 
     key_id: bytes
@@ -492,13 +493,15 @@ class AsKey(m.Message, frozen=True, array_like=True):
     secret_number: int
     entry: bytes
     is_trash_full: bool = False
+    needs_consent: bool = False
 
 
-def as_caller(caller: Caller, command: m.Message) -> m.Message:
+def as_caller(caller: Caller, command: m.Message, *, needs_consent: bool = False) -> m.Message:
     """Return what the leader must propose so that `command` is applied with the rights of `caller`."""
     if caller.is_node:
         return command
-    return AsKey(caller.key_id, caller.generation, caller.secret_number, encode_command(0, command))
+    entry = encode_command(0, command)
+    return AsKey(caller.key_id, caller.generation, caller.secret_number, entry, needs_consent=needs_consent)
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -85,6 +85,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     is_audit_backlogged: bool = False  # the leader refuses changes, because it cannot write its audit log
     has_hard_mounts: bool = False  # `hard_mounts` in the leader's cluster.ini
     reached_limits: tuple[str, ...] = ()  # cluster-wide ones: entries, size, extents or sessions
+    needs_compliance_consent: bool = False  # `compliance_consent` in the leader's cluster.ini
 
     @property
     def is_state_missing(self) -> bool:

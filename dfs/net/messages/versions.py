@@ -71,6 +71,7 @@ class VersioningStatus(p.Part, frozen=True, array_like=True, gc=False):
     names: int = 0  # as in a quota
     size: int = 0
     stored_size: int = 0
+    allow_compliance_days: int = 0  # how long a key without the govern right may lock in compliance mode
 
 
 def old_versions_text(names: int, stored_size: int) -> str:
@@ -97,6 +98,7 @@ class SetVersioning(Mutation, frozen=True, array_like=True):
     retention: DefaultRetention | None = None
     bypass: bool = False
     inode: int = 0  # a precondition, as in Delete
+    allow_compliance_days: int | None = None  # needs the govern right; unless 0, implies `enables_locks` (level 7)
 
 
 @message(0x0E01)

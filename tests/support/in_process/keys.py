@@ -66,10 +66,10 @@ class User:
 class World:
     """Masters at the newest feature level. `admin` has the cluster secret. Use it as a context manager."""
 
-    def __init__(self, names: tuple[str, ...] = ("m1",)) -> None:
+    def __init__(self, names: tuple[str, ...] = ("m1",), **settings: Any) -> None:
         self._runner = asyncio.Runner()
         self.run = self._runner.get_loop().run_until_complete
-        self.trio = self.run(MasterTrio(names, replication=1).start())
+        self.trio = self.run(MasterTrio(names, replication=1, **settings).start())
         self.master, self.state = self.trio.leader, self.trio.leader.state
         self.server = FakeChunkServer(self.trio, 1)
         self.run(self.server.join())

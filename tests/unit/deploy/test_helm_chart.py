@@ -229,9 +229,10 @@ def test_only_a_new_installation_waits_for_its_chunk_servers_by_default(values, 
     assert config_of(render(values)).wait_for_chunk_servers is waits
 
 
-def test_a_new_installation_has_hard_mounts_by_default():
-    values = {}, {"config": {"hard_mounts": False}}, {"clusterSecret": {"existingSecret": "own"}}
-    assert [config_of(render(one)).hard_mounts for one in values] == [True, False, False]
+@pytest.mark.parametrize("key", ["hard_mounts", "compliance_consent"])
+def test_a_new_installation_has_the_safer_settings(key):
+    values = {}, {"config": {key: False}}, {"clusterSecret": {"existingSecret": "own"}}
+    assert [getattr(config_of(render(one)), key) for one in values] == [True, False, False]
 
 
 def test_users_become_a_credentials_file_of_the_gateways_and_the_dashboard(custom):

@@ -11,7 +11,7 @@ local_reads = no
 {{- if not .Values.clusterSecret.existingSecret }}
 {{- $name := include "dfs.name" (dict "root" . "component" "config") }}
 {{- $installed := lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" "cluster.ini" "" }}
-{{- range $key := list "wait_for_chunk_servers" "hard_mounts" }}
+{{- range $key := list "wait_for_chunk_servers" "hard_mounts" "compliance_consent" }}
 {{- if and (not (hasKey $.Values.config $key)) (or (not $installed) (regexMatch (print $key " = (yes|true)") $installed)) }}
 {{ $key }} = yes
 {{- end }}

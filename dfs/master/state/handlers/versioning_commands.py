@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
-
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory, NotPermitted
-from dfs.feature_level import LEVEL_VERSIONS
+from dfs.feature_level import LEVEL_CONSENT, LEVEL_VERSIONS
 from dfs.master.state.handlers.tree_commands import existing, require_expected
-from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import GOVERN, LIST, READ, WRITE, Need, Rights
 from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.stored_consent import encode_settings
 from dfs.master.state.queries.version_listing import versioning_status
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.master.state.versions.roots import ROOTS_MAX, SETTINGS_XATTR, history_of, settings_of
@@ -26,11 +25,16 @@ PERIOD_MAX_MS: Final = m.DefaultRetention(years=100).duration_ms  # as in S3
 KEEP_COUNT_MAX: Final = 1_000_000
 
 
+def _needs(request: m.SetVersioning) -> list[Need]:
+    governs = request.bypass or request.allow_compliance_days is not None
+    return [Need(READ | LIST | WRITE | GOVERN * governs, request.path)]
+
+
 @mutation(
     m.SetVersioning,
-    since=LEVEL_VERSIONS,
+    since=Since(LEVEL_VERSIONS, refuses={"allow_compliance_days": LEVEL_CONSENT}),
     paths={"path": follow()},
-    rights=Rights(lambda it: [Need(READ | LIST | WRITE | GOVERN * it.bypass, it.path)]),
+    rights=Rights(_needs),
     seals=True,
     changes={"path": Change.ENTRY},
     shares=(),
@@ -47,7 +51,7 @@ def set_versioning(parts: StateParts, command: m.SetVersioning) -> m.ListVersion
     require_expected(path, directory, command.inode, 0)
     _check_place(parts, path)
     history = history_of(directory)
-    settings = _changed_settings(settings_of(history), command)
+    settings, consent_days = _changed_settings(settings_of(history), command), _changed_consent(parts, command)
     if settings.state is m.VersioningState.OFF and history is not None and _has_versions(parts, history):
         raise Conflict(f"{shown(path)} has old versions; suspend versioning, or delete them with `dfs versions rm`")
 
@@ -55,7 +59,7 @@ def set_versioning(parts: StateParts, command: m.SetVersioning) -> m.ListVersion
     if settings.state is not m.VersioningState.OFF:
         if (node := resolved.node) is None:
             namespace.link(resolved, node := Directory(0, parts.now_us, parts.now_us), parts.now_us)
-        xattrs = ((SETTINGS_XATTR, msgspec.msgpack.encode(settings)),)
+        xattrs = ((SETTINGS_XATTR, encode_settings(settings, consent_days)),)
         attributes = make_attributes(DIRECTORY_MODE, 0, 0, 0, b"", xattrs)
         node.attributes = with_stamps_of(attributes, node.attributes) if namespace.has_timelines else attributes
         node.ctime_us, parts.versioned[path] = parts.now_us, False
@@ -82,13 +86,21 @@ def _check_place(parts: StateParts, path: str) -> None:
         raise LimitExceeded(f"the limit of {ROOTS_MAX} versioned directories is reached; version their parent instead")
 
 
+def _changed_consent(parts: StateParts, command: m.SetVersioning) -> int:
+    if (days := command.allow_compliance_days) is None:
+        return versioning_status(parts, command.path).allow_compliance_days
+    if not 0 <= days * m.DAY_MS <= PERIOD_MAX_MS:
+        raise InvalidArgument("compliance mode can be allowed for up to 100 years")
+    return days
+
+
 def _changed_settings(old: m.VersioningSettings, command: m.SetVersioning) -> m.VersioningSettings:
     path, retention = shown(command.path), old.retention if command.retention is None else command.retention
     new = m.VersioningSettings(
         old.state if command.state is None else command.state,
         old.keep_s if command.keep_s is None else command.keep_s,
         old.keep_count if command.keep_count is None else command.keep_count,
-        old.has_locks or command.enables_locks or bool(retention.mode),
+        old.has_locks or command.enables_locks or bool(retention.mode or command.allow_compliance_days),
         retention,
     )
     if not (0 <= new.keep_s * 1000 <= PERIOD_MAX_MS and 0 <= new.keep_count <= KEEP_COUNT_MAX):

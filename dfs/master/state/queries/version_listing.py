@@ -10,11 +10,13 @@ from collections.abc import Iterator
 from itertools import groupby
 from operator import itemgetter
 
+from dfs.feature_level import LEVEL_CONSENT
 from dfs.key_order import common_prefix, successor
 from dfs.master.state.implicit_directories import is_key
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.object_listing import Page, check_listing
 from dfs.master.state.queries.statuses import statuses_of
+from dfs.master.state.queries.stored_consent import consent_days_of
 from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes
 from dfs.master.state.versions.history import Name, as_regular, stamp_in, unmarked_entries
 from dfs.master.state.versions.roots import history_of, settings_of
@@ -29,7 +31,10 @@ def versioning_status(parts: StateParts, path: str) -> m.VersioningStatus:
     if (history := history_of(parts.keeper.node(path))) is None:
         return m.VersioningStatus(path, m.VersioningSettings())
     usage = history.file_count, count_nodes(history), saturated(history.size), saturated(history.stored_size)
-    return m.VersioningStatus(path, settings_of(history), parts.versioned[path], *usage)
+    consent_days = consent_days_of(history) if parts.level >= LEVEL_CONSENT else 0
+    return m.VersioningStatus(
+        path, settings_of(history), parts.versioned[path], *usage, allow_compliance_days=consent_days
+    )
 
 
 def list_versioning(parts: StateParts, query: m.ListVersioning) -> m.ListVersioningReply:

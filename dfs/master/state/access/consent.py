@@ -1,0 +1,49 @@
+"""The administrator's consent to locks in compliance mode, which nobody can remove (docs/reference/versions.md)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dfs.errors import AccessDenied
+from dfs.formatting import count_text, shell_quote
+from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.version_listing import versioning_status
+from dfs.net import messages as m
+from dfs.net.stamps import LockMode
+from dfs.paths import is_below
+
+CLOCK_SKEW_MAX_MS: Final = 3_600_000  # clients compute the end of a retention; S3 lets their clocks be 15 minutes off
+
+
+def compliance_period(request: m.Message, now_ms: int) -> tuple[str, int] | None:
+    """Return the path and the duration in milliseconds of the retention in compliance mode that a request sets."""
+    if isinstance(request, m.SetVersioning) and request.retention is not None:
+        mode, duration_ms = request.retention.mode, request.retention.duration_ms
+    elif isinstance(request, m.ChangeVersion) and request.retention is not None:
+        mode, duration_ms = request.retention[0], request.retention[1] - now_ms
+    elif isinstance(request, (m.CommitFile, m.ComposeFile)) and request.lock is not None:
+        mode, duration_ms = request.lock.mode, request.lock.until_ms - now_ms
+    else:
+        return None
+    return (request.path, duration_ms) if mode is LockMode.COMPLIANCE else None
+
+
+def require_consent(parts: StateParts, key: m.KeyRecord, request: m.Message) -> None:
+    """Raise `AccessDenied` if a key's resolved request uses compliance mode for longer than its directory allows."""
+    if key.rights & m.KeyRights.GOVERN or (period := compliance_period(request, parts.calendar_ms)) is None:
+        return
+    path, duration_ms = period
+    root = versioning_status(parts, parts.versioned.above(path) or path)
+    default = root.settings.retention
+    default_days = default.duration_ms // m.DAY_MS if default.mode is LockMode.COMPLIANCE else 0
+    allowed_days = max(root.allow_compliance_days, default_days)
+    days = max(1, -((CLOCK_SKEW_MAX_MS - duration_ms) // m.DAY_MS))  # rounded up
+    if days > allowed_days:
+        limit = f" for more than {count_text(allowed_days, 'day')}" if allowed_days else ""
+        directory = shell_quote(root.path) if is_below(root.path, key.root) else "VERSIONED_DIRECTORY"
+        raise AccessDenied(
+            f"access key {key.name!r} may not lock in compliance mode{limit}; use governance mode, or ask the "
+            f"administrator to run `dfs versions set {directory} --allow-compliance {days}d`",
+            right="govern",
+            path=path,
+        )
