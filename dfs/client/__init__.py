@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from dfs.client.objects import ObjectTree
     from dfs.client.read.open_file import DfsFile
     from dfs.client.rpc.connections import ClusterAccess, ReadRules
+    from dfs.client.versioning.locks import LockReport
     from dfs.client.versioning.report import VersionsReport
     from dfs.client.writer import DfsWriter
     from dfs.net.messages import DefaultRetention, DeletedVersion, VersioningSettings, VersioningState, VersioningStatus
@@ -34,6 +35,7 @@ __all__ = [
     "FileStatus",
     "Kind",
     "LockMode",
+    "LockReport",
     "NewAttributes",
     "ObjectTree",
     "ReadRules",
@@ -47,6 +49,7 @@ __all__ = [
 ]
 _MODULES = {  # of the names that dfs.client.filesystem does not have
     "DeletedVersion": "dfs.net.messages",
+    "LockReport": "dfs.client.versioning.locks",
     "Version": "dfs.client.calls.versions",
     "VersionsReport": "dfs.client.versioning.report",
     **dict.fromkeys(

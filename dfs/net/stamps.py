@@ -30,6 +30,8 @@ VERSION_INFIX: Final = f"{SNAPSHOTS_MARK}{SNAPSHOTS_MARK}/"  # no snapshot can b
 # Multipart uploads, and the drafts of `dfs cp -r` and `dfs sync`. Their files get versions under their final names.
 TEMPORARY_NAME: Final = re.compile(rf"/(?:{re.escape(UPLOADS)}/|(?:\.dfs-cp-[0-9a-f]{{8}}|\.[^/]*\.dfs-part)(?:/|\Z))")
 
+# Multipart uploads, and the drafts of `dfs cp -r` and `dfs sync`. Their files get versions under their final names.
+_TEMPORARY: Final = re.compile(rf"/(?:{re.escape(UPLOADS)}/|(?:\.dfs-cp-[0-9a-f]{{8}}|\.[^/]*\.dfs-part)(?:/|\Z))")
 _ID: Final = re.compile("[0-9a-f]{16}|null")
 _ID_MAX: Final = (1 << 64) - 1
 _HEAD: Final = struct.Struct(">QB")  # the time, and flags
@@ -122,6 +124,11 @@ def null_stamp(mtime_us: int, ctime_us: int) -> Stamp:
 def stamp_of(status: FileStatus) -> Stamp:
     """Return the version ID, time and lock of a file."""
     return stored_stamp(status.xattrs) or null_stamp(status.mtime_us, status.ctime_us)
+
+
+def is_temporary(path: str, root: str) -> bool:
+    """Whether a path below the versioned directory `root` gets no versions and no locks."""
+    return _TEMPORARY.search(path, len(root.rstrip("/"))) is not None
 
 
 def is_version_id(text: str) -> bool:

@@ -22,8 +22,10 @@ from dfs.cli.quantities import Count, Duration, parse_time
 from dfs.cli.versions import deleted_below_text, no_snapshot_text, share_text
 from dfs.client.calls.versions import Version
 from dfs.client.versioning.documents import restore_json, version_json
+from dfs.client.versioning.locks import LockReport, survey_locks
 from dfs.client.versioning.lookup import entry_at
 from dfs.client.versioning.report import VersionsReport
+from dfs.clock import SYSTEM_CLOCK
 from dfs.documents import versioning_json
 from dfs.errors import NotFound, NotPermitted
 from dfs.formatting import shell_quote
@@ -34,6 +36,9 @@ from dfs.net.stamps import LockMode
 ALIGNED_ROWS_MAX: Final = 1000  # a longer listing is printed in parts
 ERRORS_SHOWN_MAX: Final = 10  # a locked directory has one for each version
 
+_retain_option = click.option(
+    "--retain", type=Duration(), metavar="DAYS", help="How long --lock protects a version, such as 30d."
+)
 _bypass_option = click.option(
     "--bypass-governance", "bypass", is_flag=True, help="Override governance mode; a key needs the govern right."
 )
@@ -68,7 +73,7 @@ def versions_command() -> None:
 @click.option(
     "--lock", type=click.Choice(["governance", "compliance", "none"]), help="Lock each new version in this mode."
 )
-@click.option("--retain", type=Duration(), metavar="DAYS", help="How long --lock protects a version, such as 30d.")
+@_retain_option
 @click.option(
     "--allow-compliance",
     type=Duration(),
@@ -123,6 +128,47 @@ def versions_set(
         output.message(_settings_text(root))
     if allowed_days is not None and not cli.client.cluster_status().needs_compliance_consent:
         cli.warn_once("--allow-compliance limits no key until the masters have compliance_consent = yes in cluster.ini")
+    if retain or allowed_days:
+        _warn_about_locks(cli, root)
+
+
+def _warn_about_locks(cli: Cli, root: VersioningStatus) -> None:
+    shown, quoted = display(root.path), shell_quote(root.path)
+    if not any(quota.stored_size for quota in cli.client.quotas.effective(root.path)):
+        cli.warn_once(
+            f"{shown} has no space quota, so locked versions can fill the cluster; "
+            f"set one with `dfs quota set {quoted} --bytes SIZE`"
+        )
+    for coverage in survey_locks(cli.client, [root], SYSTEM_CLOCK.wall_ms()):
+        if coverage.has_gaps or coverage.is_partial:
+            cli.warn_once(f"{shown}: {coverage.text}; run `dfs versions lock {quoted}`")
+
+
+@versions_command.command("lock", cls=Command)
+@click.argument("typed", type=REMOTE, metavar="PATH")
+@click.option("--lock", type=click.Choice(["governance", "compliance"]), help="Use this mode instead of the default.")
+@_retain_option
+@_bypass_option
+@json_option
+@pass_cli
+def versions_lock(cli: Cli, typed: str, lock: str | None, retain: float | None, bypass: bool, as_json: bool) -> None:
+    """Lock the current files at and below PATH, and extend their locks.
+
+    The period starts now, and is the directory's default unless --lock and --retain are given. No lock is weakened.
+    Changing one from governance to compliance mode needs --bypass-governance. Exits with 1 if a file cannot be locked.
+    """
+    retention, path = _retention(lock, retain), cli.resolve(typed)
+    report = cli.client.versioning.lock(path, retention, bypass=bypass)
+    failures, mode, until_ms = _failures(cli, report), report.lock.mode.name.lower(), report.lock.until_ms
+    if as_json:
+        result = {"lock": mode, "locked_until_ms": until_ms, **output.fields(report, "locked_count unchanged_count")}
+        output.print_json({"path": path, **result, "failure_count": failures.count, "failures": failures.kept})
+    else:
+        output.message(
+            f"{display(path)}: {count_text(report.locked_count, 'file')} locked in {mode} mode until "
+            f"{output.local_time(until_ms)}, {report.unchanged_count} unchanged{_failed_text(failures)}"
+        )
+    failures.finish()
 
 
 def _retention(lock: str | None, retain_s: float | None) -> DefaultRetention | None:
@@ -360,7 +406,7 @@ def versions_rm(cli: Cli, typed: str, version_id: str | None, skip_trash: bool, 
     failures.finish()
 
 
-def _failures(cli: Cli, report: VersionsReport) -> Failures:
+def _failures(cli: Cli, report: VersionsReport | LockReport) -> Failures:
     """Print the first errors of a report."""
     failures: Failures = cli.failures(lambda text: output.notice(text) if failures.count < ERRORS_SHOWN_MAX else None)
     for path, error in report.failures:

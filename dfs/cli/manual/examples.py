@@ -113,6 +113,7 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
         "Keep replaced and deleted files for 30 days": "dfs versions set /projects --keep 30d",
         "Protect backups from their own key": "dfs versions set /backups --keep 30d --lock governance --retain 90d",
     },
+    "versions lock": {"Lock existing backups, and extend their locks": "dfs versions lock /backups"},
     "versions ls": {
         "List the versions of a file": "dfs versions ls /projects/plan.txt",
         "Find a deleted file": "dfs versions ls -r /projects",

@@ -9,6 +9,7 @@ from dfs.client.calls.versioning import list_roots, versions_unsupported
 from dfs.client.calls.versions import Version
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.versioning import lookup
+from dfs.client.versioning.locks import LockReport, lock_files
 from dfs.client.versioning.removal import Removal
 from dfs.client.versioning.report import VersionsReport
 from dfs.client.versioning.restore import restore_saved, restore_version
@@ -61,6 +62,14 @@ class Versioning:
         return self._core.change(
             lambda call: m.SetVersioning(call, *fields, allow_compliance_days), m.ListVersioningReply
         ).entries[0]
+
+    def lock(self, path: AnyPath, retention: m.DefaultRetention | None = None, *, bypass: bool = False) -> LockReport:
+        """Lock the current files at and below a path for a period from now, by default that of the directory.
+
+        No lock is weakened. `bypass` permits a change from governance to compliance mode, for which an access key needs
+        the govern right. This is not atomic, and can be repeated.
+        """
+        return lock_files(self._client, self._resolved(path), retention, bypass=bypass)
 
     def effective(self, path: AnyPath) -> m.VersioningStatus | None:
         """Return the versioned directory at or above a path, which need not exist, or None."""

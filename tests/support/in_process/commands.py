@@ -25,6 +25,12 @@ class Dfs:
         assert result.exit_code == 0, result.stderr
         return result.stdout_bytes
 
+    def warnings(self, *arguments: str) -> str:
+        """Run a command that must succeed, and return its stderr."""
+        result = self._run(arguments)
+        assert result.exit_code == 0, result.stderr
+        return result.stderr
+
     def error(self, *arguments: str) -> str:
         """Run a command that must fail, and return its stderr."""
         result = self._run(arguments)

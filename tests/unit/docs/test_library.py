@@ -14,6 +14,7 @@ from dfs.client import (
     DeletedVersion,
     DfsClient,
     FileChecksum,
+    LockReport,
     ReadRules,
     Stamp,
     VersioningSettings,
@@ -42,6 +43,7 @@ from dfs.client.snapshots import Change, Snapshots
 from dfs.client.transactions import Transaction
 from dfs.client.unpacking import UnpackEvents, UnpackItem
 from dfs.client.versioning.api import Versioning
+from dfs.client.versioning.report import RestoreStep
 from dfs.client.writer import DfsWriter
 from dfs.errors import ERRORS, DfsError
 from dfs.mirror import Promotion, PullEvents, PullResult, Retention, promote, pull
@@ -61,7 +63,7 @@ CLASSES = {
         *(PackItem, PackEvents, UnpackItem, UnpackEvents),
     ),
     "File versions": (
-        *(Versioning, VersionsReport, VersioningStatus, VersioningSettings, DefaultRetention),
+        *(Versioning, VersionsReport, RestoreStep, LockReport, VersioningStatus, VersioningSettings, DefaultRetention),
         *(Stamp, VersionLock, VersionPage, KeyVersion, DeletedVersion),
     ),
     "Mirrors": (pull, promote, Retention, PullEvents, PullResult, Promotion, MirrorStatus),
