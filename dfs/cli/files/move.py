@@ -17,6 +17,7 @@ from dfs.cli import output
 from dfs.cli.context import Cli, without_address
 from dfs.cli.exit_codes import report
 from dfs.cli.files.trash import grace_text
+from dfs.cli.files.version_space import roots_below
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, NewNames, Operand, expand, has_magic, operands
 from dfs.client.links import are_hard_links, is_link_to
@@ -24,6 +25,7 @@ from dfs.client.versioning.restore import keeps_versions
 from dfs.errors import (
     AlreadyExists,
     DfsError,
+    DirectoryNotEmpty,
     InvalidName,
     IsADirectory,
     LocalError,
@@ -83,6 +85,8 @@ def rm_command(
                 raise
             except IsADirectory as error:
                 raise _directory_error(error, operand, recursive) from error
+            except DirectoryNotEmpty as error:
+                raise DirectoryNotEmpty(f"{error}{_emptying_advice(cli, operand.path)}", **error.details) from error
             removed.append(_removal(operand, reply))
             if not as_json and not quiet:
                 output.message(_removal_text(operand, reply, grace, root_at))
@@ -110,6 +114,19 @@ def _present(cli: Cli, typed: Iterable[str]) -> Iterable[str]:
 
 def _directory_error(error: IsADirectory, operand: Operand, recursive: bool) -> LocalError:
     return LocalError(f"{error}" if recursive else f"{operand.typed!r} is a directory; add -r")
+
+
+def _emptying_advice(cli: Cli, path: str) -> str:
+    """Return the commands for the first versioned directory that prevents the removal of a path."""
+    for root in roots_below(cli, path):
+        if not root.is_mirrored and cli.client.stat(root.path).file_count:
+            quoted, has_locks = shell_quote(root.path), root.settings.has_locks
+            bypass = " --bypass-governance" if has_locks else ""
+            move = f"; to keep its locked versions instead, run `dfs mv {quoted} NEW_PATH`" if has_locks else ""
+            return (
+                f". To do both, run `dfs find {quoted} -mindepth 1 -delete && dfs versions rm{bypass} {quoted}`{move}"
+            )
+    return ""
 
 
 def _removal(operand: Operand, reply: DeleteReply) -> dict[str, Any]:

@@ -99,7 +99,7 @@ def versions_set(
     """Enable versioning for DIRECTORY, or change its settings.
 
     Old versions stay until you delete them, unless --keep or --keep-count is set. With both, a version expires once
-    neither keeps it.
+    neither keeps it. A suspended directory is resumed unless --suspend is given.
 
     After --lock or --allow-compliance, versioning can no longer be suspended or turned off. In compliance mode, not
     even the administrator can delete a locked version. Shortening or removing the default lock needs
@@ -110,9 +110,12 @@ def versions_set(
     state = VersioningState.OFF if off else VersioningState.SUSPENDED if suspend else VersioningState.ENABLED
     keep_s, retention = None if keep is None else math.ceil(keep), _retention(lock, retain)
     allowed_days = None if allow_compliance is None else _whole_days("--allow-compliance", allow_compliance, 0)
+    path = cli.resolve(directory)
+    may_resume = state is VersioningState.ENABLED and (keep, keep_count) != (None, None)
+    before = cli.client.versioning.effective(path) if may_resume else None
     try:
         root = cli.client.versioning.set(
-            cli.resolve(directory),
+            path,
             state,
             keep_s=keep_s,
             keep_count=keep_count,
@@ -126,6 +129,8 @@ def versions_set(
         output.print_json(versioning_json(root))
     else:
         output.message(_settings_text(root))
+    if before is not None and before.settings.state is VersioningState.SUSPENDED and not root.settings.has_locks:
+        cli.warn_once("versioning was suspended, and is now enabled; to keep it suspended, repeat this with --suspend")
     if allowed_days is not None and not cli.client.cluster_status().needs_compliance_consent:
         cli.warn_once("--allow-compliance limits no key until the masters have compliance_consent = yes in cluster.ini")
     if retain or allowed_days:

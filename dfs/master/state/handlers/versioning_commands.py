@@ -6,6 +6,7 @@ from typing import Final
 
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory, NotPermitted
 from dfs.feature_level import LEVEL_CONSENT, LEVEL_VERSIONS
+from dfs.formatting import shell_quote
 from dfs.master.state.handlers.tree_commands import existing, require_expected
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
@@ -78,12 +79,30 @@ def _has_versions(parts: StateParts, history: Directory) -> bool:
 def _check_place(parts: StateParts, path: str) -> None:
     for other in parts.versioned.overlapping(path):
         if other != path:
-            where = shown(other) if len(other) > len(path) else "a directory above it"
-            raise Conflict(f"cannot set versioning for {shown(path)}, because {where} is versioned")
+            is_inner = len(other) > len(path)
+            where, advice = (
+                (shown(other), _unnesting_advice(parts, other)) if is_inner else ("a directory above it", "")
+            )
+            raise Conflict(f"cannot set versioning for {shown(path)}, because {where} is versioned{advice}")
     if parts.versioned.get(path, True) and any(overlap(path, mirror) for mirror in parts.snapshots.mirrors()):
         raise Conflict(f"{shown(path)} overlaps a mirror, which has the versions of its source until it is promoted")
     if path not in parts.versioned and len(parts.versioned) >= ROOTS_MAX:
         raise LimitExceeded(f"the limit of {ROOTS_MAX} versioned directories is reached; version their parent instead")
+
+
+def _unnesting_advice(parts: StateParts, root: str) -> str:
+    quoted = shell_quote(root)
+    if parts.versioned[root]:  # only pulls change a mirror
+        return ""
+    if parts.keeper.settings(root).has_locks:
+        return (
+            "; it has object lock, so move it out and leave an unversioned copy: "
+            f"`dfs mv {quoted} NEW_PATH && dfs cp -a NEW_PATH {quoted}` (see `dfs help undo`)"
+        )
+    return (
+        f"; to delete its old versions and end its versioning, run "
+        f"`dfs versions rm {quoted} && dfs versions set {quoted} --off`"
+    )
 
 
 def _changed_consent(parts: StateParts, command: m.SetVersioning) -> int:
