@@ -95,6 +95,8 @@ class Code(enum.Enum):
     CLUSTER_FULL = "cluster_full", "space", _FAIL, _DEGRADED
     TRASH_EXPIRED_EARLY = "trash_expired_early", "space", _WARN, _NOTE
     VERSIONS_NEVER_EXPIRE = "versions_never_expire", "space", _WARN, _NONE
+    FILES_UNLOCKED = "files_unlocked", "locks", _WARN, _NONE
+    COMPLIANCE_UNRESTRICTED = "compliance_unrestricted", "locks", _WARN, _NONE
     CHUNKS_MISSING = "chunks_missing", "chunks", _FAIL, _DEGRADED
     CHUNKS_DAMAGED = "chunks_damaged", "chunks", _FAIL, _DEGRADED
     CHUNKS_UNDER_REPLICATED = "chunks_under_replicated", "chunks", _WARN, _DEGRADED

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from dfs.client import DfsClient
+from dfs.client.versioning.locks import survey_locks
 from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ClusterConfig, host_of, is_loopback
 from dfs.errors import AccessDenied, Conflict, DfsError, NoQuorum, NotFound
@@ -46,8 +47,9 @@ class Extra(enum.Flag):
     RAFT_PORTS = enum.auto()
     PINGS = enum.auto()
     VERSIONING = enum.auto()
+    LOCKS = enum.auto()  # needs VERSIONING; lists files, so it is too costly for periodic sampling
     VERDICT = SCHEDULES | MIRRORS  # the extras that every consumer of the verdict must request
-    ALL = PROBES | ENCRYPTION | REPORT | SCHEDULES | MIRRORS | RAFT_PORTS | PINGS | VERSIONING
+    ALL = PROBES | ENCRYPTION | REPORT | SCHEDULES | MIRRORS | RAFT_PORTS | PINGS | VERSIONING | LOCKS
 
 
 def observe(
@@ -118,6 +120,10 @@ def _ask_leader(client: DfsClient, seen: Observation, extras: Extra) -> Observat
             seen = replace(seen, mirrors=[*client.snapshots.mirrors()] if cluster.level >= LEVEL_MIRRORS else [])
         if Extra.VERSIONING in extras and cluster.level >= LEVEL_VERSIONS and cluster.space.directory_count:
             seen = replace(seen, versioned=[*client.versioning.list(client.access.root)])
+        if Extra.LOCKS in extras and cluster.level >= LEVEL_VERSIONS and not client.access.uses_key:
+            seen = replace(seen, lock_coverage=survey_locks(client, seen.versioned, seen.now_ms))
+            with contextlib.suppress(DfsError):  # empty masters may refuse to list
+                seen = replace(seen, keys=client.keys.list())
     except DfsError as error:
         return replace(seen, error=error)
     return seen

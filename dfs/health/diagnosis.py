@@ -43,6 +43,8 @@ _CHECKS: Final = (  # in the order of their findings: causes before their effect
     mounts.check_rejections,
     buckets.check_bucket_settings,
     versions.check_version_expiry,
+    versions.check_lock_coverage,
+    versions.check_compliance_consent,
     clocks.check_clocks,
     clocks.check_cluster_time,
     nodes.check_versions,

@@ -9,6 +9,7 @@ from dfs.config import ClusterConfig
 from dfs.errors import AuthenticationFailed, DfsError, TokenInvalid, VersionMismatch
 from dfs.feature_level import LEVEL_TLS
 from dfs.formatting import names_text
+from dfs.net.lock_coverage import LockCoverage
 from dfs.net.messages import (
     GetClusterStatusReply,
     GetReportReply,
@@ -91,6 +92,8 @@ class Observation:
     encryption: Encryption | None = None
     bucket_settings: Sequence[BucketSetting] = ()  # from dfs.s3.setting_survey
     versioned: Sequence[VersioningStatus] = ()
+    lock_coverage: Sequence[LockCoverage] = ()
+    keys: Sequence[KeyRecord] = ()  # only of a cluster that supports object lock
 
     @property
     def leader(self) -> MasterStatus | None:

@@ -35,6 +35,7 @@ from dfs.s3.setting_survey import survey_settings
 from dfs.system.host import IS_LINUX
 
 _COLOUR: Final = {Level.OK: "good", Level.WARN: "doubtful", Level.FAIL: "bad"}
+_CHOSEN: Final = frozenset({Code.CHUNKS_WITHOUT_REDUNDANCY, Code.COMPLIANCE_UNRESTRICTED})  # --strict accepts these
 _NODE_DOWN: Final = frozenset(
     {Code.MASTER_DOWN, Code.NODE_UNREACHABLE, Code.SERVER_DEAD, Code.SERVER_LATE, Code.SERVER_UNREACHABLE_FROM_CLIENT}
 )
@@ -67,7 +68,7 @@ def doctor_command(cli: Cli, quiet: bool, strict: bool, offline: bool, as_json: 
         if is_terminal:
             _show_summary(findings, quiet=quiet, offline=offline)
         output.line(", ".join(f"{count} {level}" for level, count in counts.items()))
-    chosen_count = sum(finding.code is Code.CHUNKS_WITHOUT_REDUNDANCY for finding in findings)  # by `setrep 1`
+    chosen_count = sum(finding.code in _CHOSEN for finding in findings)
     if counts["FAIL"] or (strict and counts["WARN"] > chosen_count):
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED)
 
