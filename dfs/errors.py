@@ -175,7 +175,7 @@ class AccessDenied(DfsError, PermissionError):
 
 
 class NotPermitted(DfsError, PermissionError):
-    """A version is locked, or a versioned directory does not allow the change, such as a new hard link."""
+    """A version is locked, or a versioned directory does not allow the change."""
 
     code = "not_permitted"
     number = errno.EPERM

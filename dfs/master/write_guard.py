@@ -45,6 +45,7 @@ _LISTINGS: Final = (
     m.ListDirectories,
     m.ListObjects,
     m.ListVersions,
+    m.ListPast,
     m.ListTree,
     m.ListSnapshots,
     m.ListTrash,

@@ -693,7 +693,7 @@ class HeldTail(Part, frozen=True, array_like=True):
     length: int
 
 
-SIZE_TOTAL_MAX = 1 << 59  # stored bytes of a file; before LEVEL_SIZE_SHARES, also of all files and the trash together
+SIZE_TOTAL_MAX = 1 << 59  # stored bytes of a file; before LEVEL_FILE_SIZES, also of all files and the trash together
 LOCK_END = 1 << 63  # the `end` of a lock that extends to the end of the file, however large it grows
 
 

@@ -27,8 +27,6 @@ HISTORY: Final = HISTORY_MARK + "versions"  # the hidden entry of a versioned di
 NULL_NAME: Final = HISTORY_MARK + NULL_ID
 PAST_XATTR: Final = HISTORY_MARK + "past"  # see dfs.master.state.versions.spans; only mirrors get it in a status
 VERSION_INFIX: Final = f"{SNAPSHOTS_MARK}{SNAPSHOTS_MARK}/"  # no snapshot can be named `.snapshot`
-# Multipart uploads, and the drafts of `dfs cp -r` and `dfs sync`. Their files get versions under their final names.
-TEMPORARY_NAME: Final = re.compile(rf"/(?:{re.escape(UPLOADS)}/|(?:\.dfs-cp-[0-9a-f]{{8}}|\.[^/]*\.dfs-part)(?:/|\Z))")
 
 # Multipart uploads, and the drafts of `dfs cp -r` and `dfs sync`. Their files get versions under their final names.
 _TEMPORARY: Final = re.compile(rf"/(?:{re.escape(UPLOADS)}/|(?:\.dfs-cp-[0-9a-f]{{8}}|\.[^/]*\.dfs-part)(?:/|\Z))")

@@ -120,6 +120,7 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
     },
     "versions restore": {
         "Undo the last change of a file": "dfs versions restore /projects/plan.txt",
+        "Show what a rollback would change": "dfs versions restore /projects --at 2027-01-31T12:00 --dry-run",
         "Roll a directory back": "dfs versions restore /projects --at 2027-01-31T12:00",
     },
     "versions rm": {"Permanently delete the old versions of a tree": "dfs versions rm --skip-trash /projects/build"},

@@ -16,7 +16,7 @@ from dfs.client.versioning.past import PastTree, Source
 from dfs.errors import Conflict, NotFound, Unsupported
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind
-from dfs.net.stamps import TEMPORARY_NAME, stored_stamp
+from dfs.net.stamps import is_temporary, stored_stamp
 
 
 def read_past(client: NamespaceCalls, top: str, at_ms: int) -> PastTree:
@@ -40,7 +40,7 @@ def read_tree(client: NamespaceCalls, top: str) -> dict[str, FileStatus]:
 
 
 def _is_temporary(top: str, path: str) -> bool:
-    return TEMPORARY_NAME.search(f"{path}/", len(top.rstrip("/"))) is not None
+    return is_temporary(f"{path}/", top)  # also the directory of the uploads itself
 
 
 def _sealing(path: str, call: CallId) -> m.AppendExtents:

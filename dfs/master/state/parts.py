@@ -12,11 +12,11 @@ from dfs.errors import HasSnapshots, LimitExceeded, NotADirectory, NotFound, Ove
 from dfs.feature_level import (
     LEVEL_ATTRIBUTES,
     LEVEL_EDITS,
+    LEVEL_FILE_SIZES,
     LEVEL_FIRST,
     LEVEL_INHERITANCE,
     LEVEL_INODES,
     LEVEL_REMOVED_QUOTAS,
-    LEVEL_SIZE_SHARES,
     LEVEL_TIMELINES,
     LEVEL_VERSIONED_LINKS,
     LEVEL_VERSIONS,
@@ -335,7 +335,7 @@ class StateParts:
 
     @property
     def total_size(self) -> int:
-        """The bytes that count towards `SIZE_TOTAL_MAX` before `LEVEL_SIZE_SHARES`."""
+        """The bytes that count towards `SIZE_TOTAL_MAX` before `LEVEL_FILE_SIZES`."""
         return self.namespace.root.stored_size + self.trash.size + self.unlinked.totals.size
 
     @property
@@ -419,7 +419,7 @@ class StateParts:
         """Raise `LimitExceeded` if this growth would exceed the file system's global limits."""
         if nodes and self.node_count + nodes > NODES_MAX:
             raise LimitExceeded(error_texts.TOO_MANY_NODES(limit=NODES_MAX, held=self.trash.node_count))
-        if self.level < LEVEL_SIZE_SHARES and stored_size > 0 and self.total_size + stored_size > SIZE_TOTAL_MAX:
+        if self.level < LEVEL_FILE_SIZES and stored_size > 0 and self.total_size + stored_size > SIZE_TOTAL_MAX:
             raise LimitExceeded(error_texts.TOTAL_SIZE_EXCEEDED(limit=SIZE_TOTAL_MAX, held=self.trash.size))
 
     def require_file_size(self, stored_size: int) -> None:
@@ -427,7 +427,7 @@ class StateParts:
 
         All files together have no limit: holes cost nothing, so any client could exhaust it for the others.
         """
-        if stored_size > SIZE_TOTAL_MAX and self.level >= LEVEL_SIZE_SHARES:
+        if stored_size > SIZE_TOTAL_MAX and self.level >= LEVEL_FILE_SIZES:
             raise LimitExceeded(f"the file would exceed the limit of {SIZE_TOTAL_MAX} bytes, including replicas")
 
     def update_tables(

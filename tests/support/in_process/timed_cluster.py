@@ -5,6 +5,7 @@ from itertools import islice
 from unittest import mock
 
 from dfs.feature_level import LEVEL
+from dfs.master.cluster_clock import ALONE_AFTER_S
 from dfs.master.state.commands import ExpireVersions
 from dfs.master.state.file_extents import extents_in
 from dfs.master.state.tree.file_walk import visible_after
@@ -15,7 +16,10 @@ from tests.support.in_process.cluster import MemoryCluster
 
 
 class _Calendar(FakeClock):
-    monotonic = staticmethod(time.monotonic)
+    lead_s = 0.0
+
+    def monotonic(self):
+        return time.monotonic() + self.lead_s
 
 
 class TimedCluster(MemoryCluster):
@@ -23,6 +27,7 @@ class TimedCluster(MemoryCluster):
         self.clock = _Calendar(wall_ms=int(time.time()) * 1000)
         with mock.patch("dfs.master.admin.upgrade.LEVEL", level):
             super().__init__(folder, chunk_servers=1, replication=1, clock=self.clock)
+        self.clock.lead_s = ALONE_AFTER_S  # the master now trusts its clock, also after a jump
 
     @property
     def parts(self):

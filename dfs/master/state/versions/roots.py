@@ -14,7 +14,7 @@ from dfs.master.state.table import UNCHANGED, Table
 from dfs.master.state.tree.detached import components, is_detached
 from dfs.master.state.tree.nodes import Directory, Node, count_nodes, node_below
 from dfs.net.messages import VersioningSettings, VersioningState, old_versions_text
-from dfs.net.stamps import HISTORY, TEMPORARY_NAME
+from dfs.net.stamps import HISTORY, is_temporary
 from dfs.paths import ROOT, is_below, join, parent
 
 ROOTS_MAX: Final = 10_000  # per cluster; each rename or removal of a directory examines all of them
@@ -44,7 +44,7 @@ class RootTable(dict[str, bool]):
     def governing(self, path: str) -> str | None:
         """Return the root that keeps the versions of a path, or None if changes of the path keep none."""
         root = self.above(path)
-        if root is None or root == path or self[root] or TEMPORARY_NAME.search(path, len(root.rstrip("/"))):
+        if root is None or root == path or self[root] or is_temporary(path, root):
             return None
         return root
 

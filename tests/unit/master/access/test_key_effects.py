@@ -172,7 +172,7 @@ def test_no_sequence_of_requests_destroys_replaces_or_hides_anything() -> None:
                 assert list_trash(world.state.parts, 0, 9) == trash, (seed, request)
                 before = after
     never = {m.Rename, m.Exchange, m.Undelete, m.RemoveDirectory, m.SetReplication, m.SetReplicationStep}
-    never |= {m.ExpireObjects, m.SetVersioning, m.DeleteVersions, m.ChangeVersion}
+    never |= {m.ExpireObjects, m.SetVersioning, m.DeleteVersions, m.ChangeVersion, m.ForgetPast}
     assert set(kinds) - never - {m.Delete, m.DeleteMany} <= set(accepted) <= set(kinds) - never
 
 

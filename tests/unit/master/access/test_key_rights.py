@@ -34,7 +34,7 @@ CHUNKS = content()[0]
 PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed", "old", "new"}
 # These follow no links.
 LITERAL = (m.LocateFiles, m.ListObjects, m.PutDirectory, m.ComposeFile, m.DeleteMany, m.ExpireObjects, m.CheckPut)
-LITERAL += (m.ListVersions, m.DeleteVersions, m.ChangeVersion)
+LITERAL += (m.ListVersions, m.DeleteVersions, m.ChangeVersion, m.ListPast, m.ForgetPast)
 
 
 def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
@@ -79,6 +79,9 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("l", m.DiffDirectories(d, d, ((None, ""),))),
         ("r", m.DiffFile(f, f, 0, 1)),
         ("l", m.ListVersions(d, 1)),
+        ("rl", m.ListPast(d, 1)),
+        ("lw", ask(m.ForgetPast, d)),
+        ("lwg", ask(m.ForgetPast, d, bypass=True)),
         ("l", m.ListVersioning(d)),
         ("", m.ListVersioning(d, is_effective=True)),
         ("l", m.ListQuotas(d)),

@@ -132,6 +132,16 @@ async def change_two_trees(run: Run) -> None:
         run.spawn(run.cluster.change(m.Delete, f"{root}/a", recursive=True))
 
 
+@event(2)
+async def leave_timeline(run: Run) -> None:
+    """Remove an empty directory, whose record the expiry or a request then deletes."""
+    path = f"{run.rng.choice(ROOTS)}/empty"
+    await run.cluster.change(m.MakeDirectory, path)
+    await run.cluster.change(m.RemoveDirectory, path)
+    if run.rng.random() < 0.3:
+        await run.cluster.change(m.ForgetPast, run.rng.choice(ROOTS), bypass=True)
+
+
 @event(6)
 async def delete_versions(run: Run) -> None:
     chosen = dict(_version(run) for _ in range(run.rng.randint(1, 2)))
