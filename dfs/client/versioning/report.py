@@ -38,9 +38,7 @@ class VersionsReport:
     snapshot: SnapshotStatus | None = None  # the source of a restore that found no file versions
     skipped: list[str] = field(default_factory=list)  # paths that stay as they are, because their state then is unknown
     inexact: list[str] = field(default_factory=list)  # files that got the nearest content, because theirs is unknown
-    failures: list[tuple[str, DfsError]] = field(
-        default_factory=list
-    )  # with their paths, which include those two lists
+    failures: list[tuple[str, DfsError]] = field(default_factory=list)  # with their paths, also of those two lists
     steps: list[RestoreStep] = field(default_factory=list, compare=False)  # of a restore, or of its dry run
 
 
