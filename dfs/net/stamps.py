@@ -20,6 +20,7 @@ from dfs.upload_names import UPLOADS
 
 STAMP_XATTR: Final = CONTENT_XATTRS + "v"
 NULL_ID: Final = "null"
+SETTLE_US: Final = 60_000_000  # content that was written in place is settled once it has not changed for this long
 
 # The escapes in this mark spell valid UTF-8, so no client can create a name with it, and no mount can look one up.
 HISTORY_MARK: Final = "\U0010fec2\U0010fea7"

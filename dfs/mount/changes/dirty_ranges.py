@@ -45,6 +45,7 @@ class DirtyRanges:
         self.min_size = math.inf  # the smallest size to which the file was truncated
         self.written = 0  # bytes of data held in memory
         self.is_dirty = False
+        self.draft = b""  # the secret of the writer that has made all these changes (dfs.mount.remote.drafts)
         self._starts: list[int] = []  # of the runs, which are in order and do not overlap
         self._runs: list[bytearray] = []
 
@@ -59,6 +60,10 @@ class DirtyRanges:
         return not self.kept and self.written == self.size
 
     # --- changing -----------------------------------------------------------------------------------------
+
+    def attribute_to(self, draft: bytes) -> None:
+        """Record the writer of the next change. The changes of several writers have no secret."""
+        self.draft = draft if draft == self.draft or not self.is_dirty else b""
 
     def write(self, offset: int, data: Buffer) -> None:
         """Write bytes at `offset`, extending the file if necessary."""
@@ -112,6 +117,8 @@ class DirtyRanges:
 
     def add(self, newer: DirtyRanges) -> None:
         """Merge a layer that was made on top of this one."""
+        if newer.is_dirty:
+            self.attribute_to(newer.draft)
         self._runs = [bytearray(run) for run in self._runs]  # a bytearray with exported views cannot be resized
         self.truncate(min(self.size, newer.kept))
         self.truncate(newer.size)

@@ -45,6 +45,7 @@ from dfs.mount.handover.state import FileState
 from dfs.mount.legacy.packs import Member, Pack
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.committer import Committed
+from dfs.mount.remote.drafts import drafting
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
@@ -623,7 +624,8 @@ class Commit:
         try:
             is_guarded = bool(self._client.delegations.fence())
             self.base.require_records()
-            done = self._client.committer.apply(self._node.path, changes, self._services.chunk_size)
+            with drafting(frozen.draft):
+                done = self._client.committer.apply(self._node.path, changes, self._services.chunk_size)
             if done.is_superseded:
                 saved_as = self.base.save_copy("superseded", frozen, done.status)
                 log.error("mount_changes_superseded", path=done.status.path, saved_as=saved_as)

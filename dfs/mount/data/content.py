@@ -436,8 +436,8 @@ class Content:
 
     # --- writing --------------------------------------------------------------------------------------------
 
-    def write(self, offset: int, data: memoryview) -> None:
-        """Buffer a write. If the memory is full, commit, and raise the commit's error."""
+    def write(self, offset: int, data: memoryview, draft: bytes = b"") -> None:
+        """Buffer a write with the secret of its writer. If the memory is full, commit, and raise the commit's error."""
         layers, commit = self._layers, self._commit or self._prepare_changes()
         self._check_size(offset + len(data))
         if layers.appended.data:
@@ -452,7 +452,7 @@ class Content:
             if commit.state is not State.NORMAL:
                 self.require_usable()
                 commit.record_write()
-            layers.write(offset, data)
+            layers.write(offset, data, draft)
             self.written_size += len(data)
             self.is_failure_reported = False
             is_full = layers.dirty.written >= self._services.chunk_size
@@ -487,7 +487,13 @@ class Content:
             raise DiskFull("the mount's memory is full of data that cannot be committed")
 
     def truncate(
-        self, size: int, layout: Layout | None = None, *, is_immediate: bool = False, is_resent: bool = False
+        self,
+        size: int,
+        layout: Layout | None = None,
+        *,
+        draft: bytes = b"",
+        is_immediate: bool = False,
+        is_resent: bool = False,
     ) -> None:
         """Shorten the file, or extend it with zeros. The mtime changes even if the size does not.
 
@@ -519,7 +525,7 @@ class Content:
             may_merge = self.is_late and not (commit.is_in_flight or commit.history.is_guarded)
             if may_merge and size > layers.dirty.size and self._services.has_writers(self.node):
                 commit.record_write()
-            layers.truncate(size)
+            layers.truncate(size, draft)
         hidden = None if is_delayed else hidden
         if is_due or is_immediate or hidden is not None:
             self._commit_truncation(commit, saved)

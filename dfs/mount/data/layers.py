@@ -141,16 +141,18 @@ class Layers:
 
     # --- changes --------------------------------------------------------------------------------------------
 
-    def write(self, offset: int, data: memoryview) -> None:
+    def write(self, offset: int, data: memoryview, draft: bytes) -> None:
+        self.dirty.attribute_to(draft)
         self.dirty.write(offset, data)
         self.journal.write(offset, data, self.dirty)
         self._mark_written()
 
-    def truncate(self, size: int) -> None:
+    def truncate(self, size: int, draft: bytes) -> None:
         if size == self.dirty.size:
             self.queue(with_mtime(NOTHING_NEW, time.time_ns()))
         else:
             keeps_base = size >= self.dirty.kept
+            self.dirty.attribute_to(draft)
             self.dirty.truncate(size)
             self.journal.truncate(size, keeps_base=keeps_base)
             self._mark_written()

@@ -19,6 +19,7 @@ from dfs.mount.handlers.names import Handler, Names, os_error
 from dfs.mount.handlers.open_files import OpenFile, OpenFiles
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
+from dfs.mount.remote.drafts import drafting
 from dfs.mount.remote.fencing import session_of
 from dfs.mount.status import version_of, with_mtime
 from dfs.net.parts import FileStatus
@@ -113,7 +114,7 @@ class FileIo:
             if request == header.unique:  # else the previous daemon has checked, and may have the data
                 self._files.require_end(file.content, offset)
             file.content.end_append(header.pid)
-            file.content.write(offset, data)
+            file.content.write(offset, data, file.draft.for_write(time.monotonic()))
             if file.is_direct:
                 note_direct_write(file.node)
         elif request == header.unique or request not in self._handover.appended:  # else the previous daemon has it
@@ -147,7 +148,8 @@ class FileIo:
         `is_killing`: clear the set-id bits first.
         """
         if handle is not None:
-            content = self._files.by_handle(handle).content
+            file = self._files.by_handle(handle)
+            content = file.content
             content.require_usable()
             content.add_writer(session_of(caller.pid))
             layout = None if size else self._files.layout(content.node)
@@ -156,7 +158,7 @@ class FileIo:
                 if layout is not None:
                     content.update(layout.status)
                 self._files.drop_privileges(caller, node)
-            self._resize(caller, content, size, status, layout)
+            self._resize(caller, content, size, status, layout, draft=file.draft.for_truncation(time.monotonic()))
             return
         content, status, _ = self._files.acquire(node)
         try:
@@ -178,13 +180,15 @@ class FileIo:
         status: FileStatus,
         layout: Layout | None,
         *,
+        draft: bytes = b"",
         is_immediate: bool = False,
     ) -> None:
         if layout is None:
             content.merge_before_resize(size, status)
         self._files.require_end(content, size)
         if not self._is_append_only or size != content.size:  # the masters would deny the new mtime alone
-            content.truncate(size, layout, is_immediate=is_immediate, is_resent=bool(caller.unique & k.RESENT))
+            is_resent = bool(caller.unique & k.RESENT)
+            content.truncate(size, layout, draft=draft, is_immediate=is_immediate, is_resent=is_resent)
         elif is_immediate:
             content.commit()
 
@@ -202,11 +206,11 @@ class FileIo:
             content.commit()
             if (zeroed := min(length, content.size - offset)) > 0:
                 asked_s = time.monotonic()
-                self._changed(
-                    content, self._client.committer.free_range(file.node.path, content.status, offset, zeroed), asked_s
-                )
+                with drafting(file.draft.for_write(asked_s)):
+                    status = self._client.committer.free_range(file.node.path, content.status, offset, zeroed)
+                self._changed(content, status, asked_s)
         if not mode & KEEP_SIZE and offset + length > content.size:
-            content.truncate(offset + length)
+            content.truncate(offset + length, draft=file.draft.for_write(time.monotonic()))
             file.node.kernel_size.written(offset, offset + length, header.pid)
         elif not is_zeroed and not mode & PUNCH_HOLE and not self._is_append_only:
             content.set_attributes(with_mtime(NOTHING_NEW, time.time_ns()))
@@ -234,7 +238,8 @@ class FileIo:
             raise os_error(errno.EOPNOTSUPP)
         self._files.drop_privileges(header, target.node, unless_capable=True)
         try:
-            status = self._client.concat(target.node.path, [source.node.path], keep_sources=True)
+            with drafting(target.draft.for_write(asked_s)):
+                status = self._client.concat(target.node.path, [source.node.path], keep_sources=True)
         except errors.DfsError as error:
             if error.may_have_happened:  # it could still be applied, after the kernel's own copy
                 raise

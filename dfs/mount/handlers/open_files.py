@@ -39,6 +39,7 @@ from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
 from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import MountClient, status_of
+from dfs.mount.remote.drafts import Draft
 from dfs.mount.remote.fencing import Scope, session_of
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of
 from dfs.net.parts import DEVICE_XATTR, PORTABLE_XATTR, FileStatus, NewAttributes
@@ -53,6 +54,7 @@ class OpenFile:
 
     __slots__ = (
         "content",
+        "draft",
         "has_written",
         "is_appending",
         "is_direct",
@@ -65,9 +67,10 @@ class OpenFile:
         "version",
     )
 
-    def __init__(self, content: Content, flags: int, slot: int, version: Version = NO_VERSION) -> None:
+    def __init__(self, content: Content, flags: int, slot: int, draft: Draft, version: Version = NO_VERSION) -> None:
         self.node = content.node
         self.content = content
+        self.draft = draft
         self.slot = slot  # of its record in the handover state
         self.version = version  # of the page cache once the kernel has processed the reply to OPEN; then NO_VERSION
         self.is_writable = flags & os.O_ACCMODE != os.O_RDONLY
@@ -191,7 +194,7 @@ class OpenFiles:
             if note.flags & os.O_ACCMODE != os.O_RDONLY:
                 self._metadata.opened(content, note.status)
                 self._metadata.opened(content, content.status)
-            file = self._files[record.key] = OpenFile(content, note.flags, record.slot)
+            file = self._files[record.key] = OpenFile(content, note.flags, record.slot, Draft())
             file.has_written = file.is_writable  # it may have
         closing = [  # files that were being truncated by path, or closed
             self._resume(closed, found.state.status, recovered, packs)
@@ -300,6 +303,7 @@ class OpenFiles:
             layout = self.layout(node)
             known = None if layout is None else layout.status
         content, status, version = self.acquire(node, known, asked_s, is_read=not is_write_only and layout is None)
+        draft = Draft(is_creator=bool(flags & os.O_TRUNC) or not status.size)
         try:
             if is_checked:
                 if not (is_write_only or flags & os.O_TRUNC):
@@ -319,7 +323,8 @@ class OpenFiles:
                 self.drop_privileges(header, node)
             if flags & os.O_TRUNC:
                 self.require_end(content, 0)
-                content.truncate(0, layout, is_immediate=is_read_only, is_resent=bool(header.unique & k.RESENT))
+                secret, is_resent = draft.for_truncation(asked_s), bool(header.unique & k.RESENT)
+                content.truncate(0, layout, draft=secret, is_immediate=is_read_only, is_resent=is_resent)
                 node.kernel_size.emptied()
             elif is_created_empty:
                 content.record_empty()
@@ -340,7 +345,7 @@ class OpenFiles:
         handle = self._handover.new_handle()
         note = HandleNote(node.id, flags, content.status, writers=content.writers.ids)
         slot = self._handover.save_handle(handle, header.unique, note)
-        self._files[handle] = OpenFile(content, flags, slot, NO_VERSION if is_cached else version)
+        self._files[handle] = OpenFile(content, flags, slot, draft, NO_VERSION if is_cached else version)
         return k.opened(handle, (k.OPEN_DIRECT_IO if is_direct else 0) | (k.OPEN_KEEP_CACHE if is_cached else 0))
 
     def _require_size(self, header: k.Header, node: Node, size: int, asked_s: float) -> None:
@@ -551,6 +556,7 @@ class OpenFiles:
     def sync(self, file: OpenFile, caller: k.Header) -> None:
         """Make a file durable, and with it all earlier deferred changes."""
         file.commit(caller)
+        file.draft.record_sync()
         self._client.flush()
         if not file.has_written:  # a writer would take the error for that of its own data
             self.abandoned.report([file.node.inode], caller.unique & ~k.RESENT)

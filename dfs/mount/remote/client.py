@@ -35,6 +35,7 @@ from dfs.mount.handover.state import Orphan
 from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.committer import Committer
 from dfs.mount.remote.delegation_calls import DelegationCalls, FencingObserver, FencingToken
+from dfs.mount.remote.drafts import DraftSecret
 from dfs.mount.remote.fencing import current_change
 from dfs.mount.remote.full_cluster import FullCluster
 from dfs.mount.remote.outages import OutageWaits, Resends
@@ -136,6 +137,7 @@ class MountClient:
             journal or Interceptor(),
             # It sees the token that was really sent, and no recorded rejection that has already been handled.
             FencingObserver(lambda token: self.delegations.on_fenced(token)),  # noqa: PLW0108
+            DraftSecret(),
             FullCluster(),
             Resends(self.waits),
             *interceptors,

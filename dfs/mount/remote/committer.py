@@ -206,7 +206,8 @@ class Committer:
     ) -> Committed:
         """Replace the content of a file with as much of `changes` as fits in one call. `new` is set if all fits."""
         if changes.written == changes.size <= self._write_back.file_size_max:
-            commit = m.CommitFile(NO_CALL, target.path, (), (), 0, attributes=new, version=base.version)
+            call = replace(NO_CALL, draft=changes.draft)
+            commit = m.CommitFile(call, target.path, (), (), 0, attributes=new, version=base.version)
             if isinstance(
                 reply := self._write_back.defer(commit, b"".join(run for _, run in changes.runs())), m.StatReply
             ):

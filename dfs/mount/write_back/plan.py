@@ -98,7 +98,10 @@ def _write(context: Context, message: m.CommitFile | m.AppendExtents) -> Plan:
     _require_permitted(context, message, new, made)
     written = replace(old, size=size, stored_size=size * old.replication, version=context.number, extent_count=count)
     directory = context.view.entry(old.path, old.inode)[0] if action is m.Action.REPLACE_CONTENT else 0
-    change = m.DeferredChange(action, (old.path,), (_expected(old, directory),), context.time_us, context.number, new)
+    expected = (_expected(old, directory),)
+    change = m.DeferredChange(
+        action, (old.path,), expected, context.time_us, context.number, new, draft=message.call.draft
+    )
     return _in_place(context, change, _changed(context, written, made, _mtime_ns(context, new)))
 
 

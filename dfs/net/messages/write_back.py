@@ -54,6 +54,7 @@ class DeferredChange(p.Part, frozen=True, array_like=True, gc=False):
     attributes: p.NewAttributes | None = None
     link: bytes = b""
     extent: p.NewExtent | None = None
+    draft: bytes = b""  # as in `CallId`, for REPLACE_CONTENT
 
     @property
     def is_creation(self) -> bool:

@@ -1,6 +1,8 @@
 """Real programs in a versioned directory on a mount."""
 
+import os
 import shutil
+import zipfile
 
 import pytest
 
@@ -25,6 +27,13 @@ GIT = """
     git add .; git commit -qm first; git mv a b; git commit -qm second
     cd ..; git clone -q one two; mv two three; mv three ..; mv ../three .
     cd three; git gc -q; git fsck --strict; git status --porcelain; ls; cd ..; rm -rf one three; ls -A
+"""
+LINKS = """
+    mkdir tree; echo one > tree/a; ln tree/a tree/b; echo two > tree/c; tar -cf tree.tar tree
+    mkdir untarred; tar -xf tree.tar -C untarred; cp -a tree copied
+    rsync -aH tree/ monday; echo three > tree/c; rsync -aH --link-dest=../monday tree/ tuesday
+    echo four > new; ln new published; rm new; echo more >> untarred/tree/a
+    for name in $(find . -type f ! -name '*.tar' | sort); do echo $name $(stat -c %h $name) $(cat $name); done
 """
 
 
@@ -52,10 +61,28 @@ def mount_point(pair, request):
     pair.dfs("umount", str(place))
 
 
+@pytest.fixture
+def locked(client, mount_point, tmp_path):
+    """A directory on the mount with a default retention."""
+    (place := mount_point / tmp_path.name).mkdir()
+    retention = m.DefaultRetention(LockMode.COMPLIANCE, 1)
+    client.versioning.set(f"/{place.name}", m.VersioningState.ENABLED, retention=retention)
+    return place
+
+
+def versions(client, directory, key):
+    found = client.objects(directory).list_versions(key, is_exact=True).versions
+    paths = [version_path(f"{directory}/{key}", it.stamp.version_id) for it in found if not it.stamp.is_marker]
+    return [client.read_file(path)[1] for path in paths]
+
+
 def contents(client, directory, key):
-    versions = client.objects(directory).list_versions(key, is_exact=True).versions
-    paths = [version_path(f"{directory}/{key}", it.stamp.version_id) for it in versions if not it.stamp.is_marker]
-    return [client.read_file(path)[1].decode().strip() for path in paths]
+    return [it.decode().strip() for it in versions(client, directory, key)]
+
+
+def write_and_sync(file, data, offset=0):
+    os.pwrite(file.fileno(), data, offset)
+    os.fsync(file)
 
 
 @pytest.mark.guarantee("A version keeps its bytes")
@@ -74,9 +101,63 @@ def test_each_save_leaves_one_version(pair, client, mount_point, tmp_path, name)
 def test_a_descriptor_of_a_deleted_file_cannot_change_its_version(pair, client):
     client.make_directory("/locked")
     client.versioning.set("/locked", m.VersioningState.ENABLED, retention=m.DefaultRetention(LockMode.COMPLIANCE, 1))
-    script = "cd locked; echo kept > f; ! ln f g 2>&1; exec 3<>f; rm f; echo lost >&3; cat /dev/fd/3; exec 3>&-"
-    assert pair.shell(script).endswith("Operation not permitted\nlost\n")
+    script = "cd locked; echo kept > f; exec 3<>f; rm f; echo lost >&3; cat /dev/fd/3; exec 3>&-"
+    assert pair.shell(script) == "lost\n"
     assert contents(client, "/locked", "f") == ["kept"]
+
+
+@pytest.mark.parametrize("existing", [[], [b"old"]])
+def test_an_archive_that_is_being_written_is_one_version(client, locked, existing):
+    for data in existing:
+        (locked / "f").write_bytes(data)
+    with (locked / "f").open("wb") as file, zipfile.ZipFile(file, "w") as archive:
+        for number in range(4):
+            with archive.open(f"table{number}", "w") as member:  # its header is completed afterwards
+                member.write(os.urandom(100 * 16**number))
+                file.flush()
+                os.fsync(file)
+            os.close(os.dup(file.fileno()))  # as when the program starts another
+    assert versions(client, f"/{locked.name}", "f") == [(locked / "f").read_bytes(), *existing]
+
+
+def test_a_preallocated_download_is_one_version(client, locked):
+    with (locked / "f").open("wb") as file:
+        file.truncate(6)
+        for offset in 4, 0, 2:
+            write_and_sync(file, b"%02d" % offset, offset)
+        (locked / "f").touch()
+        file.truncate(5)
+    assert contents(client, f"/{locked.name}", "f") == ["00020"]
+
+
+@pytest.mark.guarantee("A locked version cannot be removed")
+def test_no_other_handle_continues_a_file(client, locked):
+    with (locked / "f").open("wb") as creator:
+        write_and_sync(creator, b"1")
+        with (locked / "f").open("r+b") as other:
+            write_and_sync(other, b"2")
+            write_and_sync(other, b"3")
+            os.pwrite(other.fileno(), b"4", 1)
+            write_and_sync(creator, b"5")  # this commit has both writes, so neither writer may discard it
+        write_and_sync(creator, b"6")
+    with (locked / "f").open("r+b") as later:
+        write_and_sync(later, b"7")
+    assert contents(client, f"/{locked.name}", "f") == ["74", "64", "54", "3", "2", "1"]
+
+
+def test_a_save_that_truncates_after_its_fsync_leaves_no_mixture(client, mount_point, tmp_path):
+    (place := mount_point / tmp_path.name).mkdir()
+    client.versioning.set(f"/{place.name}", m.VersioningState.ENABLED)
+    (place / "f").write_bytes(b"the old text")
+    with (place / "f").open("r+b") as file:
+        write_and_sync(file, b"new")
+        file.truncate(3)
+    assert contents(client, f"/{place.name}", "f") == ["new", "the old text"]
+
+
+@pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed")
+def test_hard_links_work_as_in_a_local_directory(pair, locked, tmp_path):
+    assert pair.shell(LINKS, locked) == pair.shell(LINKS, tmp_path)
 
 
 @pytest.mark.full

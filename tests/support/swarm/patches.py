@@ -46,7 +46,7 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.master.state", "BLOCK_MAX"): (4,),
     ("dfs.master.files.file_versions", "VERSIONS_MAX"): (4,),
     ("dfs.master.files.version_expiry", "STEP_MAX"): (7,),
-    ("dfs.master.state.versions", "SETTLE_US"): (500_000,),
+    ("dfs.net", "SETTLE_US"): (500_000,),
     (CLIENTS, "CACHED_MAX"): (4, 50),
     (CLIENTS, "CHANGED_MAX"): (4,),
     (CLIENTS, "ABSENT_MAX"): (2,),

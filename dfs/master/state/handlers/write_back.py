@@ -225,7 +225,7 @@ def _as_mutation(call: CallId, change: m.DeferredChange) -> m.Mutation:
         case m.Action.CREATE_FILE:
             return m.CreateFile(call, path, new, is_exclusive=True, link=change.link)
         case m.Action.REPLACE_CONTENT:
-            return m.CommitFile(call, path, (), (), 0, overwrite=True, attributes=new)
+            return m.CommitFile(replace(call, draft=change.draft), path, (), (), 0, overwrite=True, attributes=new)
         case m.Action.DELETE | m.Action.DELETE_PERMANENTLY:
             return m.Delete(call, path, skip_trash=change.action is m.Action.DELETE_PERMANENTLY)
         case m.Action.APPEND:

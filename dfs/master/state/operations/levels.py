@@ -60,14 +60,20 @@ def in_logged_form(mutation: MutationT, level: int, replication: int) -> Mutatio
         mutation = without_attributes(mutation)
     if level < LEVEL_INODES:
         mutation = without_nanoseconds(mutation)
-    if level < LEVEL_DRAFTS and mutation.call.draft:
-        mutation = replace(mutation, call=replace(mutation.call, draft=b""))
+    if level < LEVEL_DRAFTS:
+        mutation = _without_drafts(mutation)
     if not isinstance(mutation, m.ApplyPull):
         mutation = without_stamps(mutation)
     for name, needed in declared.since.drops.items():
         if level < needed:
             mutation = replace(mutation, **{name: _default(mutation, name)})
     return mutation
+
+
+def _without_drafts(mutation: MutationT) -> MutationT:
+    if isinstance(mutation, m.WriteBack):
+        return replace(mutation, changes=tuple(replace(it, draft=b"") for it in mutation.changes))
+    return replace(mutation, call=replace(mutation.call, draft=b"")) if mutation.call.draft else mutation
 
 
 def _default(command: m.Message, name: str) -> object:

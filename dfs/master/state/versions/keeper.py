@@ -21,7 +21,7 @@ from dfs.master.state.versions.spans import NO_ORIGIN, Origin, origin_in, with_o
 from dfs.master.state.versions.timeline import Timelines
 from dfs.net.attributes import FILE_MODE, plain, with_stamp
 from dfs.net.messages import VersioningSettings, VersioningState
-from dfs.net.stamps import HISTORY, NULL_ID, UNLOCKED, Stamp, VersionLock, Written, entry_name, stored_stamp
+from dfs.net.stamps import HISTORY, NULL_ID, SETTLE_US, UNLOCKED, Stamp, VersionLock, Written, entry_name, stored_stamp
 from dfs.paths import basename, is_below, parent, shown
 from dfs.upload_names import UPLOADS
 
@@ -74,7 +74,7 @@ class Keeper(NamedTuple):
         """Return the stored bytes that sealing a new tail may keep. The file can have settled by then."""
         if not self.roots or not isinstance(file := resolved.node, File):
             return 0
-        later, names = self._replace(now_us=self.now_us + rule.SETTLE_US), (resolved, *resolved.aliases)
+        later, names = self._replace(now_us=self.now_us + SETTLE_US), (resolved, *resolved.aliases)
         return stored_size_of(file) if any(later.would_keep(it.path, file, Effect.APPEND) for it in names) else 0
 
     def copy_to_keep(self, path: str, node: Node | None, effect: Effect) -> File | None:

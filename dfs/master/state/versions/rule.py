@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import enum
-from typing import Final
 
 from dfs.errors import InvalidArgument, NotPermitted
 from dfs.formatting import utc_time
 from dfs.master.state.versions.spans import NO_ORIGIN, Origin
 from dfs.net.messages import DefaultRetention, VersioningSettings, VersioningState
 from dfs.net.parts import TIME_MS_MAX
-from dfs.net.stamps import UNLOCKED, LockMode, Stamp, VersionLock, Written
+from dfs.net.stamps import SETTLE_US, UNLOCKED, LockMode, Stamp, VersionLock, Written
 from dfs.paths import shown
-
-SETTLE_US: Final = 60_000_000  # content that was written in place is settled once it has not changed for this long
 
 
 class Effect(enum.Enum):

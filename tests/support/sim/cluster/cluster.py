@@ -66,6 +66,7 @@ LIMITS = {  # the periods that have no setting
     "dfs.master.compaction.compactor.UNREADABLE_S": 10,
     "dfs.master.backup.schedule.PAUSE_MAX_S": 10,
     "dfs.master.files.version_expiry.REST_FACTOR": 2,
+    "dfs.master.state.versions.keeper.SETTLE_US": 5_000_000,
     "dfs.master.state.versions.rule.SETTLE_US": 5_000_000,
     "dfs.net.messages.versions.DAY_MS": DAY_MS,
 }
