@@ -193,7 +193,8 @@ class Attempt:
         return not planner.may_lack_links
 
     def _apply_plan(self, transfer: Transfer, planner: plan.Planner) -> None:
-        for steps in VersionSharing(planner, self.omissions).rounds():
+        roots = [f"{it.path}/".removeprefix(self.target.directory).lstrip("/") for it in self.target.versioned_below()]
+        for steps in VersionSharing(planner, self.omissions, roots).rounds():
             transfer.apply(self._counted(steps))
 
     def _planner(self, transfer: Transfer, source_base: str, target_base: str) -> plan.Planner:

@@ -2,15 +2,19 @@
 
 An old version has a new inode, so rename detection misses it, but it has the content ID of the file that it was. Its
 write waits until the current files have arrived, and then takes a donor from the entries that the pull has changed.
+A restored file has a new content ID too, but the size and the mtime of the old version that it was copied from.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
-from dfs.client.diff.trees import Differ, Located, by_path
+from dfs.client.diff.trees import Differ, Located, by_path, child
+from dfs.errors import NotADirectory, NotFound
+from dfs.mirror.items import WHOLE_SIZE_MAX
 from dfs.mirror.plan import Planner, Step, Write
 from dfs.net import messages as m
 from dfs.net.stamps import HISTORY, VERSION_INFIX, public_path
@@ -27,10 +31,11 @@ class VersionSharing:
 
     planner: Planner
     omitted: Container[str]
+    roots: Sequence[str]  # the versioned directories of the target, as prefixes of the paths in them
 
     def rounds(self) -> Iterator[Iterable[Step]]:
         """Yield the steps in groups. Each must be committed before the next is requested."""
-        steps = self.planner.steps()
+        steps = map(self._with_restored_version, self.planner.steps())
         while True:
             deferred: list[Write] = []
             yield _deferring(steps, deferred)
@@ -38,6 +43,21 @@ class VersionSharing:
                 yield from self._shared(deferred)
             if len(deferred) < DEFERRED_MAX:
                 return
+
+    def _with_restored_version(self, step: Step) -> Step:
+        """Let a file that seems to be restored send only its difference from that version in the base."""
+        if not isinstance(step, Write) or not step.needs_data or HISTORY in step.path:
+            return step
+        planner, status = self.planner, step.entry.status
+        root = next((it for it in self.roots if step.path.startswith(it)), None)
+        if root is None or status.size <= WHOLE_SIZE_MAX or status.mtime_us >= planner.base_us:
+            return step
+        history = f"{root}{HISTORY}/{step.path.removeprefix(root)}"
+        at_target = {it.entry.content_id: it.path for it in _lookalikes(planner.target, history, step.entry)}
+        for version in _lookalikes(planner.source, history, step.entry) if at_target else ():
+            if at_target.get(version.entry.content_id) == version.path:
+                return step._replace(donor=f"{planner.base_name}/{version.path}", earlier=version)
+        return step
 
     def _shared(self, writes: Sequence[Write]) -> Iterator[Iterable[Step]]:
         """Store each content once, and then the other versions that have it."""
@@ -65,6 +85,14 @@ class VersionSharing:
     def _changed_files(self, differ: Differ) -> Iterator[_Found]:
         for path, old, new in by_path(differ, ("" if self.planner.base_name else None, "")):
             yield from ((Located(path, it), it is old) for it in (new, old) if it and it.status.extent_count)
+
+
+def _lookalikes(differ: Differ, history: str, file: m.DiffEntry) -> Iterator[Located]:
+    """Yield the old versions of one name in the base that have the size and the mtime of a file."""
+    with suppress(NotFound, NotADirectory):
+        for found in differ([(history, None)]):
+            if (old := found.old) is not None and old.status.extent_count and _content(old)[1:] == _content(file)[1:]:
+                yield Located(child(history, found.name), old)
 
 
 def _deferring(steps: Iterator[Step], deferred: list[Write]) -> Iterator[Step]:

@@ -166,6 +166,25 @@ def test_old_versions_share_the_bytes_that_the_target_has(sites):
     assert len(sites.clusters[1].masters[0].state.parts.chunks) <= chunk_count
 
 
+@pytest.mark.parametrize("name", ["", "/bucket"])
+def test_restored_files_share_the_bytes_of_their_versions(sites, name):
+    client, path, rng = sites.source, sites.root + name, Random(0)
+    tree = versioned(sites, name)
+    for key in "d/replaced", "d/deleted", "d/lookalike":
+        tree.put(key, rng.randbytes(SIZE))
+        client.utime(f"{path}/{key}", (1, 1))
+    client.delete(f"{path}/d/deleted")
+    tree.put("d/replaced", b"damaged")
+    tree.put("d/lookalike", b"damaged")
+    sites.mirror()
+    for key in "d/replaced", "d/deleted":
+        client.versioning.restore(client.versioning.find(f"{path}/{key}"))
+    tree.put("d/lookalike", rng.randbytes(SIZE))
+    client.utime(f"{path}/d/lookalike", (1, 1))
+    result = sites.mirror(verify=True)
+    assert (result.received_size, result.differences) == (SIZE, ())
+
+
 def test_damaged_versions_are_reported_by_their_public_paths_and_repaired(sites):
     sites.source.put(Random(0).randbytes(SIZE), f"{sites.root}/large")
     versioned(sites).put("large", b"new")
