@@ -9,6 +9,7 @@ from typing import Final
 from dfs import paths
 from dfs.client.snapshots import name_for_now
 from dfs.errors import Conflict, LimitExceeded
+from dfs.feature_level import LEVEL_VERSIONED_LINKS
 from dfs.formatting import shell_quote
 from dfs.mirror import plan
 from dfs.mirror.drafts import Drafts
@@ -204,6 +205,7 @@ class Attempt:
             staging=transfer.divider.drafts.directory,
             base_name=target_base,
             damaged=self.damaged or (),
+            stamps_names=self.target.core.has_feature_level(LEVEL_VERSIONED_LINKS),
         )
 
     def _counted(self, steps: Iterable[plan.Step]) -> Iterator[plan.Step]:

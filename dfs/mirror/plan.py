@@ -14,10 +14,12 @@ from dataclasses import dataclass, field
 from itertools import accumulate, groupby
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from dfs.client.diff.trees import Differ, Located, child, entries_below, is_directory, with_renames
 from dfs.net import messages as m
 from dfs.net.parts import KEPT_NUMBER, TRUSTED_XATTRS, FileStatus, NewAttributes, NewExtent, split_time
-from dfs.net.stamps import HISTORY
+from dfs.net.stamps import HISTORY, PAST_XATTR, STAMP_XATTR
 
 Action = m.PullAction
 Links = tuple[tuple[int, int], ...]  # (file, number of names) of the files with hard links that a step changes
@@ -146,6 +148,7 @@ class Planner:
     renames: Mapping[str, Located] = field(default_factory=dict)
     damaged: Container[str] = ()  # paths whose present content must not be used
     lacking: Collection[str] = ()  # paths at which the target's base is no copy of the source's
+    stamps_names: bool = False  # the target can give each hard link its own stamps
     may_lack_links: bool = False  # set by `steps` if only a plan without a base can find all names of a file
     _linked: defaultdict[int, list[_Name]] = field(default_factory=lambda: defaultdict(list))  # by source inode
 
@@ -246,6 +249,12 @@ class Planner:
     def _is_current(self, name: _Name) -> bool:
         return (present := self._intact(name)) is not None and is_equal(present, name.wanted)
 
+    def _is_current_inode(self, name: _Name) -> bool:
+        """Whether a hard link is current, except for the stamps that a `LINK` can set."""
+        if not self.stamps_names or (present := self._intact(name)) is None:
+            return self._is_current(name)
+        return is_equal(_without_stamps(present), _without_stamps(name.wanted))
+
     def _link(self, names: Sequence[_Name], kept: set[int]) -> Iterator[Step]:
         """Yield the steps for the names of one file. `kept` has the target's inodes that other files keep."""
         status = names[0].wanted.status
@@ -255,7 +264,7 @@ class Planner:
         )
         is_partial = bool(self.base_name) and not has_changed and len(names) < status.link_count
         self.may_lack_links |= is_partial
-        equal = {it.path: it.present.status.inode for it in names if it.present and self._is_current(it)}
+        equal = {it.path: it.present.status.inode for it in names if it.present and self._is_current_inode(it)}
         if is_partial and len(equal) == len(names):
             return
         if self.base_name:
@@ -265,14 +274,24 @@ class Planner:
             inode = next((inode for inode in equal.values() if inode not in kept), 0)
             done = [path for path in equal if equal[path] == inode]
             kept.add(inode)
+        is_done = set(done)
         if not done:
             yield self._write(names)
-            done = [names[0].path]
-        is_done = set(done)
+            done, names = [names[0].path], names[1:]
         for name in names:
-            if name.path not in is_done:
+            if name.path not in is_done or not self._is_current(name):
                 links = ((-status.inode, status.link_count), *name.present_links)  # negative for the source's files
-                yield Edit(m.PulledChange(Action.LINK, name.path, done[0]), links)
+                stamps = NewAttributes(xattrs=_stamps(name.wanted)) if self.stamps_names else None
+                yield Edit(m.PulledChange(Action.LINK, name.path, done[0], stamps), links)
+
+
+def _stamps(entry: m.DiffEntry) -> tuple[tuple[str, bytes], ...]:
+    return tuple(it for it in entry.status.xattrs if it[0] in (STAMP_XATTR, PAST_XATTR))
+
+
+def _without_stamps(entry: m.DiffEntry) -> m.DiffEntry:
+    xattrs = tuple(it for it in entry.status.xattrs if it not in _stamps(entry))
+    return replace(entry, status=replace(entry.status, xattrs=xattrs))
 
 
 def _names_of_one_file(names: Sequence[_Name]) -> list[str]:

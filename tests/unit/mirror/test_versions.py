@@ -166,6 +166,18 @@ def test_old_versions_share_the_bytes_that_the_target_has(sites):
     assert len(sites.clusters[1].masters[0].state.parts.chunks) <= chunk_count
 
 
+def test_each_hard_link_keeps_its_own_lock(sites):
+    client, root = sites.source, sites.root
+    client.put(b"shared", f"{root}/a")
+    tree = versioned(sites, "/bucket", retention=COMPLIANCE)
+    client.link(f"{root}/a", tree.path_of("monday"))
+    client.link(f"{root}/a", tree.path_of("tuesday"))
+    assert not sites.mirror(verify=True).differences
+    tree.change_version("tuesday", is_held=True)
+    assert not sites.mirror(verify=True).differences
+    assert sites.target.stat(f"{root}/a").link_count == 3
+
+
 @pytest.mark.parametrize("name", ["", "/bucket"])
 def test_restored_files_share_the_bytes_of_their_versions(sites, name):
     client, path, rng = sites.source, sites.root + name, Random(0)

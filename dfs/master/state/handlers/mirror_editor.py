@@ -29,7 +29,7 @@ from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, stored_size_of
 from dfs.master.state.tree.path_bounds import check_names
 from dfs.net import messages as m
-from dfs.net.attributes import Attributes, changed, make_attributes, with_stamp
+from dfs.net.attributes import Attributes, changed, make_attributes, with_stamp, with_stamps_of
 from dfs.net.parts import KEPT_NUMBER, TRUSTED_XATTRS, NewAttributes
 from dfs.net.stamps import HISTORY, STAMP_XATTR, stored_stamp
 from dfs.paths import shown
@@ -73,7 +73,7 @@ class Editor:
             case m.PullAction.FILE:
                 self._put_file(resolved, change, stored)
             case m.PullAction.LINK if self._links is not None:
-                self._link(self._links, self._path(change.source), resolved)
+                self._link(self._links, change, resolved)
             case m.PullAction.REMOVE if self._links is not None and isinstance(resolved.node, File):
                 self._links.discard(resolved)
             case m.PullAction.LINK:
@@ -141,16 +141,23 @@ class Editor:
 
     # --- files
 
-    def _link(self, links: LinkBatch, path: str, target: ResolvedPath) -> None:
-        source = self._namespace.locate(path, with_aliases=False)
+    def _link(self, links: LinkBatch, change: m.PulledChange, target: ResolvedPath) -> None:
+        source = self._namespace.locate(path := self._path(change.source), with_aliases=False)
         if not isinstance(source.node, File):
             raise NotFound(f"{shown(path)} is not a file")
         tree_commands.check_replaceable(target, source.node, True)
+        stamps = None
+        if change.attributes is not None and self._namespace.sharing.stamps_names:
+            stamps = _stamped(make_attributes(stat.S_IFREG, 0, 0, 0), change.attributes)
+            mirror_histories.check_file(target.path, stamps)
         if not tree_commands.is_same_file(self._parts, source.node, target.node):
             link_commands.check_new_name(self._parts, source.node, links.count(source) + 1, path, target)
             if target.node is not None:
                 links.discard(target)
             links.add(source, target)
+        if stamps is not None and target.node is not None:
+            target.node.attributes = with_stamps_of(target.node.attributes, stamps)
+            self._namespace.changes.append((0, "", target.node.inode))
 
     def _put_file(self, resolved: ResolvedPath, change: m.PulledChange, stored: Sequence[Packable]) -> None:
         parts, old = self._parts, resolved.node
