@@ -58,13 +58,13 @@ def test_a_source_with_only_old_versions_counts_as_empty(site):
         assert "contains no files" in site.run(f"dfs sync --delete dfs:{source} copy", code=1).stderr
 
 
-def test_a_refused_hard_link_is_reported_and_copied(site):
+def test_hard_links_are_copied_into_a_versioned_directory(site):
     (local := site.folder / "local").mkdir()
     for name in "a", "z":
         (local / name).write_text(name, "utf-8")
     os.link(local / "a", local / "b")
-    assert "a versioned file" in site.run(f"dfs sync -aH local dfs:{ROOT}", code=1).stderr
-    assert [it.path for it in site.client.list(ROOT)] == ["a", "b", "d", "z"]
+    site.run(f"dfs sync -aH local dfs:{ROOT}")
+    assert [site.client.stat(f"{ROOT}/{name}").link_count for name in "abz"] == [2, 2, 1]
 
 
 def test_a_resumed_upload_makes_one_version(site):

@@ -77,11 +77,11 @@ REGRESSIONS = {
 }
 VERSION_FAULTS = {  # only histories with versioned directories can find these
     "a write in place keeps no version of a put": Mutation(rule.is_kept, "old.written is Written.WHOLE", "False"),
-    "a locked version is overwritten in place": Mutation(rule.is_kept, "is_locked or _is_settled", "_is_settled"),
+    "a locked version is overwritten in place": Mutation(rule.is_kept, "is_locked or draft", "draft"),
     "a sweep of versions ends after one step": Mutation(version_effects._record, "parts.sweeps += sweeps", "pass"),
     "requests do not wait for a sweep of versions": Mutation(SweepQueue.check, "in self:", "in ():"),
-    "a snapshot restore keeps no version": Mutation(Keeper.replacing.__wrapped__, "self.keep(path, ", "(path, "),
-    "a deleted name gets no marker version": Mutation(Keeper.record_absence, "self.add_marker(path)", "pass"),
+    "a snapshot restore keeps no version": Mutation(Keeper.replacing.__wrapped__, "self.displace(path, ", "(path, "),
+    "a deleted name gets no marker version": Mutation(Keeper.record_absence, "self.add_marker(path, since_us)", "pass"),
     "a new version lacks the default retention": Mutation(Keeper.stamp, "if not lock.mode", "if False"),
     "an old version loses its lock": Mutation(Keeper.keep, "is_marker=False", "lock=UNLOCKED"),
     "a bypass unlocks a version in compliance mode": Mutation(

@@ -85,7 +85,9 @@ def test_log_entry_from_newer_release_stops_master_unapplied(what: str) -> None:
 
 def test_unknown_empty_fields_are_accepted() -> None:
     state, twin = _filled(), _filled()
-    state.apply_encoded(_entry(m.MakeDirectory.type_code, [*CALL, b"", b"", False, 0], "/b", False, None, "", False))
+    state.apply_encoded(
+        _entry(m.MakeDirectory.type_code, [*CALL, b"", b"", False, b"", 0], "/b", False, None, "", False)
+    )
     twin.apply(5_000, m.MakeDirectory(CallId(SESSION, 3, 1), "/b"))
     assert list(state.dump()) == list(twin.dump())
 
