@@ -147,15 +147,22 @@ async def test_a_large_history_does_not_delay_the_expiry_elsewhere(cluster):
         assert cluster.parts.find("/large").file_count > 50
 
 
-@pytest.mark.parametrize(("path", "steps"), [("/other", range(20, 45)), ("/d/old", range(4, 9))])
-def test_a_sweep_takes_short_steps_only_for_requests_that_do_not_wait_for_it(path, steps):
+@pytest.mark.parametrize(
+    ("path", "hurried_max", "steps"),
+    [("/other", 50, range(20, 45)), ("/d/old", 50, range(4, 9)), ("/other", 51, range(4, 9))],
+)
+def test_only_a_large_sweep_takes_short_steps_for_requests_that_do_not_wait_for_it(path, hurried_max, steps):
     @simulated("abc")
     async def scenario(cluster):
         await fill(cluster, "/d", 50)
         await cluster.put("/other", [100])
         await cluster.step(1)
         cluster.commit_s = 0.2
-        with patch("dfs.master.state.versions.sweeps.STEP_MAX", 12), patch("dfs.master.files.pacing.BUSY_STEP_MAX", 1):
+        with (
+            patch("dfs.master.state.versions.sweeps.STEP_MAX", 12),
+            patch("dfs.master.files.pacing.BUSY_STEP_MAX", 1),
+            patch("dfs.master.files.version_sweeps.HURRIED_ENTRIES_MAX", hurried_max),
+        ):
             await cluster.change(m.Delete, "/d/old", recursive=True)
             while cluster.parts.sweeps:
                 with suppress(Overloaded, NotFound):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 from dfs.feature_level import LEVEL_SWEEP_TURNS
 from dfs.master.component import Component
@@ -10,8 +11,13 @@ from dfs.master.files.pacing import Pacer
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ContinueSweep, ExpireTrash
+from dfs.master.state.tree.nodes import count_nodes
 from dfs.master.state.versions import sweeps
 from dfs.master.tasks import run_and_log_errors
+
+# Pauses make a sweep about five times as long. Without them, the move of a tree of this size ends within the default
+# timeout of the requests that wait for it.
+HURRIED_ENTRIES_MAX: Final = 50_000
 
 
 class SweepDriver:
@@ -33,9 +39,10 @@ class SweepDriver:
             self._running = asyncio.create_task(run_and_log_errors(self), name=self.name)
 
     async def run_once(self) -> None:
-        while self._state.parts.sweeps:
-            async with self._pacer.step(sweeps.STEP_MAX) as limit:
-                self._turn += 1
-                has_turns = self._state.level >= LEVEL_SWEEP_TURNS
-                command = ContinueSweep(self._turn, limit) if has_turns else ExpireTrash(0)
+        while queue := self._state.parts.sweeps:
+            has_turns, namespace = self._state.level >= LEVEL_SWEEP_TURNS, self._state.parts.namespace
+            turn = self._turn = self._turn + 1 if has_turns else 0
+            is_hurried = count_nodes(queue[queue.index_for(namespace, turn)].tree(namespace)) <= HURRIED_ENTRIES_MAX
+            async with self._pacer.step(sweeps.STEP_MAX, is_hurried=is_hurried) as limit:
+                command = ContinueSweep(turn, limit) if has_turns else ExpireTrash(0)
                 await self._leadership.propose_or_raise(command)

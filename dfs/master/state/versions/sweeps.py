@@ -3,13 +3,12 @@
 The command itself stays O(depth). A *sweep* then visits the files in bounded steps, which the leader proposes.
 Requests for its paths wait until it ends, so the command is atomic for a directory of any size.
 
-Sweeps take turns. Those that share a path or a hard-linked file reach it in the order of their commands.
+Sweeps take turns. Those that share a path reach it in the order of their commands.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
@@ -39,6 +38,12 @@ class Sweep(msgspec.Struct, array_like=True, gc=False):
     time_us: int
     after: str = ""
 
+    def tree(self, namespace: Namespace) -> Directory:
+        place = namespace.path_of(self.inode)
+        tree = None if place is None else namespace.node_at(place)
+        assert isinstance(tree, Directory), "a directory has disappeared during its sweep"
+        return tree
+
     def paths(self, namespace: Namespace) -> tuple[str, str]:
         """Return `path` and the directory's current path, which may be in the trash."""
         return self.path, namespace.path_of(self.inode) or self.path
@@ -62,37 +67,34 @@ class SweepQueue(deque[Sweep]):
                 text = f"the masters are recording the versions below {shown(sweep.path)}; try again in a moment"
                 raise Overloaded(text, **{RESTORING: "yes"})
 
-    def step(self, keeper: Keeper, older: Sequence[Sweep] = ()) -> None:
-        """Continue the oldest sweeps. `older` are those of earlier commands, if they are not in this queue."""
+    def step(self, keeper: Keeper) -> None:
+        """Continue the oldest sweeps."""
         budget = STEP_MAX
         while self and budget > 0:
-            if (budget := _continue(keeper._replace(now_us=self[0].time_us), self[0], budget, older)) > 0:
+            if (budget := _continue(keeper._replace(now_us=self[0].time_us), self[0], budget)) > 0:
                 self.popleft()
 
-    def take_turn(self, keeper: Keeper, turn: int, limit: int) -> None:
-        """Visit up to `limit` entries of the sweep whose turn it is, or of an older sweep that blocks it."""
+    def index_for(self, namespace: Namespace, turn: int) -> int:
+        """Return the position of the sweep whose turn it is, or of an older sweep that blocks it."""
         sweeps, index = list(self), turn % len(self)
         for earlier in reversed(range(index)):
-            if sweeps[earlier].blocks(keeper.namespace, *sweeps[index].paths(keeper.namespace)):
+            if sweeps[earlier].blocks(namespace, *sweeps[index].paths(namespace)):
                 index = earlier
-        sweep = sweeps[index]
-        if _continue(keeper._replace(now_us=sweep.time_us), sweep, min(limit, STEP_MAX), sweeps[:index]) > 0:
+        return index
+
+    def take_turn(self, keeper: Keeper, turn: int, limit: int) -> None:
+        """Visit up to `limit` entries of one sweep."""
+        sweep = self[index := self.index_for(keeper.namespace, turn)]
+        if _continue(keeper._replace(now_us=sweep.time_us), sweep, min(limit, STEP_MAX)) > 0:
             del self[index]
 
     def check_invariants(self) -> None:
         assert all(sweep.inode > 0 and not is_detached(sweep.path) for sweep in self), "a sweep has no live path"
 
 
-def _continue(keeper: Keeper, sweep: Sweep, budget: int, older: Sequence[Sweep]) -> int:
+def _continue(keeper: Keeper, sweep: Sweep, budget: int) -> int:
     """Visit the next entries, and return the budget that is left. It is positive only if the sweep has ended."""
-    place = keeper.namespace.path_of(sweep.inode)
-    tree = None if place is None else keeper.namespace.node_at(place)
-    assert isinstance(tree, Directory), "a directory has disappeared during its sweep"
-    for relative, node in list(islice(entries_after(tree, sweep.after), budget)):
-        if older and isinstance(node, File) and node.link_count > 1:
-            links = keeper.namespace.paths_of(node.inode)
-            if any(other.blocks(keeper.namespace, *links) for other in older):
-                return 0  # hard links share the stamp, which the older sweep may have yet to keep or set
+    for relative, node in list(islice(entries_after(sweep.tree(keeper.namespace), sweep.after), budget)):
         path, sweep.after, budget = join(sweep.path, relative), relative, budget - 1
         if isinstance(node, File):
             budget -= node.link_count - 1 + extents.weight(node.extents) // _EXTENTS_PER_ENTRY
