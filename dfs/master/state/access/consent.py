@@ -1,4 +1,4 @@
-"""The administrator's consent to locks in compliance mode, which nobody can remove (docs/reference/versions.md)."""
+"""The administrator's consent to object lock and to compliance mode, which are final (docs/reference/versions.md)."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from dfs.errors import AccessDenied
 from dfs.formatting import count_text, shell_quote
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.version_listing import versioning_status
+from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode
-from dfs.paths import is_below
+from dfs.paths import ROOT, is_below
 
 CLOCK_SKEW_MAX_MS: Final = 3_600_000  # clients compute the end of a retention; S3 lets their clocks be 15 minutes off
 
@@ -29,10 +30,32 @@ def compliance_period(request: m.Message, now_ms: int) -> tuple[str, int] | None
 
 
 def require_consent(parts: StateParts, key: m.KeyRecord, request: m.Message) -> None:
-    """Raise `AccessDenied` if a key's resolved request uses compliance mode for longer than its directory allows."""
-    if key.rights & m.KeyRights.GOVERN or (period := compliance_period(request, parts.calendar_ms)) is None:
+    """Raise `AccessDenied` if a key's resolved request does what the administrator could not undo."""
+    if key.rights & m.KeyRights.GOVERN:
         return
-    path, duration_ms = period
+    if (period := compliance_period(request, parts.calendar_ms)) is not None:
+        _require_period(parts, key, *period)
+    if isinstance(request, m.SetVersioning) and (
+        request.enables_locks or (request.retention and request.retention.mode)
+    ):
+        _require_removable(parts, key, request.path)
+
+
+def _require_removable(parts: StateParts, key: m.KeyRecord, path: str) -> None:
+    """Object lock ends only with its directory. A key may enable it for a new one, as S3 clients do for a bucket."""
+    node, root = parts.keeper.node(path), parts.versioned.above(path)
+    if not isinstance(node, Directory) or (root is not None and parts.keeper.settings(root).has_locks):
+        return
+    if node.file_count or path == ROOT:
+        raise AccessDenied(
+            f"access key {key.name!r} may enable object lock only for a new directory; "
+            f"ask the administrator to run `dfs versions set {shell_quote(path)} --lock MODE --retain DAYS`",
+            right="govern",
+            path=path,
+        )
+
+
+def _require_period(parts: StateParts, key: m.KeyRecord, path: str, duration_ms: int) -> None:
     root = versioning_status(parts, parts.versioned.above(path) or path)
     default = root.settings.retention
     default_days = default.duration_ms // m.DAY_MS if default.mode is LockMode.COMPLIANCE else 0

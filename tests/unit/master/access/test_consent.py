@@ -46,6 +46,20 @@ def test_only_compliance_mode_needs_consent(world):
     assert attempts(key, 3650, mode=LockMode.GOVERNANCE) == ALLOWED
 
 
+@pytest.mark.parametrize("change", [{"enables_locks": True}, {"retention": m.DefaultRetention(LockMode.GOVERNANCE, 1)}])
+def test_a_key_enables_locks_only_in_a_directory_without_files(world, change):
+    key = world.key("backup")
+    key.put("/data/used/f")
+    key.do(m.MakeDirectory, "/data/new")
+    assert key.code(m.SetVersioning, "/data/used", ENABLED, **change) == "access_denied"
+    assert [key.code(m.SetVersioning, it, ENABLED, **change) for it in ("/data/new", "/data/a")] == ["ok", "ok"]
+
+
+def test_a_key_cannot_enable_locks_for_the_whole_cluster():
+    with World(compliance_consent=True) as world:
+        assert world.key("all", "/").code(m.SetVersioning, "/", ENABLED, enables_locks=True) == "access_denied"
+
+
 @pytest.mark.parametrize("world", [False], indirect=True)
 def test_a_cluster_without_the_setting_needs_no_consent(world):
     assert attempts(world.key("backup"), 3650) == ALLOWED
