@@ -149,10 +149,12 @@ def test_a_save_that_truncates_after_its_fsync_leaves_no_mixture(client, mount_p
     (place := mount_point / tmp_path.name).mkdir()
     client.versioning.set(f"/{place.name}", m.VersioningState.ENABLED)
     (place / "f").write_bytes(b"the old text")
-    with (place / "f").open("r+b") as file:
-        write_and_sync(file, b"new")
-        file.truncate(3)
-    assert contents(client, f"/{place.name}", "f") == ["new", "the old text"]
+    for text in b"shorter", b"short", b"a longer text", b"last":
+        with (place / "f").open("r+b") as file:
+            write_and_sync(file, text)
+            file.truncate(len(text))
+    # The longer text has not settled, and nothing distinguishes it from a change of a database.
+    assert contents(client, f"/{place.name}", "f") == ["last", "short", "shorter", "the old text"]
 
 
 @pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed")

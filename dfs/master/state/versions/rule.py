@@ -30,27 +30,28 @@ class Draft(enum.Enum):
 
     UNKNOWN = enum.auto()
     SAME = enum.auto()  # the writer goes on, so the content is incomplete
-    FINISHED = enum.auto()  # another writer has written the whole content
+    FINISHED = enum.auto()  # another writer has rewritten the content
 
 
 def draft_of(origin: Origin, digest: bytes) -> Draft:
     if digest and digest == origin.draft:
         return Draft.SAME
-    return Draft.FINISHED if origin.is_from_empty else Draft.UNKNOWN
+    return Draft.FINISHED if origin.is_rewritten else Draft.UNKNOWN
 
 
 def next_origin(effect: Effect, old: Origin, size: int, digest: bytes, *, was_kept: bool) -> Origin:
     """Return the origin of the content that a change leaves.
 
-    A draft may later discard that content, so it must not hold the only copy of what another writer has written.
+    A draft may later discard that content, so it must not hold the only copy of what the rule protects. An append
+    that keeps no version passes the old bytes on, with their lock.
     """
     if not digest or effect in (Effect.PUT, Effect.MOVE):
         return NO_ORIGIN
     if not size or effect is Effect.REWRITE:
-        return Origin(draft=digest, is_from_empty=True)
+        return Origin(draft=digest, is_rewritten=True)
     if digest == old.draft:
-        return old
-    return Origin(draft=digest) if was_kept else NO_ORIGIN
+        return Origin(draft=digest, is_rewritten=True) if effect is Effect.SHORTEN else old
+    return Origin(draft=digest) if was_kept or effect is Effect.OVERWRITE else NO_ORIGIN
 
 
 def has_paused(stamp: Stamp, ctime_us: int, now_us: int) -> bool:

@@ -41,7 +41,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since_us: int = 0  # when a directory, symbolic link or special file arrived; 0 if that was not recorded
     moved: Span | None = None  # the former name of a file, if that has kept no version of it
     draft: bytes = b""  # the digest of the `CallId.draft` that may change this content without keeping it
-    is_from_empty: bool = False  # that draft has written the whole content
+    is_rewritten: bool = False  # that draft has started from an empty file, or has cut off the old end
 
 
 NO_ORIGIN: Final = Origin()
