@@ -50,7 +50,7 @@ class Component:
 
     # Compute a reply from the state without awaiting. The caller has passed a read barrier and authorized the request.
     reads: Mapping[type[Message], Read] = field(default_factory=dict)
-    # Replace one of `reads` for an access key, if the request names no path and its reply must be filtered.
+    # Replace one of `reads` for an access key, if its reply must be filtered in a way that depends on the state.
     key_reads: Mapping[type[Message], KeyRead] = field(default_factory=dict)
     # Serve all other requests. A handler is responsible for its own read barrier and for authorizing any paths.
     handlers: Mapping[type[Message], Handler] = field(default_factory=dict)

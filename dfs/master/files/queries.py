@@ -68,6 +68,7 @@ class NamespaceQueries:
             key_reads={
                 m.ListTrash: lambda key, query: Subtree(self._state.parts, key.root).list_trash(query),
                 m.FindFiles: lambda key, query: Subtree(self._state.parts, key.root).find_files(query),
+                m.DiffDirectories: self._diff_directories_as_key,
             },
         )
 
@@ -157,6 +158,11 @@ class NamespaceQueries:
     )
     def _diff_directories(self, query: m.DiffDirectories) -> m.Message:
         return diff_directories(self._state.parts, query)
+
+    def _diff_directories_as_key(self, key: m.KeyRecord, query: m.DiffDirectories) -> m.Message:
+        """Inside a versioned directory, the origin of a file can name a path that the key must not see."""
+        is_inside = self._state.parts.versioned.above(key.root) not in (None, key.root)
+        return self._diff_directories(replace(query, with_versions=False) if is_inside else query)
 
     @read(
         m.DiffFile,
