@@ -105,17 +105,16 @@ class Versioning:
     ) -> VersionsReport:
         """Restore a file or a directory as it was at a time. `target` and `force` are as in `restore`.
 
-        The result is exact if the report has no `failures`. Without `target`, entries that are known to be newer are
-        deleted if that keeps them as versions. This is not atomic, and can be repeated. `dry_run` only reports.
+        The result is exact if the report has no `failures` and no `snapshot`. Without `target`, entries that are known
+        to be newer are deleted if that keeps them as versions. This is not atomic, and can be repeated. `dry_run` only
+        reports.
 
         A path that is not versioned returns from the trash if it was deleted since. Otherwise, restore the last
         snapshot up to that time as `restore` does, or raise `NotFound`.
         """
         client, source, place = self._client, self._resolved(path), self._target(target or path)
-        entry, is_versioned = (
-            lookup.entry_at(client, source),
-            paths.split_snapshot(source) or lookup.root_of(client, source),
-        )
+        entry = lookup.entry_at(client, source)
+        is_versioned = paths.split_snapshot(source) or lookup.root_of(client, source)
         if is_versioned or (entry is None and self._core.has_feature_level(LEVEL_VERSIONS)):
             past = read_past(client, source, at_ms)
             if past.entries if is_versioned else past.uses_trash:

@@ -50,25 +50,20 @@ class Doubt(NamedTuple):
 
 
 class PastTree:
-    """The names at and below `top` at the time `at_us`. Call `fill_gaps` before using the result."""
+    """The names at and below `top` at the time `at_us`. Call `add_records`, and then `fill_gaps`."""
 
-    def __init__(
-        self, top: str, at_us: int, histories: Iterable[Iterable[Version]], records: Sequence[PastRecord]
-    ) -> None:
+    def __init__(self, top: str, at_us: int, histories: Iterable[Iterable[Version]], *, is_unrecorded: bool) -> None:
         self.top, self.at_us = top, at_us
         self.entries: dict[str, Source] = {}
         self.gaps: dict[str, PastRecord] = {}
         self.doubts: dict[str, Doubt] = {}
-        self._is_unrecorded = any(it.kind is PastKind.UNRECORDED for it in records)
-        self._is_displaced = any(it.is_displaced for it in records)
+        self._is_unrecorded, self._is_displaced = is_unrecorded, False
         self._deleted_us: dict[str, int] = {}  # since when a name had no file
         self._neighbours: dict[str, list[Source]] = defaultdict(list)  # the versions just before and after that time
         self._continued: dict[str, Source] = {}  # later states of files that were being written
         self._lost_stamps: dict[str, list[int]] = defaultdict(list)
         for versions in histories:
             self._add_history(versions)
-        for record in sorted(records, key=lambda it: it.kind):
-            self._add_record(record)
 
     @property
     def uses_trash(self) -> bool:
@@ -104,6 +99,11 @@ class PastTree:
             self.entries[path] = earlier
         elif then is not None:
             self._deleted_us[path] = then.time_ms * 1000
+
+    def add_records(self, records: Iterable[PastRecord]) -> None:
+        for record in sorted(records, key=lambda it: it.kind):
+            self._is_displaced |= record.is_displaced
+            self._add_record(record)
 
     def _add_record(self, record: PastRecord) -> None:
         path, status = record.path, record.status

@@ -20,13 +20,15 @@ from dfs.net.stamps import is_temporary, stored_stamp
 
 
 def read_past(client: NamespaceCalls, top: str, at_ms: int) -> PastTree:
-    at_us = at_ms * 1000 + 999
-    records = [it for it in _records(client, top, at_us) if not _is_temporary(top, it.path)]
-    for record in records:
+    """Read the past of a tree. This seals its open tails, which changes no content."""
+    at_us, is_unrecorded = at_ms * 1000 + 999, False
+    for record in _records(client, top, at_us):
+        is_unrecorded |= record.kind is m.PastKind.UNRECORDED
         if record.kind is m.PastKind.UNSEALED:
             core_of(client).change(partial(_sealing, record.path), m.StatReply)
     versions = (it for it in history(client, top, recursive=True) if not _is_temporary(top, it.path))
-    past = PastTree(top, at_us, by_name(versions), records)
+    past = PastTree(top, at_us, by_name(versions), is_unrecorded=is_unrecorded)
+    past.add_records(_records(client, top, at_us))  # again, because a version may have expired meanwhile
     if past.gaps:
         live = {path: Source(status, "", at_us) for path, status in read_tree(client, top).items()}
         saved = () if paths.split_snapshot(top) else (*_trashed(client, past), *_in_snapshots(client, top, at_ms))
@@ -55,7 +57,7 @@ def _records(client: NamespaceCalls, top: str, at_us: int) -> Iterator[m.PastRec
             reply = core_of(client).ask(m.ListPast(top, at_us, *cursor), m.ListPastReply)
         except Unsupported:  # masters of an earlier release
             reply = m.ListPastReply((m.PastRecord(top, m.PastKind.UNRECORDED, 0),), None)
-        yield from reply.records
+        yield from (it for it in reply.records if not _is_temporary(top, it.path))
         cursor = reply.next
 
 

@@ -1,7 +1,7 @@
 """Make a tree match a `PastTree`.
 
 Whatever the restore replaces or deletes is recorded with a newer time. Repeating it therefore selects the same
-sources, and a restore to a later time undoes it. A dry run takes the same decisions, and sends no change.
+sources, and a restore to a later time undoes it. A dry run takes the same decisions, and changes no entry.
 """
 
 from __future__ import annotations
@@ -215,7 +215,8 @@ def not_restorable(past: PastTree) -> NotFound:
     """Return the error for a tree without entries."""
     path, when = shown(past.top), utc_time(past.at_us // 1000)
     if (doubt := past.doubts.get(past.top)) is None:
-        return NotFound(f"{path} did not exist at {when}")
+        # Only the records of its directory tell of a temporary file.
+        return NotFound(f"{path} did not exist at {when}, or was a temporary file that has been renamed")
     return NotFound(f"{path} has no version from {when}, because {doubt}")
 
 

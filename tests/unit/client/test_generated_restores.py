@@ -133,6 +133,7 @@ class History:
         self.record()
         assert report.steps == plan.steps
         assert may_fail or not report.failures
+        assert report.failures or not restore(ROOT + part, at_ms, target=target, dry_run=True).steps
         found, named = self.cluster.tree(target), [path for path, _ in report.failures]
         if self.has_changed_modes:  # which makes no version
             found, wanted = without_permissions(found), without_permissions(wanted)

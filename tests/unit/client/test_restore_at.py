@@ -9,9 +9,12 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DefaultRetention, LockMode, VersioningState
+from dfs.client.namespace import core_of
+from dfs.client.versioning import sources
 from dfs.errors import Conflict, NotFound
 from dfs.feature_level import LEVEL_VERSIONS
 from dfs.master.state.versions import spans
+from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
 from tests.support.in_process.commands import Dfs
 from tests.support.in_process.timed_cluster import TimedCluster
@@ -111,6 +114,22 @@ def test_expired_versions_are_named_whatever_the_settings_are_now(cluster, clien
     assert [*cluster.tree("/v")] == ["", "/edited", "/untouched"]
 
 
+@pytest.mark.parametrize("listing", ["history", "_records"])
+def test_a_version_that_expires_during_the_restore_is_named(cluster, client, listing):
+    enable(client, keep_count=1)
+    put(client, "f", "other")
+    at_ms, original = cluster.mark(), getattr(sources, listing)
+    put(client, "f", "f", data=b"bad")
+
+    def after_expiry(*arguments, **options):
+        cluster.expire("/v")
+        return original(*arguments, **options)
+
+    with mock.patch.object(sources, listing, after_expiry):
+        assert [*restore(client, at_ms)] == ["/v/f"]
+    assert client.exists("/v/f")
+
+
 def test_a_deleted_version_returns_exactly_from_the_trash_or_a_snapshot(cluster, client):
     enable(client)
     put(client, "saved")
@@ -197,6 +216,17 @@ def test_a_temporary_file_takes_no_version_and_still_returns(cluster, client, ta
         client.rename("/v/draft", target)
     assert client.versioning.effective("/v").version_count == 0
     assert (restore(client, at_ms), cluster.tree("/v")) == ({}, before)
+
+
+def test_a_key_does_not_see_a_former_name_outside_its_directory(client):
+    enable(client)
+    client.make_directory("/v/bob/empty", parents=True)
+    client.append(b"x", "/v/secret", create=True)
+    client.rename("/v/secret", "/v/bob/f")
+    request = m.DiffDirectories("/v/bob/empty", "/v/bob", (("", ""),), with_versions=True)
+    with client.as_key(client.keys.create("bob", "/v/bob", "read,list")) as bob:
+        replies = [m.encode(core_of(it).ask(request, m.DiffDirectoriesReply)) for it in (client, bob)]
+    assert [b"secret" in it for it in replies] == [True, False]
 
 
 def test_records_that_are_not_sealed_yet_count_as_a_change(cluster, client):
