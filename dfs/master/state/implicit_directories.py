@@ -72,8 +72,14 @@ class Pruner:
             if self._marks_emptied and is_key(node):
                 self._mark(resolved, EMPTIED)
             return
-        self._mark(resolved, IMPLICIT)
-        self.prune(resolved.path)
+        parts, path = self._parts, resolved.path
+        is_recorded = parts.namespace.has_timelines and parts.keeper.governs(path)
+        if is_recorded and not len(node.entries) and not self._is_relied_on(path, node):
+            parts.namespace.discard(resolved, parts.now_us)  # without the mark, so that its timeline keeps it
+            self.prune(parent(path))
+        else:
+            self._mark(resolved, IMPLICIT)
+            self.prune(path)
 
     def prune(self, path: str) -> None:
         """Remove the directory at `path` and its ancestors below the root, while they are empty and implicit.
