@@ -77,10 +77,14 @@ def _change_lock(
             f"{paths.shown(path)} is locked in governance mode until {utc_time(old.until_ms)}; "
             "changing its mode needs a period that ends later"
         )
+    changes_mode = old.is_retained(now_ms) and old.mode < wanted.mode
+    if changes_mode and not bypass:
+        return path, NotPermitted(
+            f"{paths.shown(path)} is locked in governance mode; changing its mode needs --bypass-governance"
+        )
     fields = path, 0, stamp.version_id, (wanted.mode, wanted.until_ms)
-    bypass = bypass and old.is_retained(now_ms) and old.mode < wanted.mode
     try:
-        core_of(client).change(lambda call: m.ChangeVersion(call, *fields, bypass=bypass), m.StatReply)
+        core_of(client).change(lambda call: m.ChangeVersion(call, *fields, bypass=changes_mode), m.StatReply)
     except (NotFound, NotPermitted) as error:
         return path, error
     return None
