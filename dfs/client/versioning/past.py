@@ -30,6 +30,11 @@ class Source(NamedTuple):
         return self.status.kind is Kind.DIRECTORY
 
     @property
+    def is_of_other_name(self) -> bool:
+        """Whether this is a version of the name to which the file was renamed. Its ID is then a path."""
+        return self.version_id.startswith("/")
+
+    @property
     def written_us(self) -> int:
         return stamp_of(self.status).time_us if S_ISREG(self.status.mode) else self.status.ctime_us
 

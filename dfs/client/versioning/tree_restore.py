@@ -2,6 +2,9 @@
 
 Whatever the restore replaces or deletes is recorded with a newer time. Repeating it therefore selects the same
 sources, and a restore to a later time undoes it. A dry run takes the same decisions, and changes no entry.
+
+Each change of a name can make its oldest version expire. Files whose source is a version of another name therefore
+return first, and newer entries are deleted last, unless they are in the way.
 """
 
 from __future__ import annotations
@@ -49,17 +52,20 @@ class TreeRestore:
     @advising_on_quotas()
     def run(self) -> VersionsReport:
         report = self._report
-        if self._is_in_place:
-            self._delete_newer()
+        newer = [it for it in self._present if self._is_in_place and self._is_newer(it)]
+        others = [it for it in newer if not self._is_in_the_way(it)]
+        if self._is_kept:
+            self._delete_newer(filter(self._is_in_the_way, newer))
         if self._past.top not in self._present and not self._is_dry:
             report.directory_count += make_missing(self._client, paths.parent(self._target))
         self._make_directories()
         files = [it for it in sorted(self._files) if paths.parent(it) not in self._blocked]
-        for path, is_changed in self._each(self._restore_file, files):
-            report.restored_count += is_changed
-            report.unchanged_count += not is_changed
-            if is_changed:
-                self._add_step("restore", path, self._files[path].version_id)
+        self._restore_files(it for it in files if self._files[it].is_of_other_name)
+        self._restore_files(it for it in files if not self._files[it].is_of_other_name)
+        if self._is_kept:
+            self._delete_newer(others)
+        else:
+            self._keep_newer(others)
         for path, doubt in self._past.doubts.items():
             self._report_doubt(path, doubt)
         return report
@@ -102,15 +108,18 @@ class TreeRestore:
             return False
         return path not in (self._directories if self._present[path].kind is Kind.DIRECTORY else self._files)
 
-    def _delete_newer(self) -> None:
+    def _is_in_the_way(self, path: str) -> bool:
+        return path in self._directories or any(it in self._files for it in self._past.lineage(path))
+
+    def _keep_newer(self, names: Iterable[str]) -> None:
+        for path in sorted(names):
+            self._report.skipped.append(path)
+            text = f"{shown(path)} is newer, but stays, because versioning is not enabled and would not keep it"
+            self._report.failures.append((path, Conflict(text)))
+
+    def _delete_newer(self, names: Iterable[str]) -> None:
         """Delete the files one at a time, and then each tree of empty directories as a whole."""
-        newer = {path: it for path, it in self._present.items() if self._is_newer(path)}
-        if not self._is_kept:
-            for path in sorted(newer.keys() - self._files.keys() - self._directories):
-                self._report.skipped.append(path)
-                text = f"{shown(path)} is newer, but stays, because versioning is not enabled and would not keep it"
-                self._report.failures.append((path, Conflict(text)))
-            return
+        newer = {path: self._present[path] for path in names}
         for path, _ in self._each(self._delete, [path for path, it in newer.items() if it.kind is Kind.FILE]):
             self._report.removed_count += 1
             self._report.removed_size += newer[path].size
@@ -173,6 +182,13 @@ class TreeRestore:
             with suppress(AccessDenied):  # an access key with an owner cannot give anything to another
                 self._client.chown(entry.path, wanted.uid, wanted.gid)
         self._add_step("chmod", entry.path)
+
+    def _restore_files(self, names: Iterable[str]) -> None:
+        for path, is_changed in self._each(self._restore_file, names):
+            self._report.restored_count += is_changed
+            self._report.unchanged_count += not is_changed
+            if is_changed:
+                self._add_step("restore", path, self._files[path].version_id)
 
     def _restore_file(self, path: str) -> bool:
         """Return whether the name had to be changed."""

@@ -10,7 +10,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DefaultRetention, LockMode, VersioningState
 from dfs.client.namespace import core_of
-from dfs.client.versioning import sources
+from dfs.client.versioning import sources, tree_restore
 from dfs.errors import Conflict, NotFound
 from dfs.feature_level import LEVEL_VERSIONS
 from dfs.master.state.versions import spans
@@ -65,9 +65,9 @@ def test_empty_directories_and_links_return_and_only_newer_ones_go(cluster, clie
     client.delete("/v/link", skip_trash=True)
     damaged, plan = cluster.tree("/v"), run(client, at_ms, "--dry-run")
     assert [line.split() for line in plan.stdout.splitlines()[:-1]] == [
-        *(["delete", it] for it in ("/v/new/file", "/v/refs/heads/main", "/v/new")),
         ["mkdir", "/v/private"],
         ["restore", "/v/link"],
+        *(["delete", it] for it in ("/v/new/file", "/v/refs/heads/main", "/v/new")),
     ]
     assert (plan.exit_code, cluster.tree("/v")) == (0, damaged)
     assert (run(client, at_ms).exit_code, cluster.tree("/v")) == (0, before)
@@ -128,6 +128,35 @@ def test_a_version_that_expires_during_the_restore_is_named(cluster, client, lis
     with mock.patch.object(sources, listing, after_expiry):
         assert [*restore(client, at_ms)] == ["/v/f"]
     assert client.exists("/v/f")
+
+
+@pytest.mark.parametrize("is_name_reused", [False, True])
+def test_a_restore_does_not_make_its_own_source_expire(cluster, client, is_name_reused):
+    enable(client, keep_count=1)
+    put(client, *["a"] * is_name_reused)
+    client.append(b"good", "/v/z", create=True)
+    at_ms, copy = cluster.mark(), client.copy
+    client.rename("/v/z", "/v/a", overwrite=True)
+    client.versioning.set("/v", keep_count=1 + is_name_reused)
+    put(client, "a", data=b"bad")
+
+    def after_expiry(*arguments, **options):
+        cluster.expire("/v")
+        return copy(*arguments, **options)
+
+    with mock.patch.object(client, "copy", after_expiry), mock.patch.object(tree_restore, "REQUESTS_MAX", 1):
+        report = client.versioning.restore_at("/v", at_ms)
+    assert (report.steps[0].path, report.failures) == ("/v/z", [])
+    assert client.read_file("/v/z")[1] == b"good"
+
+
+def test_an_empty_directory_returns_after_its_deletion_through_s3(cluster, client):
+    enable(client)
+    client.make_directory("/v/refs/tags", parents=True)
+    at_ms, before = cluster.mark(), cluster.tree("/v")
+    client.objects("/v").delete_many(["refs/tags/", "refs/"])
+    assert not client.exists("/v/refs")
+    assert (restore(client, at_ms), cluster.tree("/v")) == ({}, before)
 
 
 def test_a_deleted_version_returns_exactly_from_the_trash_or_a_snapshot(cluster, client):
