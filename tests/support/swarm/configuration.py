@@ -43,7 +43,7 @@ FEATURES = (
     "erasure",
 )
 S3_FEATURES = ("public reads", "expiry", "chosen credentials")
-VERSIONING = "versioning"  # this feature is rarer, because it excludes write-back and new hard links
+VERSIONING = "versioning"  # this feature is rarer, because it excludes write-back
 MOUNT_OPTIONS = {
     "close=async": 0.5,
     "nocto": 0.3,

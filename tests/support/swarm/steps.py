@@ -19,7 +19,7 @@ from dfs import acl
 from dfs.client.object_metadata import portable
 from dfs.net.parts import PORTABLE_XATTR
 from tests.support.swarm import sequences
-from tests.support.swarm.actor import Actor, Descriptor, File, Skip, expect, refused
+from tests.support.swarm.actor import Actor, Descriptor, File, Skip, expect
 from tests.support.swarm.configuration import ACTORS, BURSTS, COUNTER, CROWD, GROUP, LOGS, ROOT, home_of
 from tests.support.swarm.console import Console
 from tests.support.swarm.history import Error, log_record
@@ -260,10 +260,6 @@ def copy(actor: Actor) -> None:
 def link(actor: Actor) -> None:
     source, target, (via, style) = actor.existing_path(), actor.free_path(), actor.interface("link", "read append")
     actor.prepare(via, source, target)
-    if actor.configuration.versioning:
-        with actor.record("refused link", via, style, source, "read append"):
-            _require_equal(refused(lambda: via.link(style, source, target), Error.REFUSED), expected=True)
-        return
     with actor.change("link", via, style, source, "read append", names={target: actor.model.names[source]}):
         via.link(style, source, target)
 

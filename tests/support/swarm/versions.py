@@ -14,6 +14,7 @@ from dfs.client import DfsClient
 from dfs.client.objects import KeyVersion
 from dfs.errors import NotFound
 from dfs.net import messages as m
+from dfs.net.parts import Kind
 from dfs.net.stamps import LockMode, stamp_of, version_path
 from tests.differential.mount_worker import digest
 from tests.support.swarm import steps
@@ -219,6 +220,27 @@ def sweep_tree(actor: Actor) -> None:
     with actor.record("delete tree", actor.admin, "", target):
         remember(target)
         client.delete(f"{ROOT}/{target}", recursive=True, skip_trash=actor.rng.random() < 0.5)
+
+
+@step(1, VERSIONING)
+def restore_tree(actor: Actor) -> None:
+    """A tree returns to an earlier time, with its deleted directory and without its newer file."""
+    client, top = actor.admin.client, f"{BURSTS}/past-{next(actor.numbers)}"
+    files = {f"{ROOT}/{top}/{number % 2}/{number}": actor.data()[:5000] for number in range(4)}
+    if actor.configuration.has_tight_quota or actor.configuration.versioning.keep_s or actor.configuration.events:
+        raise Skip
+
+    with actor.record("put tree", actor.admin, "", top):
+        client.put_many(files, parents=True)
+        at_ms = max(stamp_of(client.stat(path, with_xattrs=True)).time_us for path in files) // 1000 + 1
+        expect(lambda: client.keys.now_ms() > at_ms, lambda: True)
+    with actor.record("restore tree", actor.admin, "", top):
+        client.put_many({f"{ROOT}/{top}/0/{name}": b"damage" for name in ("0", "junk")}, overwrite=True)
+        client.delete(f"{ROOT}/{top}/1", recursive=True)
+        expect(lambda: client.versioning.restore_at(f"{ROOT}/{top}", at_ms).failures, list, 0)
+        found = [path for path, status in client.walk(f"{ROOT}/{top}") if status.kind is Kind.FILE]
+        expect(lambda: client.get_many(found) == files, lambda: True, 0)
+        client.delete(f"{ROOT}/{top}", recursive=True)
 
 
 # --- locks
