@@ -20,7 +20,7 @@ from dfs.master.state.versions import rule
 from dfs.master.state.versions.history import as_regular, stamp_in
 from dfs.master.state.versions.keeper import Keeper
 from dfs.master.state.versions.rule import Effect
-from dfs.master.state.versions.spans import NO_ORIGIN, Origin, origin_in
+from dfs.master.state.versions.spans import NO_ORIGIN, NameOrigin, origin_in
 from dfs.master.state.versions.sweeps import Sweep, SweepQueue
 from dfs.net.attributes import Attributes
 from dfs.net.stamps import UNLOCKED, VersionLock, Written, stored_stamp
@@ -60,7 +60,7 @@ class _Before(NamedTuple):
     unkept: Attributes | None  # of a file of which neither `copy` nor `since_us` will tell
     written: Written  # this and the following are for the next content
     since_us: int
-    origin: Origin
+    origin: NameOrigin
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from dfs.master.state.versions import rule
 from dfs.master.state.versions.history import Name, as_regular, stamp_in
 from dfs.master.state.versions.roots import RootTable, history_of, settings_of
 from dfs.master.state.versions.rule import Effect
-from dfs.master.state.versions.spans import NO_ORIGIN, Origin, origin_in, with_origin
+from dfs.master.state.versions.spans import NO_ORIGIN, NameOrigin, origin_in, with_origin
 from dfs.master.state.versions.timeline import Timelines
 from dfs.net.attributes import FILE_MODE, plain, with_stamp
 from dfs.net.messages import VersioningSettings, VersioningState
@@ -141,7 +141,7 @@ class Keeper(NamedTuple):
         changed: Collection[str],
         lock: VersionLock = UNLOCKED,
         since_us: int = 0,
-        origin: Origin = NO_ORIGIN,
+        origin: NameOrigin = NO_ORIGIN,
     ) -> None:
         """Make the file that has arrived at `path` a new version, or remove its stamp if it has no versioned name.
 
@@ -170,7 +170,7 @@ class Keeper(NamedTuple):
         stamp = self._next_stamp(names, settings)._replace(written=written, lock=lock, since_us=since_us)
         self.set_stamp(self.namespace.force(path, with_aliases=is_shared), stamp, origin)
 
-    def set_stamp(self, resolved: ResolvedPath, stamp: Stamp | None, origin: Origin | None = None) -> None:
+    def set_stamp(self, resolved: ResolvedPath, stamp: Stamp | None, origin: NameOrigin | None = None) -> None:
         node = resolved.node
         assert node is not None, "the path does not exist"
         node.attributes = with_stamp(node.attributes, stamp)

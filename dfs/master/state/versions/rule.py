@@ -6,7 +6,7 @@ import enum
 
 from dfs.errors import InvalidArgument, NotPermitted
 from dfs.formatting import utc_time
-from dfs.master.state.versions.spans import NO_ORIGIN, Origin
+from dfs.master.state.versions.spans import NO_ORIGIN, NameOrigin
 from dfs.net.messages import DefaultRetention, VersioningSettings, VersioningState
 from dfs.net.parts import TIME_MS_MAX
 from dfs.net.stamps import SETTLE_US, UNLOCKED, LockMode, Stamp, VersionLock, Written
@@ -33,13 +33,13 @@ class Draft(enum.Enum):
     FINISHED = enum.auto()  # another writer has rewritten the content
 
 
-def draft_of(origin: Origin, digest: bytes) -> Draft:
+def draft_of(origin: NameOrigin, digest: bytes) -> Draft:
     if digest and digest == origin.draft:
         return Draft.SAME
     return Draft.FINISHED if origin.is_rewritten else Draft.UNKNOWN
 
 
-def next_origin(effect: Effect, old: Origin, size: int, digest: bytes, *, was_kept: bool) -> Origin:
+def next_origin(effect: Effect, old: NameOrigin, size: int, digest: bytes, *, was_kept: bool) -> NameOrigin:
     """Return the origin of the content that a change leaves.
 
     A draft may later discard that content, so it must not hold the only copy of what the rule protects. An append
@@ -48,10 +48,10 @@ def next_origin(effect: Effect, old: Origin, size: int, digest: bytes, *, was_ke
     if not digest or effect in (Effect.PUT, Effect.MOVE):
         return NO_ORIGIN
     if not size or effect is Effect.REWRITE:
-        return Origin(draft=digest, is_rewritten=True)
+        return NameOrigin(draft=digest, is_rewritten=True)
     if digest == old.draft:
-        return Origin(draft=digest, is_rewritten=True) if effect is Effect.SHORTEN else old
-    return Origin(draft=digest) if was_kept or effect is Effect.OVERWRITE else NO_ORIGIN
+        return NameOrigin(draft=digest, is_rewritten=True) if effect is Effect.SHORTEN else old
+    return NameOrigin(draft=digest) if was_kept or effect is Effect.OVERWRITE else NO_ORIGIN
 
 
 def has_paused(stamp: Stamp, ctime_us: int, now_us: int) -> bool:

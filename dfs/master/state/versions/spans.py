@@ -1,6 +1,6 @@
 """The stored form of what a history records besides file versions: the value of `PAST_XATTR`.
 
-A directory of a history has the *timeline* of its name, a bounded list of spans. Any other entry has an `Origin`.
+A directory of a history has the *timeline* of its name, a bounded list of spans. Any other entry has an `NameOrigin`.
 A mirror receives both from another cluster, so a malformed value counts as unknown.
 """
 
@@ -35,7 +35,7 @@ class Span(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.since_us <= time_us < self.until_us
 
 
-class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class NameOrigin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How an entry came to its name."""
 
     since_us: int = 0  # when a directory, symbolic link or special file arrived; 0 if that was not recorded
@@ -44,20 +44,20 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_rewritten: bool = False  # that draft has started from an empty file, or has cut off the old end
 
 
-NO_ORIGIN: Final = Origin()
+NO_ORIGIN: Final = NameOrigin()
 ALL_UNRECORDED: Final = Span(PastKind.UNRECORDED, 0, OPEN_US)
-_ORIGIN: Final = msgspec.msgpack.Decoder(Origin)
+_ORIGIN: Final = msgspec.msgpack.Decoder(NameOrigin)
 _TIMELINE: Final = msgspec.msgpack.Decoder(list[Span])
 
 
-def origin_in(attributes: Attributes) -> Origin:
+def origin_in(attributes: Attributes) -> NameOrigin:
     try:
         return _ORIGIN.decode(value) if (value := dict(attributes.xattrs).get(PAST_XATTR)) else NO_ORIGIN
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return NO_ORIGIN
 
 
-def with_origin(attributes: Attributes, origin: Origin) -> Attributes:
+def with_origin(attributes: Attributes, origin: NameOrigin) -> Attributes:
     return with_xattr(attributes, PAST_XATTR, None if origin == NO_ORIGIN else msgspec.msgpack.encode(origin))
 
 

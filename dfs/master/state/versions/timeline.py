@@ -16,7 +16,7 @@ from dfs.master.state.tree.nodes import Directory, File, node_below
 from dfs.master.state.versions import spans
 from dfs.master.state.versions.history import Name, as_regular, stamp_in
 from dfs.master.state.versions.roots import RootTable, history_of, settings_of
-from dfs.master.state.versions.spans import OPEN_US, Origin, Span, origin_in, timeline_in, with_origin
+from dfs.master.state.versions.spans import OPEN_US, NameOrigin, Span, origin_in, timeline_in, with_origin
 from dfs.net.attributes import Attributes
 from dfs.net.directory_keys import IMPLICIT
 from dfs.net.messages import PastKind, VersioningState
@@ -102,7 +102,7 @@ class Timelines(NamedTuple):
 
     def record_arrival(self, path: str) -> None:
         if self._root(path) and self._name(path).live is not None:
-            self.set_origin(path, Origin(self.now_us))
+            self.set_origin(path, NameOrigin(self.now_us))
 
     def record_departure(self, path: str, left: Attributes) -> None:
         """An implicit directory is recorded only beside the versions that it had, so it leaves nothing behind them."""
@@ -111,7 +111,7 @@ class Timelines(NamedTuple):
         span = Span(PastKind.ENTRY, origin_in(left).since_us, self.now_us, entry=entry)
         self._add(path, span, creates=IMPLICIT not in xattrs)
 
-    def set_origin(self, path: str, origin: Origin) -> None:
+    def set_origin(self, path: str, origin: NameOrigin) -> None:
         node = self.namespace.force(path, with_aliases=False).node
         assert node is not None, "the path does not exist"
         node.attributes = with_origin(node.attributes, origin)
@@ -138,7 +138,7 @@ class Timelines(NamedTuple):
         span = _lost(left, self.now_us)
         if heir is not None:
             moved = replace(span, kind=PastKind.MOVED, path=path.removeprefix(root.rstrip("/")))
-            self.set_origin(heir, Origin(moved=moved))
+            self.set_origin(heir, NameOrigin(moved=moved))
         if heir is None or parent(heir) != parent(path):
             self._add(path, span, creates=heir is not None)
 
