@@ -15,7 +15,7 @@ from dfs import paths
 from dfs.client.calls.versions import Version
 from dfs.net.messages import PastKind, PastRecord
 from dfs.net.parts import FileStatus, Kind
-from dfs.net.stamps import stamp_of, stored_stamp
+from dfs.net.stamps import VERSION_INFIX, stamp_of, stored_stamp
 
 
 class Source(NamedTuple):
@@ -30,9 +30,9 @@ class Source(NamedTuple):
         return self.status.kind is Kind.DIRECTORY
 
     @property
-    def is_of_other_name(self) -> bool:
-        """Whether this is a version of the name to which the file was renamed. Its ID is then a path."""
-        return self.version_id.startswith("/")
+    def later_name(self) -> str:
+        """The path to which the file was renamed, if this is a version of that path. Its ID is then a path too."""
+        return self.version_id.partition(VERSION_INFIX)[0] if self.version_id.startswith("/") else ""
 
     @property
     def written_us(self) -> int:

@@ -3,8 +3,8 @@
 Whatever the restore replaces or deletes is recorded with a newer time. Repeating it therefore selects the same
 sources, and a restore to a later time undoes it. A dry run takes the same decisions, and changes no entry.
 
-Each change of a name can make its oldest version expire. Files whose source is a version of another name therefore
-return first, and newer entries are deleted last, unless they are in the way.
+Newer entries are deleted first, which makes room in quotas. But each change of a name can make its oldest version
+expire, so a name that has the source of a renamed file changes only after that file has returned.
 """
 
 from __future__ import annotations
@@ -53,19 +53,17 @@ class TreeRestore:
     def run(self) -> VersionsReport:
         report = self._report
         newer = [it for it in self._present if self._is_in_place and self._is_newer(it)]
-        others = [it for it in newer if not self._is_in_the_way(it)]
-        if self._is_kept:
-            self._delete_newer(filter(self._is_in_the_way, newer))
+        renamed = {path for path, it in self._files.items() if it.later_name}
+        needed = {it for path in renamed for it in self._past.lineage(self._files[path].later_name)}
+        postponed = {it for it in newer if it in needed and not self._is_in_the_way(it)}
+        self._delete_newer(it for it in newer if it not in postponed)
         if self._past.top not in self._present and not self._is_dry:
             report.directory_count += make_missing(self._client, paths.parent(self._target))
         self._make_directories()
         files = [it for it in sorted(self._files) if paths.parent(it) not in self._blocked]
-        self._restore_files(it for it in files if self._files[it].is_of_other_name)
-        self._restore_files(it for it in files if not self._files[it].is_of_other_name)
-        if self._is_kept:
-            self._delete_newer(others)
-        else:
-            self._keep_newer(others)
+        self._restore_files(it for it in files if it in renamed)
+        self._restore_files(it for it in files if it not in renamed)
+        self._delete_newer(sorted(postponed))
         for path, doubt in self._past.doubts.items():
             self._report_doubt(path, doubt)
         return report
@@ -111,15 +109,15 @@ class TreeRestore:
     def _is_in_the_way(self, path: str) -> bool:
         return path in self._directories or any(it in self._files for it in self._past.lineage(path))
 
-    def _keep_newer(self, names: Iterable[str]) -> None:
-        for path in sorted(names):
-            self._report.skipped.append(path)
-            text = f"{shown(path)} is newer, but stays, because versioning is not enabled and would not keep it"
-            self._report.failures.append((path, Conflict(text)))
-
     def _delete_newer(self, names: Iterable[str]) -> None:
         """Delete the files one at a time, and then each tree of empty directories as a whole."""
         newer = {path: self._present[path] for path in names}
+        if not self._is_kept:
+            for path in sorted(newer.keys() - self._files.keys() - self._directories):
+                self._report.skipped.append(path)
+                text = f"{shown(path)} is newer, but stays, because versioning is not enabled and would not keep it"
+                self._report.failures.append((path, Conflict(text)))
+            return
         for path, _ in self._each(self._delete, [path for path, it in newer.items() if it.kind is Kind.FILE]):
             self._report.removed_count += 1
             self._report.removed_size += newer[path].size

@@ -65,9 +65,9 @@ def test_empty_directories_and_links_return_and_only_newer_ones_go(cluster, clie
     client.delete("/v/link", skip_trash=True)
     damaged, plan = cluster.tree("/v"), run(client, at_ms, "--dry-run")
     assert [line.split() for line in plan.stdout.splitlines()[:-1]] == [
+        *(["delete", it] for it in ("/v/new/file", "/v/refs/heads/main", "/v/new")),
         ["mkdir", "/v/private"],
         ["restore", "/v/link"],
-        *(["delete", it] for it in ("/v/new/file", "/v/refs/heads/main", "/v/new")),
     ]
     assert (plan.exit_code, cluster.tree("/v")) == (0, damaged)
     assert (run(client, at_ms).exit_code, cluster.tree("/v")) == (0, before)
@@ -148,6 +148,16 @@ def test_a_restore_does_not_make_its_own_source_expire(cluster, client, is_name_
         report = client.versioning.restore_at("/v", at_ms)
     assert (report.steps[0].path, report.failures) == ("/v/z", [])
     assert client.read_file("/v/z")[1] == b"good"
+
+
+def test_newer_files_make_room_in_the_quota_of_a_subdirectory(cluster, client):
+    enable(client)
+    put(client, "home/f")
+    client.quotas.set("/v/home", stored_size=5)
+    at_ms = cluster.mark()
+    client.delete("/v/home/f")
+    put(client, "home/f.enc", data=b"evil")
+    assert restore(client, at_ms) == {}
 
 
 def test_an_empty_directory_returns_after_its_deletion_through_s3(cluster, client):

@@ -265,8 +265,7 @@ def test_an_interrupted_restore_continues_and_sees_through_forged_times(client, 
     outage = itertools.chain([mock.DEFAULT], itertools.repeat(DeadlineExceeded("no leader")))
     with mock.patch.object(client, "copy", wraps=client.copy, side_effect=outage), pytest.raises(DeadlineExceeded):
         client.versioning.restore_at(root, at_ms)
-    rest = VersionsReport(restored_count=2, unchanged_count=1, removed_count=1, removed_size=4)
-    assert client.versioning.restore_at(root, at_ms) == rest
+    assert client.versioning.restore_at(root, at_ms) == VersionsReport(restored_count=2, unchanged_count=1)
     assert tree(client, root) == before
 
 
