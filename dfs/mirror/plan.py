@@ -276,6 +276,9 @@ class Planner:
             kept.add(inode)
         is_done = set(done)
         if not done:
+            # An interrupted pull may have set the stamps of only these names. The write detaches them from the others.
+            is_restamped = any(it.has_same_inode and it.present_links and it.path in equal for it in names)
+            self.may_lack_links |= is_restamped and len(names) < status.link_count
             yield self._write(names)
             done, names = [names[0].path], names[1:]
         for name in names:

@@ -50,7 +50,9 @@ class VersionSharing:
             return step
         planner, status = self.planner, step.entry.status
         root = next((it for it in self.roots if step.path.startswith(it)), None)
-        if root is None or status.size <= WHOLE_SIZE_MAX or status.mtime_us >= planner.base_us:
+        if root is None or status.size <= WHOLE_SIZE_MAX or not planner.base_name or status.mtime_us >= planner.base_us:
+            return step
+        if step.earlier is not None and _is_lookalike(step.earlier.entry, step.entry):
             return step
         history = f"{root}{HISTORY}/{step.path.removeprefix(root)}"
         at_target = {it.entry.content_id: it.path for it in _lookalikes(planner.target, history, step.entry)}
@@ -87,11 +89,18 @@ class VersionSharing:
             yield from ((Located(path, it), it is old) for it in (new, old) if it and it.status.extent_count)
 
 
+def _is_lookalike(old: m.DiffEntry, new: m.DiffEntry) -> bool:
+    return old.status.extent_count > 0 and (old.status.size, old.status.mtime_ns) == (
+        new.status.size,
+        new.status.mtime_ns,
+    )
+
+
 def _lookalikes(differ: Differ, history: str, file: m.DiffEntry) -> Iterator[Located]:
     """Yield the old versions of one name in the base that have the size and the mtime of a file."""
     with suppress(NotFound, NotADirectory):
         for found in differ([(history, None)]):
-            if (old := found.old) is not None and old.status.extent_count and _content(old)[1:] == _content(file)[1:]:
+            if (old := found.old) is not None and _is_lookalike(old, file):
                 yield Located(child(history, found.name), old)
 
 

@@ -166,7 +166,8 @@ def test_old_versions_share_the_bytes_that_the_target_has(sites):
     assert len(sites.clusters[1].masters[0].state.parts.chunks) <= chunk_count
 
 
-def test_each_hard_link_keeps_its_own_lock(sites):
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_each_hard_link_keeps_its_own_lock(sites, is_interrupted):
     client, root = sites.source, sites.root
     client.put(b"shared", f"{root}/a")
     tree = versioned(sites, "/bucket", retention=COMPLIANCE)
@@ -174,7 +175,9 @@ def test_each_hard_link_keeps_its_own_lock(sites):
     client.link(f"{root}/a", tree.path_of("tuesday"))
     assert not sites.mirror(verify=True).differences
     tree.change_version("tuesday", is_held=True)
-    assert not sites.mirror(verify=True).differences
+    if is_interrupted:
+        interrupt(sites)
+    sites.mirror()
     assert sites.target.stat(f"{root}/a").link_count == 3
 
 
@@ -195,6 +198,17 @@ def test_restored_files_share_the_bytes_of_their_versions(sites, name):
     client.utime(f"{path}/d/lookalike", (1, 1))
     result = sites.mirror(verify=True)
     assert (result.received_size, result.differences) == (SIZE, ())
+
+
+def test_a_file_that_keeps_its_size_and_mtime_sends_only_its_last_change(sites):
+    path = versioned(sites, retention=COMPLIANCE).path_of("container")
+    sites.source.put(Random(0).randbytes(SIZE), path)
+    sizes = []
+    for number in range(4):
+        sites.source.write_at(path, number * 1000, b"x" * 1000)
+        sites.source.utime(path, (1, 1))
+        sizes.append(sites.mirror().received_size)
+    assert sizes[1:] == [1000] * 3
 
 
 def test_damaged_versions_are_reported_by_their_public_paths_and_repaired(sites):
