@@ -157,6 +157,18 @@ def test_a_save_that_truncates_after_its_fsync_leaves_no_mixture(client, mount_p
     assert contents(client, f"/{place.name}", "f") == ["last", "short", "shorter", "the old text"]
 
 
+def test_a_save_that_truncates_first_is_kept(client, mount_point, tmp_path):
+    (place := mount_point / tmp_path.name).mkdir()
+    client.versioning.set(f"/{place.name}", m.VersioningState.ENABLED)
+    (place / "f").write_bytes(b"the old text")
+    with (place / "f").open("r+b") as file:
+        file.truncate(3)
+        write_and_sync(file, b"one")
+    with (place / "f").open("r+b") as file:
+        write_and_sync(file, b"two")
+    assert contents(client, f"/{place.name}", "f") == ["two", "one", "the old text"]
+
+
 @pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed")
 def test_hard_links_work_as_in_a_local_directory(pair, locked, tmp_path):
     assert pair.shell(LINKS, locked) == pair.shell(LINKS, tmp_path)

@@ -49,8 +49,10 @@ def next_origin(effect: Effect, old: NameOrigin, size: int, digest: bytes, *, wa
         return NO_ORIGIN
     if not size or effect is Effect.REWRITE:
         return NameOrigin(draft=digest, is_rewritten=True)
+    if effect is Effect.SHORTEN and (was_kept or digest == old.draft):
+        return NameOrigin(draft=digest, is_rewritten=True)
     if digest == old.draft:
-        return NameOrigin(draft=digest, is_rewritten=True) if effect is Effect.SHORTEN else old
+        return old
     return NameOrigin(draft=digest) if was_kept or effect is Effect.OVERWRITE else NO_ORIGIN
 
 

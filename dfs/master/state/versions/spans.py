@@ -1,6 +1,6 @@
 """The stored form of what a history records besides file versions: the value of `PAST_XATTR`.
 
-A directory of a history has the *timeline* of its name, a bounded list of spans. Any other entry has an `NameOrigin`.
+A directory of a history has the *timeline* of its name, a bounded list of spans. Any other entry has a `NameOrigin`.
 A mirror receives both from another cluster, so a malformed value counts as unknown.
 """
 
