@@ -150,6 +150,29 @@ def test_a_restore_does_not_make_its_own_source_expire(cluster, client, is_name_
     assert client.read_file("/v/z")[1] == b"good"
 
 
+def test_a_null_version_that_a_suspended_directory_replaces_is_named(cluster, client):
+    put(client, "f")
+    cluster.mark()
+    put(client, "older")
+    enable(client)
+    at_ms = cluster.mark()
+    client.delete("/v/f")
+    cluster.mark()
+    client.versioning.set("/v", VersioningState.SUSPENDED)
+    client.rename("/v/older", "/v/f")  # it arrives with a time before that of the deletion
+    client.empty_trash()
+    enable(client)
+    assert "/v/f" in restore(client, at_ms)
+
+
+def test_the_directories_of_objects_return_after_the_removal_of_their_tree(cluster, client):
+    enable(client)
+    client.objects("/v").put("data/51/pack", b"good")
+    at_ms, before = cluster.mark(), cluster.tree("/v")
+    client.delete("/v/data", recursive=True, skip_trash=True)
+    assert (restore(client, at_ms), cluster.tree("/v")) == ({}, before)
+
+
 def test_newer_files_make_room_in_the_quota_of_a_subdirectory(cluster, client):
     enable(client)
     put(client, "home/f")

@@ -116,10 +116,10 @@ class Keeper(NamedTuple):
         self.namespace.create_file(self.locate_old(path, stamp.version_id), marker, self.now_us)
         return stamp
 
-    def remove_old(self, path: str, version_id: str, *, skip_trash: bool) -> None:
+    def remove_old(self, path: str, version_id: str, *, skip_trash: bool, is_live_stamped: bool = True) -> None:
         """Delete a version of the history. It goes to the trash under its original path."""
         file = self.take_old(path, version_id)
-        self.timelines.record_removal(path, file)
+        self.timelines.record_removal(path, file, is_live_stamped=is_live_stamped)
         self.timelines.prune(path)
         if skip_trash or not self.trash_ms or stamp_in(file).is_marker:
             self.namespace.sharing.release(file)
@@ -190,7 +190,7 @@ class Keeper(NamedTuple):
         if any(stamp_in(null).lock.is_active(self.now_us // 1000) for null in nulls.values()):
             return Stamp(time_us)  # it was locked through a hard link in another directory
         for path in nulls:
-            self.remove_old(path, NULL_ID, skip_trash=False)
+            self.remove_old(path, NULL_ID, skip_trash=False, is_live_stamped=False)
         return Stamp(time_us, is_null=True)
 
     # --- the removal of versioned directories

@@ -105,7 +105,8 @@ def _continue(keeper: Keeper, sweep: Sweep, budget: int) -> int:
                 keeper.stamp(path, Written.WHOLE, [sweep.path])
         if not node.attributes.is_regular:
             if sweep.has_left:
-                keeper.timelines.record_departure(path, node.attributes)
+                has_files = isinstance(node, Directory) and node.file_count > 0  # they get their versions after it
+                keeper.timelines.record_departure(path, node.attributes, has_files=has_files)
             else:
                 keeper.timelines.record_arrival(path)
         if budget <= 0:

@@ -104,12 +104,12 @@ class Timelines(NamedTuple):
         if self._root(path) and self._name(path).live is not None:
             self.set_origin(path, NameOrigin(self.now_us))
 
-    def record_departure(self, path: str, left: Attributes) -> None:
+    def record_departure(self, path: str, left: Attributes, *, has_files: bool = False) -> None:
         """An implicit directory is recorded only beside the versions that it had, so it leaves nothing behind them."""
         xattrs = tuple(it for it in left.xattrs if not it[0].startswith(_UNKEPT_XATTRS))
         entry = left.mode, left.uid, left.gid, left.link, xattrs
         span = Span(PastKind.ENTRY, origin_in(left).since_us, self.now_us, entry=entry)
-        self._add(path, span, creates=IMPLICIT not in xattrs)
+        self._add(path, span, creates=has_files or IMPLICIT not in xattrs)
 
     def set_origin(self, path: str, origin: NameOrigin) -> None:
         node = self.namespace.force(path, with_aliases=False).node
@@ -142,12 +142,12 @@ class Timelines(NamedTuple):
         if heir is None or parent(heir) != parent(path):
             self._add(path, span, creates=heir is not None)
 
-    def record_removal(self, path: str, version: File) -> None:
-        """Record that a version or delete marker was deleted."""
+    def record_removal(self, path: str, version: File, *, is_live_stamped: bool = True) -> None:
+        """Record that a version or delete marker was deleted. The time of a live file counts only once it is stamped."""
         if (root := self._root(path)) is None:
             return
         name, stamp = self._name(path), stamp_in(version)
-        until_us = name.replaced_us(stamp.time_us) or self.now_us
+        until_us = (name if is_live_stamped else name._replace(live=None)).replaced_us(stamp.time_us) or self.now_us
         if not stamp.is_marker:
             self._add(path, _lost(version.attributes, until_us), creates=False)
         elif next(name.old_versions(stamp.time_us), None) is not None:
