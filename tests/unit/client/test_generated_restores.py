@@ -18,6 +18,7 @@ from dfs.master.state.queries import past
 from dfs.master.state.tree.nodes import Directory
 from dfs.master.state.versions import spans, sweeps
 from dfs.net import messages as m
+from dfs.net.directory_keys import IMPLICIT
 from dfs.net.parts import NewAttributes
 from tests.support.in_process.timed_cluster import TimedCluster
 from tests.support.tiers import sampled
@@ -38,7 +39,7 @@ class History:
         self.cluster, self.client, self.rng, self.states = cluster, client, random.Random(seed), []
         losses = [self.write_in_place, self.remove_versions, self.expire, self.change_state]
         self.losses = [it for it in losses if seed % 4 and self.rng.random() < 0.6]
-        self.has_changed_modes = False
+        self.has_changed_modes, self.may_have_gaps = False, bool(self.losses)
         client.make_directory(ROOT, parents=True)
 
     def path(self, existing):
@@ -54,7 +55,9 @@ class History:
             self.record()
 
     def record(self):
-        list(self.client.walk("/t"))  # waits for sweeps
+        for path, status in self.client.walk("/t"):  # waits for sweeps
+            if not status.file_count and IMPLICIT in self.cluster.parts.keeper.node(path).attributes.xattrs:
+                self.may_have_gaps = True  # such a directory is recorded only beside the versions of its files
         self.states.append((self.cluster.mark(), self.cluster.tree(ROOT)))
 
     def change(self):
@@ -63,6 +66,8 @@ class History:
         changes = [
             *[lambda: client.put(data, two, parents=True, overwrite=True)] * 4,
             lambda: client.make_directory(two, parents=True, attributes=NewAttributes(rng.choice([0o750, 0o711]))),
+            lambda: client.objects(ROOT).put(two[len(ROOT) + 1 :], data),
+            lambda: client.objects(ROOT).delete_many([one[len(ROOT) + 1 :] + "/" * flag]),
             lambda: client.remove_directory(one),
             lambda: client.symlink(rng.choice("acx"), two),
             lambda: client.create_file(two, NewAttributes(stat.S_IFIFO | 0o600)),
@@ -94,13 +99,11 @@ class History:
             rng.choice(changes)()
 
     def remove_versions(self):
-        versioning, rng, bucket = self.client.versioning, self.rng, self.client.objects(ROOT)
+        versioning, rng = self.client.versioning, self.rng
         versions = [(it.path, it.version_id) for it in versioning.history(ROOT, recursive=True)]
         changes = [
             *[lambda: versioning.remove(*rng.choice(versions or [[ROOT]]), skip_trash=rng.random() < 0.5)] * 5,
             lambda: versioning.remove(self.path(0.5)),
-            lambda: bucket.put(self.path(0)[len(ROOT) + 1 :], b"o"),
-            lambda: bucket.delete_many([self.path(1)[len(ROOT) + 1 :]]),
             self.client.empty_trash,
         ]
         rng.choice(changes)()
@@ -121,7 +124,7 @@ class History:
         part = rng.choice(parts) if rng.random() < 0.3 else ""
         target = f"/copy{len(self.states)}" if rng.random() < 0.4 else ROOT + part
         wanted = {name[len(part) :]: it for name, it in whole.items() if f"{name}/".startswith(f"{part}/")}
-        before, may_fail = self.cluster.tree(target), bool(self.losses) or at_ms < complete_ms
+        before, may_fail = self.cluster.tree(target), self.may_have_gaps or at_ms < complete_ms
         try:
             plan = restore(ROOT + part, at_ms, target=target, dry_run=True)
         except errors.NotFound:
