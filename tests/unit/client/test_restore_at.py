@@ -165,6 +165,16 @@ def test_a_null_version_that_a_suspended_directory_replaces_is_named(cluster, cl
     assert "/v/f" in restore(client, at_ms)
 
 
+def test_a_file_that_a_suspended_directory_deletes_is_named(cluster, client):
+    client.versioning.set("/v", VersioningState.SUSPENDED)
+    client.append(b"good", "/v/f", create=True)
+    enable(client)
+    at_ms = cluster.mark()
+    client.versioning.set("/v", VersioningState.SUSPENDED)
+    client.delete("/v/f", skip_trash=True)
+    assert "/v/f" in restore(client, at_ms)
+
+
 def test_the_directories_of_objects_return_after_the_removal_of_their_tree(cluster, client):
     enable(client)
     client.objects("/v").put("data/51/pack", b"good")

@@ -112,7 +112,8 @@ def _before(parts: StateParts, keeper: Keeper, path: str, effect: Effect) -> _Be
     copy = keeper.copy_to_keep(path, node, effect)
     old, paused = (stamp_in(file), keeper.has_paused(file)) if file else (None, False)
     written, since_us = rule.succession(effect, old, paused=paused, was_kept=copy is not None)
-    unkept = file.attributes if file and copy is None and not since_us and parts.namespace.has_timelines else None
+    is_continued = since_us and effect is not Effect.DELETE  # the stamp of the next content covers this one
+    unkept = file.attributes if file and copy is None and not is_continued and parts.namespace.has_timelines else None
     if not since_us and parts.namespace.has_timelines and (tail := parts.tails.at(path)) is not None:
         since_us = max(1, tail.begun_ms - parts.clock_offset_ms) * 1000  # its records have been readable since then
     origin, size = (origin_in(file.attributes), file.size) if file else (NO_ORIGIN, 0)
