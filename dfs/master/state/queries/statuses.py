@@ -77,11 +77,14 @@ def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = Fals
                 node.hole_size,
             )
         else:
+            size, stored_size = node.size, node.stored_size
+            if stored_size > SIZE_TOTAL_MAX:
+                size, stored_size = saturated(size), saturated(stored_size)
             status = FileStatus(
                 path,
                 Kind.DIRECTORY,
-                saturated(node.size),
-                saturated(node.stored_size),
+                size,
+                stored_size,
                 time_us // 1000,
                 node.inode,
                 0,
