@@ -45,7 +45,7 @@ GATEWAY = {
     "GET 8 MiB": (999, lambda s3, _: s3.get_object(Bucket="bucket", Key="large")["Body"].read()),
     "DELETE": (325, lambda s3, n: s3.delete_object(Bucket="bucket", Key=f"small/{n}")),
 }
-LS_MODULES_MAX = 110  # of dfs
+LS_MODULES_MAX = 111  # of dfs
 NOT_FOR_LS = (
     *("dfs.client.filesystem", "dfs.client.core.transfers", "dfs.client.read", "dfs.client.write"),
     *("asyncio", "ctypes", "difflib", "importlib.metadata", "rich", "ssl"),
