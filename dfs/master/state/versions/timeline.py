@@ -143,7 +143,7 @@ class Timelines(NamedTuple):
             self._add(path, span, creates=heir is not None)
 
     def record_removal(self, path: str, version: File, *, is_live_stamped: bool = True) -> None:
-        """Record that a version or delete marker was deleted. The time of a live file counts only once it is stamped."""
+        """Record that a version or delete marker was deleted. A live file counts only once it has its own stamp."""
         if (root := self._root(path)) is None:
             return
         name, stamp = self._name(path), stamp_in(version)
