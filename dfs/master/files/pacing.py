@@ -16,7 +16,7 @@ from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.net.messages import Mutation
 
 BUSY_STEP_MAX: Final = 10  # entries per step while clients are active, which takes about as long as a small write
-HURRIED_STEP_MAX: Final = 50  # the same for work without pauses, at which the Raft entries add about a tenth
+HURRIED_STEP_MAX: Final = 50  # the same for work without pauses, which needs fewer Raft entries that way
 ACTIVE_S: Final = 0.5  # clients count as active for this long after a request
 PAUSE_FACTOR: Final = 2.0  # the pause after a step, relative to its CPU time
 

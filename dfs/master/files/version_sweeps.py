@@ -15,8 +15,8 @@ from dfs.master.state.tree.nodes import count_nodes
 from dfs.master.state.versions import sweeps
 from dfs.master.tasks import run_and_log_errors
 
-# Pauses make a sweep about five times as long. Without them, the move of a tree of this size ends within the default
-# timeout of the requests that wait for it.
+# Pauses make a sweep about five times as long. Without them, the move of a tree of this size takes about as long as
+# the default timeout of the requests that wait for it.
 HURRIED_ENTRIES_MAX: Final = 50_000
 
 
