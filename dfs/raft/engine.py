@@ -184,6 +184,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.learners: tuple[str, ...] = ()  # the other masters that receive the log without a vote
         self.machine = machine
         self.election_deadline_s = 0.0
+        self.campaign_delay_s = 0.0  # added to each election timeout, while this master limps
         self.leader_seen_at_s = time.monotonic()  # last message from a leader; at startup, assume that one is active
         self.may_campaign = False
         self.is_forced = False  # the next election is a leadership transfer
@@ -626,7 +627,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @_SyncObj__raftElectionDeadline.setter
     def _SyncObj__raftElectionDeadline(self, deadline_s: float) -> None:
-        self.election_deadline_s = deadline_s
+        self.election_deadline_s = deadline_s + self.campaign_delay_s
         self.may_campaign = False
 
     # --- log access, directly on the journal -----------------------------------------------------------------

@@ -29,6 +29,7 @@ from dfs.raft.reconfiguration import Reconfiguration
 from dfs.raft.replicated_log import CheckpointFile, ChecksumStatus, LogStatus, StateMachine, Waiter
 from dfs.raft.rounds import Round, StalenessBound
 from dfs.raft.wire import AgeQuery, AgeReply, ReadRound
+from dfs.raft.yielding import Yielding
 
 COMMAND_SIZE_MAX = 8 * 1024 * 1024 + 64 * 1024  # bytes; the largest client message plus its envelope
 ENTRY_SIZE_GOAL = 256 * 1024  # bytes of commands after which a new log entry is started
@@ -145,6 +146,8 @@ class RaftLog:
         self._preferred: tuple[str, ...] = ()  # the quorum of the last round sent to all followers; empty: send to all
         self._round_begun_s = 0.0  # on the `boot_s` clock, like all staleness times
         self._age = StalenessBound()
+        self._yielding = Yielding(self.node)
+        self.fitness = self._yielding.fitness
 
     # --- lifecycle ------------------------------------------------------------------------------------------
 
@@ -255,6 +258,7 @@ class RaftLog:
             self._expire_proposals(now_s)
         if self._next_read_expiry_s <= now_s:
             self._expire_reads(now_s)
+        self._yielding.run_timers(now_s)
         if not self.is_leader:
             self._send_age_query()
         return min(round_due_s, self._next_expiry_s, self._next_read_expiry_s)
@@ -485,27 +489,29 @@ class RaftLog:
         if self._reads:
             self._round_soon()
 
-    def on_age_query(self, peer: str, number: int) -> None:
+    def on_age_query(self, peer: str, query: AgeQuery) -> None:
         """Send the commit index to a follower that asked for it, once ReadIndex has confirmed the leadership."""
+        is_limping = self._yielding.record_query(peer, query)
         if not self.node.engine.is_leader_ready:
             return
 
         def answer() -> None:
             if self.node.is_running:
-                reply = AgeReply(self.node.journal.term, number, self.node.engine.commit_index)
+                reply = AgeReply(self.node.journal.term, query.number, self.node.engine.commit_index, is_limping)
                 self.node.transport.put(peer, reply, self.node.journal.vote_sequence)
                 self.node.schedule_turn()
 
         self._queue_read(_AgeQueryWaiter(answer))
 
-    def on_age_reply(self, number: int, commit_index: int) -> None:
-        self._age.answered(number, commit_index)
+    def on_age_reply(self, reply: AgeReply) -> None:
+        self._age.answered(reply.number, reply.commit_index)
+        if reply.is_limping:
+            self._yielding.campaign_last()
 
     def _send_age_query(self) -> None:
         leader = self.node.engine.leader_name
         if leader in self.node.transport.connected and (number := self._age.query_due(boot_s())) is not None:
-            question = AgeQuery(self.node.journal.term, number, self.node.disk_level)
-            self.node.transport.put(leader, question, self.node.journal.vote_sequence)
+            self.node.transport.put(leader, self._yielding.query(number), self.node.journal.vote_sequence)
 
     def staleness_s(self) -> float | None:
         if not self.node.is_running or self.node.filter.origins.exclusion:

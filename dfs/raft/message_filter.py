@@ -46,8 +46,8 @@ class FilterOwner(Protocol):
 
     def prevote_granted(self, peer: str, number: int) -> None: ...
     def leadership_confirmed(self, peer: str, number: int) -> None: ...
-    def on_age_query(self, peer: str, number: int) -> None: ...
-    def on_age_reply(self, number: int, commit_index: int) -> None: ...
+    def on_age_query(self, peer: str, query: w.AgeQuery) -> None: ...
+    def on_age_reply(self, reply: w.AgeReply) -> None: ...
 
 
 class MessageFilter:
@@ -84,7 +84,7 @@ class MessageFilter:
             w.JoinConfiguration: self._join_configuration,
             w.JoinReply: self._join_reply,
             w.AgeQuery: self._age_query,
-            w.AgeReply: lambda _peer, message: owner.on_age_reply(message.number, message.commit_index),
+            w.AgeReply: lambda _peer, message: owner.on_age_reply(message),
             w.Ping: lambda _peer, _message: None,
             w.Refused: self._refused,
             w.OriginUpdate: self._origin_update,
@@ -362,6 +362,14 @@ class MessageFilter:
             return
         engine.step(peer, message)
 
+    def acknowledged_index(self, peer: str) -> int:
+        """Return the log index up to which a follower has stored the log, even if this leader has not yet."""
+        held = (reply.next_index - 1 for other, reply in self._held if other == peer and self._is_current_ack(reply))
+        return max([self._engine.match_index(peer), *held])
+
+    def _is_current_ack(self, reply: w.AppendReply) -> bool:
+        return reply.is_success and reply.term == self._journal.term
+
     def release_held(self) -> None:
         """Pass to pysyncobj the follower acknowledgements that were held back until the leader's own fsync."""
         held, self._held = self._held, []
@@ -476,7 +484,7 @@ class MessageFilter:
     def _age_query(self, peer: str, message: w.AgeQuery) -> None:
         if message.term == self._journal.term and self._engine.is_leader:
             self.disk_levels[peer] = message.level
-            self._owner.on_age_query(peer, message.number)
+            self._owner.on_age_query(peer, message)
 
     def _is_stale(self, peer: str, term: int) -> bool:
         """Return whether a message is from an older term, and if so send the current term to its sender."""

@@ -611,16 +611,19 @@ class RaftNode:
     # --- leadership transfer and manual checkpoints ---------------------------------------------------------
 
     def request_takeover(self, peer: str | None = None) -> bool:
-        """Ask a follower (default: the most up-to-date) to take over; return False if it is not fully caught up."""
+        """Ask a follower (default: the most up-to-date) to take over; return False if it is not fully caught up.
+
+        This needs no write on the leader's disk, which may hang.
+        """
         engine, transport = self.engine, self.transport
         voters = [name for name in transport.connected if name in engine.other_voters]
         if not engine.is_leader or not voters:
             return False
-        chosen = max(voters, key=engine.match_index) if peer is None else peer
-        if engine.match_index(chosen) != engine.journal.last_index:
+        chosen = max(voters, key=self.filter.acknowledged_index) if peer is None else peer
+        if self.filter.acknowledged_index(chosen) != engine.journal.last_index:
             self.wake()  # a follower outside the quorum gets its entries only in a full turn
             return False
-        transport.put(chosen, TakeOver(engine.journal.term), engine.journal.sequence)
+        transport.put(chosen, TakeOver(engine.journal.term), engine.journal.vote_sequence)
         self.wake()
         return True
 
@@ -656,7 +659,7 @@ class RaftNode:
             self.is_handing_over = False
             self.wake()
         state = "did not connect" if target not in self.transport.connected else "did not become the leader"
-        held, last = self.engine.match_index(target), self.engine.journal.last_index
+        held, last = self.filter.acknowledged_index(target), self.engine.journal.last_index
         was = "it was asked to take over" if asked_s > _NEVER_S else f"it acknowledged {held} of {last} log entries"
         raise NoQuorum(f"master {target} {state} within {timeout_s:g} s ({was}); check `dfs admin masters`")
 

@@ -18,6 +18,7 @@ from dfs.errors import DfsError, InternalError, StorageCorrupt, VersionMismatch
 from dfs.feature_level import LEVEL
 from dfs.raft.change_plan import MemberChange
 from dfs.raft.configuration import CONFIGURATION, Configuration
+from dfs.raft.fitness import Fitness
 
 
 class StateMachine(Protocol):
@@ -139,6 +140,8 @@ class Waiter(Protocol):
 
 class ReplicatedLog(Protocol):
     """A linearizable sequence of commands, replicated on a quorum of masters. Use it from a single asyncio loop."""
+
+    fitness: Fitness  # the master adds what it knows about the chunk servers, and the log acts on it
 
     async def start(self) -> None:
         """Load the state on disk and join the cluster; raise `StorageCorrupt` rather than start with partial state."""

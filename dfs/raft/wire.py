@@ -146,21 +146,28 @@ class JoinReply(RaftMessage, frozen=True, tag=14):
 class AgeQuery(RaftMessage, frozen=True, tag=15):
     """A follower's request for a commit index confirmed after the request, to bound the staleness of its state.
 
-    It is sent several times a second, so it also reports the feature `level` of the state on the follower's disk.
+    It is sent several times a second, so it also reports the feature `level` of the state on the follower's disk,
+    and the follower's fitness to lead (dfs.raft.fitness). `worst_sync_ms` is -1 from older versions.
     """
 
     number: int
     level: int = LEVEL_FIRST
+    worst_sync_ms: int = -1
+    usual_sync_ms: int = 0
+    stranded_count: int = 0
+    campaigns_last: bool = False
 
 
 class AgeReply(RaftMessage, frozen=True, tag=16):
     """The reply to a follower's commit index query (`AgeQuery`) with the same `number`.
 
-    All changes acknowledged before the query are at or below `commit_index`.
+    All changes acknowledged before the query are at or below `commit_index`. `is_limping` asks the follower to campaign
+    last.
     """
 
     number: int
     commit_index: int
+    is_limping: bool = False
 
 
 class Origin(msgspec.Struct, frozen=True):

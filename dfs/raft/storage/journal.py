@@ -20,6 +20,7 @@ import os
 import queue
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,6 +32,7 @@ from dfs.errors import DfsError, DiskFailed, DiskFull, InternalError, StorageCor
 from dfs.log import get_logger
 from dfs.metrics import Histogram
 from dfs.raft.entry import Entry
+from dfs.raft.fitness import SYNCS_KEPT
 from dfs.raft.storage import records
 from dfs.raft.storage.records import (
     FORMAT_FIRST,
@@ -126,6 +128,7 @@ class Journal:
         self.inline_sync_s = (
             INLINE_SYNC_S  # the event loop thread writes while the average fdatasync latency is below this
         )
+        self.syncs_s: deque[float] = deque(maxlen=SYNCS_KEPT)  # the durations of the latest writes with their fdatasync
         self._name = name
         self._fsync = fsync
         self._segment_size = segment_size
@@ -538,6 +541,7 @@ class Journal:
             os.fdatasync(self._fd)
         took_s = time.perf_counter() - begun_s
         self._sync_latency_s += (took_s - self._sync_latency_s) / _LATENCY_WINDOW
+        self.syncs_s.append(took_s)
         SYNCS.observe(took_s)
         self._synced_offset = self._offset
 

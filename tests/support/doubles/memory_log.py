@@ -17,6 +17,7 @@ from typing import Any
 from dfs.errors import DfsError, DiskFailed, InvalidArgument, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.feature_level import LEVEL
 from dfs.raft.change_plan import MemberChange
+from dfs.raft.fitness import Fitness
 from dfs.raft.replicated_log import CheckpointFile, ChecksumStatus, LogStatus, StateMachine, Waiter
 from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, write_checkpoint
 
@@ -102,6 +103,7 @@ class MemoryLog:
     ) -> None:
         self.name = name
         self.machine = machine
+        self.fitness = Fitness()
         self._group = group
         self._on_leadership = on_leadership
         self._applied = 0

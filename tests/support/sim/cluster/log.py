@@ -19,6 +19,7 @@ from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import decode_command
 from dfs.master.state.parts import StateParts
+from dfs.raft.fitness import Fitness
 from dfs.raft.replicated_log import CheckpointFile, ChecksumStatus, LogStatus, Waiter
 from dfs.raft.storage.checkpoint import CheckpointHead, write_checkpoint
 from tests.support.sim.cluster.metadata import Image, Lineage
@@ -130,6 +131,7 @@ class SimLog:
         self.is_leader = self.is_partitioned = False
         self.pending: deque[tuple[bytes | None, Waiter]] = deque()  # commands and read barriers, in order
         self.elected = asyncio.Event()
+        self.fitness = Fitness()
         self._applied = self._term = 0
         self._checkpoint: CheckpointFile | None = None
 

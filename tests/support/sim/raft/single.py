@@ -19,7 +19,17 @@ from dfs.raft.storage.checkpoint import CheckpointDirectory
 from dfs.raft.storage.identity import Identity
 from dfs.raft.storage.journal import SPARE_THREAD, Journal
 from dfs.raft.transport import RaftTransport
-from dfs.raft.wire import Append, AppendReply, RaftMessage, Vote, decode_body, encode_raft, join_bodies
+from dfs.raft.wire import (
+    AgeQuery,
+    AgeReply,
+    Append,
+    AppendReply,
+    RaftMessage,
+    Vote,
+    decode_body,
+    encode_raft,
+    join_bodies,
+)
 from tests.support.sim.raft.group import CommandList
 
 NOTHING = b"\x01"
@@ -115,11 +125,11 @@ class SingleNode:
     def leadership_confirmed(self, peer: str, number: int) -> None:
         self.confirmed.append((peer, number))
 
-    def on_age_query(self, peer: str, number: int) -> None:
-        self.prevotes.append((peer, number))
+    def on_age_query(self, peer: str, query: AgeQuery) -> None:
+        self.prevotes.append((peer, query.number))
 
-    def on_age_reply(self, number: int, commit_index: int) -> None:
-        self.confirmed.append((str(number), commit_index))
+    def on_age_reply(self, reply: AgeReply) -> None:
+        self.confirmed.append((str(reply.number), reply.commit_index))
 
     def sync(self) -> None:
         """Pretend that all journal records have been fsynced."""
