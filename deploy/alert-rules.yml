@@ -146,7 +146,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ or $labels.dfs_cluster $labels.job }}: The disk of {{ $labels.instance }} hangs, so this master stores no changes"
-          action: "Stop no other master, and check the disk; if this master is the leader, follow the advice of dfs status"
+          action: "Stop no other master, and check the disk"
       - alert: DfsMasterDiskFull
         expr: dfs_health_findings{code="master_disk_full"} > 0
         labels: {severity: page}
@@ -197,6 +197,13 @@ groups:
           action: "Search its log for checkpoint_failed; check free disk space, and memory for the forked process"
 
       # --- chunk servers and space
+      - alert: DfsChunkServerImpaired
+        expr: max by (job, dfs_cluster, server) (dfs_chunk_server_findings{code=~"server_(slow|late|dead|avoided|twin|unreachable|drops_large_packets)|disk_(hanging|full)|clock_wrong"}) > 0
+        for: 20s
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ or $labels.dfs_cluster $labels.job }}: Chunk server {{ $labels.server }} or its machine is slow, unreliable or absent"
+          action: "Run dfs status for the cause; before planned work, run dfs admin maintenance"
       - alert: DfsChunkServerDead
         expr: max by (job, dfs_cluster, state) (dfs_chunk_servers{state="dead"}) > 0
         for: 5m

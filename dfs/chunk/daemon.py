@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from dfs.chunk.drain import DiskDrain
 from dfs.chunk.heartbeat import ClusterFacts, DeletionOrders, Heartbeats, LeaderConnection, ServerRegistration
 from dfs.chunk.master_addresses import MasterAddresses
+from dfs.chunk.replication.link_checks import LinkChecks
 from dfs.chunk.replication.replicator import worker_count
 from dfs.chunk.serving.groups import GroupLookup
 from dfs.chunk.serving.service import ChunkService
@@ -41,7 +42,7 @@ from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.startup.data_mounts import find_unmounted, refuse_unmounted, remember_mounts
 from dfs.startup.descriptor_limit import raise_descriptor_limit
 from dfs.system.allocator import limit_arenas
-from dfs.system.boot import boot_id
+from dfs.system.boot import boot_id, is_boot_id_masked
 from dfs.system.restart import restart_in_place
 
 if TYPE_CHECKING:
@@ -138,13 +139,15 @@ def serve(
         replicator = service.replicator
         watch = DiskMonitor(store.data_disks, on_return=request_restart)
         scrub = ServerScrub(store, config, lambda: service.active_streams)
-        leader = LeaderConnection(masters, key)
+        leader, link_checks = LeaderConnection(masters, key), LinkChecks(service.peers)
         heartbeats = Heartbeats(
             store=store,
             leader=leader,
             orders=orders,
             replicator=replicator,
-            card=ServerRegistration(server.name, server.address, server.rack, os.urandom(16), boot_id()),
+            card=ServerRegistration(
+                server.name, server.address, server.rack, os.urandom(16), boot_id(), is_boot_id_masked()
+            ),
             cluster=cluster,
             interval_s=config.heartbeat_interval_s,
             active_streams=lambda: service.active_streams,
@@ -153,6 +156,8 @@ def serve(
             evicting=lambda: drain.evicting,
             traffic=service.meter.client_traffic,
             on_registered=start.end,
+            links=service.peers.meter,
+            check_links=link_checks.order,
             marks=MarkFiles(directories, fsync=config.fsync),
         )
         tail_reports = TailReports(service.tails, store.server_id, masters, key)
@@ -162,6 +167,7 @@ def serve(
             ("tail reports", tail_reports.run),
             ("heartbeats", heartbeats.run),
             ("orders", orders.run),
+            ("link checks", link_checks.run),
             ("marks", heartbeats.marks.run),
             ("master addresses", masters.run),
             ("compaction", store.compactor.run),
@@ -189,6 +195,7 @@ def serve(
             stop.set()
             heartbeats.wake()
             orders.wake()
+            link_checks.order(())
             leader.close()
             replicator.close()
             for thread in threads:

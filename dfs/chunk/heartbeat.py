@@ -18,6 +18,7 @@ from typing import TypeVar
 
 from dfs import errors
 from dfs.chunk.erasure.codec import codec_error
+from dfs.chunk.link_meter import LinkMeter
 from dfs.chunk.master_addresses import MasterAddresses
 from dfs.chunk.replication.replicator import Replicator
 from dfs.chunk.storage.marks import MarkFiles
@@ -50,6 +51,7 @@ class ServerRegistration:
     rack: str
     incarnation: bytes
     boot_id: str = ""  # tells the leader which servers share a machine
+    has_masked_boot_id: bool = False
 
 
 @dataclass(kw_only=True, eq=False)
@@ -69,6 +71,8 @@ class Heartbeats:
     evicting: Callable[[], tuple[ChunkHandle, ...]] = tuple
     traffic: Callable[[], ClientTraffic] = ClientTraffic
     on_registered: Callable[[], None] = lambda: None
+    links: LinkMeter = field(default_factory=LinkMeter)
+    check_links: Callable[[Sequence[str]], None] = lambda _addresses: None
     marks: MarkFiles = field(default_factory=MarkFiles)
     clock: Clock = SYSTEM_CLOCK
     page_max: int = m.REPORT_PAGE_MAX
@@ -78,6 +82,7 @@ class Heartbeats:
         self._wake_early = threading.Event()
         self._report_id = 0
         self._refusals = 0
+        self._is_twin = False  # a leader has seen another process run with this server's ID
         self._is_reported = False  # the leader has received a full report since this server registered
         self._confirmed_s: float | None = None  # when the leader last acknowledged a heartbeat after that report
         self.replicator.queue.when_low(self.wake)
@@ -169,6 +174,8 @@ class Heartbeats:
                 evicting=self.evicting(),
                 traffic=self.traffic(),
                 codec_error=codec_error() if self.cluster.has_groups else "",  # most clusters never load the library
+                link_samples=self.links.take(),
+                link_traffic=self.links.traffic(),
             ),
             m.HeartbeatReply,
             max(REPLY_TIMEOUT_S, self.interval_s),
@@ -181,6 +188,8 @@ class Heartbeats:
             self.store.changes.damage.acknowledge(damage)
             self.replicator.queue.acknowledge(copies.failures)
             self.replicator.limit_rate(reply.copy_rate_max)
+        if reply.link_checks:
+            self.check_links(reply.link_checks)
         if reply.mark is not None:
             self.marks.mark = reply.mark
         queue_orders(reply, self.orders, self.replicator)
@@ -202,10 +211,13 @@ class Heartbeats:
                     capacity=self.store.space().capacity,
                     level=LEVEL,
                     boot_id=self.card.boot_id,
+                    has_masked_boot_id=self.card.has_masked_boot_id,
+                    is_twin=self._is_twin,
                 ),
                 m.RegisterServerReply,
             )
         except errors.InvalidArgument as error:
+            self._is_twin |= "twin" in error.details
             return error.message
         self._refusals = 0
         self.on_registered()
@@ -512,7 +524,7 @@ class ClusterFacts:
 
     def __init__(self, clock: Clock = SYSTEM_CLOCK, count_s: Callable[[], float] = boot_s) -> None:
         self.level = LEVEL_FIRST  # no format of a higher feature level (dfs.feature_level) is written to disk
-        self.is_reported = False  # whether `level` has come from a leader
+        self.is_reported = False  # whether `level` has come from a leader that has chosen it
         self.has_groups = False  # whether a chunk that is not stored here may have to be decoded
         self._clock = clock
         self._count_s = count_s
@@ -526,7 +538,7 @@ class ClusterFacts:
     def update(self, reply: m.HeartbeatReply, asked_s: float) -> None:
         """Update the feature level and cluster time from a reply. Older leaders send neither."""
         self.level = reply.level
-        self.is_reported = True
+        self.is_reported = not reply.is_new
         self.has_groups = reply.has_groups or (self.has_groups and reply.must_register)
         now_s = self._count_s()
         if reply.clock_ms and now_s - asked_s <= REPLY_AGE_MAX_S:

@@ -5,6 +5,7 @@ This module does no I/O. Time and random numbers are passed as arguments.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
@@ -21,6 +22,7 @@ MASTERS_MAX = 16  # master addresses a client keeps, both configured and learned
 BACKOFF_FIRST_S = 0.05
 BACKOFF_MAX_S = 0.25  # short, so that clients resume promptly after an election, which takes about a second
 SERVER_BAD_S = 10.0  # a failed chunk server is tried last for this long; by then the master detects a dead one
+BAD_GROWTH_MAX = 3  # that time grows to this multiple for a server that only this client cannot reach
 SERVER_SLOW_S = 2.0  # a server that lost to a hedged read is deprioritized for this long
 SERVERS_REMEMBERED_MAX = 1024
 REPLICA_MISSING_S = 60.0  # a server that did not have a chunk is tried last for that chunk for this long
@@ -294,13 +296,20 @@ class ServerHealth:
     def __init__(self, bad_s: float = SERVER_BAD_S) -> None:
         self._bad_s = bad_s
         self._bad_until_s: dict[ServerId, float] = {}
+        self._periods_s: dict[ServerId, float] = {}  # that ended at those times
         self._slow_until_s: dict[ServerId, float] = {}
 
     def failed(self, server: ServerInfo, now_s: float) -> None:
+        """Record a failure. If the server fails again at its next chance, it is avoided for twice as long."""
         if len(self._bad_until_s) >= SERVERS_REMEMBERED_MAX:
+            self._periods_s = {}
             self._bad_until_s = {key: until for key, until in self._bad_until_s.copy().items() if until > now_s}
         if len(self._bad_until_s) < SERVERS_REMEMBERED_MAX:
-            self._bad_until_s[server.server_id] = now_s + self._bad_s
+            since_s, period_s = now_s - self._bad_until_s.get(server.server_id, -math.inf), self._bad_s
+            if since_s < 2 * self._bad_s:
+                period_s = self._periods_s.get(server.server_id, period_s) * (2 if since_s >= 0 else 1)
+            period_s = self._periods_s[server.server_id] = min(period_s, BAD_GROWTH_MAX * self._bad_s)
+            self._bad_until_s[server.server_id] = now_s + period_s
 
     def worked(self, server: ServerInfo) -> None:
         self._bad_until_s.pop(server.server_id, None)
@@ -324,7 +333,7 @@ class ServerHealth:
     def is_good(self, server: ServerInfo, now_s: float) -> bool:
         """Return whether a server is alive, and has neither failed nor been slow recently."""
         until_s = max(self._bad_until_s.get(server.server_id, 0.0), self._slow_until_s.get(server.server_id, 0.0))
-        return server.is_alive and until_s <= now_s
+        return server.is_alive and not server.is_slow and until_s <= now_s
 
     def order(
         self,
@@ -346,7 +355,7 @@ class ServerHealth:
                 rest[2].append(server)
             elif server.server_id in bad:
                 rest[1].append(server)
-            elif self._slow_until_s.get(server.server_id, 0.0) > now_s:
+            elif self._slow_until_s.get(server.server_id, 0.0) > now_s or (server.is_slow and distance(server)):
                 rest[0].append(server)
             else:
                 good.setdefault(distance(server), []).append(server)

@@ -77,6 +77,8 @@ class Code(enum.Enum):
     SERVER_LATE = "server_late", "servers", _WARN, _DEGRADED
     SERVER_STARTING = "server_starting", "servers", _WARN, _DEGRADED
     SERVER_SLOW = "server_slow", "servers", _WARN, _DEGRADED
+    SERVER_TWIN = "server_twin", "servers", _WARN, _DEGRADED
+    SERVER_AVOIDED = "server_avoided", "servers", _WARN, _NOTE
     SERVER_OFFLINE = "server_offline", "servers", _WARN, _NONE
     SERVER_UNREACHABLE = "server_unreachable", "servers", _FAIL, _DEGRADED
     SERVER_DROPS_LARGE_PACKETS = "server_drops_large_packets", "servers", _FAIL, _DEGRADED

@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dfs.config import host_of
+from dfs.config import RACK_UNSET, host_of
 from dfs.feature_level import LEVEL_MACHINES
-from dfs.formatting import count_text
+from dfs.formatting import count_text, names_text
 from dfs.health.checks.masters import is_voting
 from dfs.health.observation import Observation
 from dfs.net.messages import GetClusterStatusReply
@@ -80,7 +80,18 @@ def survival(seen: Observation) -> Survival:
         text = "each chunk has one copy; " * has_singles + _sentence("the metadata", *_losses(chunks, metadata))
     if cluster.level < LEVEL_MACHINES and held and text:  # the masters know neither kernels nor disks yet
         text, machines = f"{text} (servers that share a machine may go unnoticed until the upgrade is finished)", None
+    elif machines and text and (masked := _masked_nodes(seen)):
+        text, machines = f"{text} (unless the containers of {names_text(masked)} share a machine with others)", None
     return Survival(text, metadata and metadata.masters, machines)
+
+
+def _masked_nodes(seen: Observation) -> list[str]:
+    """Return the nodes whose container hides their machine, and whose place no rack label tells."""
+    labelled = {host_of(it.info.address) for it in seen.servers if it.info.rack != RACK_UNSET}
+    addresses = {} if seen.members is None else {it.name: it.address for it in seen.members.members}
+    masked = [(it.name, addresses.get(it.name, "")) for it in seen.masters if it.has_masked_boot_id]
+    masked += [(it.info.name, it.info.address) for it in seen.servers if it.has_masked_boot_id]
+    return [name for name, address in masked if not address or host_of(address) not in labelled]
 
 
 def _losses(chunks: ProtectionStatus, metadata: MetadataLosses | None) -> tuple[list[str], list[str]]:

@@ -73,6 +73,7 @@ from dfs.master.healing.group_encoder import GroupEncoder
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import Healing
 from dfs.master.healing.reports import Reports
+from dfs.master.healing.suspicion import SuspicionTask
 from dfs.master.host import Host, this_host
 from dfs.master.housekeeping import housekeeping_component
 from dfs.master.leadership import Leadership
@@ -168,7 +169,8 @@ class Master:
         )
         self.monitor = ReplicationMonitor(state, view, reports, self.healing, trust, leadership)
         self.backups = BackupCoordinator(state, view, reports, leadership, self.log, connections, trust, pins, newer)
-        self.write_guard = WriteGuard(state, history, reports, self.backups, leadership)
+        self.upgrade = UpgradeCoordinator(config, state, view, leadership, self.log)
+        self.write_guard = WriteGuard(state, history, reports, self.backups, leadership, self.upgrade.is_founding)
         leadership.before_proposal = self.write_guard.check, FirstProposals(state, leadership, history, rng).precede
 
         # Files
@@ -230,7 +232,6 @@ class Master:
             facts=facts,
             deletions=deletions,
         )
-        self.upgrade = UpgradeCoordinator(config, state, view, leadership, self.log)
 
         # The request path
         proposals = ProposalQueue(leadership, self.tails, state, self.meter)
@@ -274,6 +275,7 @@ class Master:
                 self.connections,
                 self.rng,
             ),
+            SuspicionTask(state, view, self.monitor, leadership, self.log.fitness).component(),
             self.trust.component(),
             self.backups.component(),
             AdminTasks(state, self.backups, self.administration.removal).component(),

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from dfs.clock import Deadline
 from dfs.config import ClusterConfig, MasterConfig, directory_reason
 from dfs.errors import ConfigError, DfsError
-from dfs.feature_level import LEVEL_BOUND_HELLO, LEVEL_FIRST
+from dfs.feature_level import LEVEL_BOUND_HELLO
 from dfs.log import configure, get_logger
 from dfs.master.access.audit import AuditFile
 from dfs.master.admin.data_directory import RAFT_DIRECTORY, foreign_names
@@ -108,9 +108,7 @@ def _open_log(
 ) -> RaftLog:
     """Return the unstarted Raft log, and let all handshakes of this process follow the feature level of `state`."""
     key.hellos.is_upgraded = lambda: state.level >= LEVEL_BOUND_HELLO and not config.old_clients
-    key.hellos.known_level = lambda: (
-        LEVEL_UNKNOWN if state.level == LEVEL_FIRST and state.parts.is_untouched else state.level
-    )
+    key.hellos.known_level = lambda: LEVEL_UNKNOWN if state.is_new else state.level
     return RaftLog(
         name=own.name,
         peers={other.name: other.raft_address for other in config.masters},

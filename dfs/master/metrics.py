@@ -77,7 +77,10 @@ class MasterMetrics:
             yield from self._servers(view)
             yield from mirror_families(mirrors, status.clock_ms)
         schedules, config = [] if view is None else [*self._master.schedules.statuses()], self._leadership.config
-        yield findings_family(Observation([status], cluster=view, config=config, mirrors=mirrors, schedules=schedules))
+        seen = Observation([status], cluster=view, config=config, mirrors=mirrors, schedules=schedules)
+        yield findings_family(seen)
+        if view is not None:
+            yield server_findings_family(seen)
 
     def _raft(self) -> Iterator[Family]:
         status, checkpoint, stale_s = self._leadership.status(), self._log.checkpoint_file(), self._log.staleness_s()
@@ -211,6 +214,15 @@ def findings_family(seen: Observation) -> Family:
     values: dict[tuple[str, ...], float] = {(code.text, code.level.value.lower()): counts[code] for code in codes}
     text = "Current findings of the health checks, by code."
     return gauge("dfs_health_findings", text, dict(sorted(values.items())), ("code", "severity"))
+
+
+def server_findings_family(seen: Observation) -> Family:
+    """List the leader's findings about single chunk servers, so that an alert can name the server."""
+    names = {server.info.name for server in seen.servers}
+    found = (it for it in diagnose(seen).findings if it.code in LEADER_EXPORTS and it.node in names)
+    values: dict[tuple[str, ...], float] = {(it.node, it.code.text): 1 for it in found if it.code}
+    text = "1 for each current finding about a chunk server."
+    return gauge("dfs_chunk_server_findings", text, dict(sorted(values.items())), ("server", "code"))
 
 
 def backup_families(backup: BackupStatus) -> Iterator[Family]:

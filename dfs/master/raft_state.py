@@ -31,7 +31,7 @@ from functools import partial
 from itertools import chain
 
 from dfs import errors
-from dfs.feature_level import LEVEL_KEPT_COPIES, LEVEL_KEY_LIMITS, LEVEL_REMOVED_QUOTAS
+from dfs.feature_level import LEVEL_FIRST, LEVEL_KEPT_COPIES, LEVEL_KEY_LIMITS, LEVEL_REMOVED_QUOTAS
 from dfs.master.state import commands
 from dfs.master.state.access.authorization import authorize, valid_key
 from dfs.master.state.access.consent import require_consent
@@ -85,6 +85,11 @@ class MasterState:
         # The calls for whose `VersionedReply` this master waits. Applying one fills in the versions. Not replicated.
         self.awaited_versions: dict[CallId, tuple[tuple[int, int, int], ...]] = {}
         self.fault: str | None = None  # traceback of the last unexpected exception in a handler; the daemon logs it
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the cluster has neither stored a file nor chosen its feature level."""
+        return self.level == LEVEL_FIRST and self.parts.is_untouched
 
     @property
     def level(self) -> int:

@@ -6,6 +6,7 @@ lost their whole state answer no lookup, which would report files as missing.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from msgspec.structs import replace
@@ -68,7 +69,10 @@ class WriteGuard:
         reports: Reports,
         backups: BackupCoordinator,
         leadership: Leadership,
+        is_founding: Callable[[], bool],
     ) -> None:
+        """`is_founding` says whether a new cluster is about to raise its feature level."""
+        self._is_founding = is_founding
         self._state, self._history, self._reports, self._backups = state, history, reports, backups
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
         self._open_until_s = 0.0
@@ -155,6 +159,8 @@ class WriteGuard:
             raise Overloaded(EMPTIED)
         if self._awaits_servers():
             raise Overloaded(STARTING)
+        if self._config.encrypt and self._is_founding():  # the first file would keep the level that accepts plaintext
+            raise Overloaded("the new cluster is choosing its feature level; try again in a moment")
         self._open_until_s = 0.0 if self._state.parts.is_untouched else self._clock.monotonic() + RECHECK_S
 
     def _is_state_missing(self) -> bool:

@@ -108,6 +108,7 @@ class ServerInfo(Part, frozen=True, array_like=True, gc=False):
     address: str  # host:port
     rack: str
     is_alive: bool
+    is_slow: bool = False  # readers on other machines should prefer any other replica
 
 
 CRC_HIDDEN: Final = -1  # replaces the CRC of a chunk for an access key that may read only part of it
@@ -435,6 +436,7 @@ class MasterStatus(Part, frozen=True, array_like=True):
     is_checksum_unconfirmed: bool = False  # the state is a copy of a leader's, so `checksum` cannot outvote another
     disk_wait_ms: int = 0  # for how long the journal write in progress has been waiting for the disk
     boot_id: str = ""  # of its machine's kernel; "" if unknown
+    has_masked_boot_id: bool = False  # as in ServerStatus
 
 
 class BalanceStatus(Part, frozen=True, array_like=True):
@@ -542,6 +544,12 @@ class ServerStatus(Part, frozen=True, array_like=True):
     machine: str = ""
     start: StartProgress | None = None  # while it loads its disks
     scrub_overdue_s: float = 0.0  # as in ScrubStatus
+    slow_cause: str = ""  # disk, link, loss or delay, if it limps; also while its state is late
+    slow_reason: str = ""  # the evidence for that
+    is_left_out: bool = False  # new chunks are written without it, even with fewer copies
+    twin: str = ""  # the name and address of a refused server that has its ID
+    has_masked_boot_id: bool = False  # it runs in a container that hides which machine it is on
+    is_avoided: bool = False  # clients keep excluding it from their allocations, because their writes to it fail
 
 
 class SpaceStatus(Part, frozen=True, array_like=True):
@@ -634,6 +642,16 @@ class ClientTraffic(Part, frozen=True, array_like=True):
 
     read_size: int = 0
     written_size: int = 0
+
+
+class LinkSample(Part, frozen=True, array_like=True):
+    """How a transfer to the chunk server at `address` went. `speed` is in bytes per second, or 0 if it failed."""
+
+    address: str
+    speed: int
+    segment_count: int = 0  # TCP segments sent
+    resent_count: int = 0  # those of them that were retransmissions
+    is_check: bool = False  # a test transfer that the leader has ordered
 
 
 class ServerLoad(Part, frozen=True, array_like=True):

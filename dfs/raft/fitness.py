@@ -52,7 +52,7 @@ class Handover(NamedTuple):
 
 @dataclass(slots=True)
 class Fitness:
-    """The evidence about the masters. The first three fields come from outside Raft (dfs.master.servers.candidacy)."""
+    """The evidence about the masters. The first three fields come from outside Raft (dfs.master.healing.suspicion)."""
 
     suspects: frozenset[str] = frozenset()  # on the leader: the masters on the suspect machine
     heard_count: int = 0  # on the leader: the chunk servers whose heartbeats arrive

@@ -16,3 +16,12 @@ def boot_id() -> str:
         return BOOT_ID_FILE.read_text(encoding="ascii").strip()
     except OSError:
         return ""
+
+
+@functools.cache
+def is_boot_id_masked() -> bool:
+    """Return whether a file is mounted over the boot ID, as in an LXC container, which then looks like a machine."""
+    try:
+        return BOOT_ID_FILE.stat().st_dev != BOOT_ID_FILE.parent.stat().st_dev
+    except OSError:
+        return False

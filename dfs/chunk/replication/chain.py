@@ -22,14 +22,16 @@ import msgspec
 
 from dfs import errors
 from dfs.checksum import CRC_SIZE, Buffer, block_count
+from dfs.chunk.link_meter import LinkMeter
 from dfs.chunk.storage.replicas import ChunkStore, ReplicaWriter
 from dfs.clock import NOW, Deadline
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received, expect
-from dfs.net.parts import ReplicaReport
+from dfs.net.parts import LinkSample, ReplicaReport
 from dfs.net.security.auth import ClusterKey
+from dfs.system.network_counters import Sent, tcp_sent
 
 WRITE_PIECE_SIZE_MAX = 4 * 1024 * 1024  # bytes of payload in one WriteData
 DOWNSTREAM_TIMEOUT_MAX_S = 60.0  # upper bound on the wait for downstream servers, regardless of the writer's timeout
@@ -41,6 +43,18 @@ REPLY_READ_TIMEOUT_S = 5.0  # timeout for reading a downstream reply whose first
 WriteRequest = m.WriteChunk | m.StoreChunk
 
 log = get_logger(__name__)
+
+
+def downstream_deadline(timeout_s: float, count: int) -> Deadline:
+    """Return a server's deadline for the `count` servers behind it, if `timeout_s` is the limit upstream."""
+    return Deadline.after(timeout_s * count / (count + 1))
+
+
+def downstream_reply(channel: Channel, deadline: Deadline) -> m.Message:
+    """Wait for the next server's reply. One that has arrived is read even if the local disk used up the time."""
+    if deadline.has_passed and channel.wait_readable(NOW):
+        deadline = Deadline.after(REPLY_READ_TIMEOUT_S)
+    return channel.receive(deadline).message
 
 
 class Upstream:
@@ -132,12 +146,15 @@ class Downstream:
         """Connect to the next server and send the request that starts the write (with `data`, for `StoreChunk`)."""
         self._peers = peers
         self._address = opening.chain[0]
-        self._share = len(opening.chain) / (len(opening.chain) + 1)
+        self._count = len(opening.chain)
+        self._sent: Sent | None = None  # by the connection before a chunk that is large enough to show its speed
         self._channel: Channel | None = None
         self._failure: errors.DfsError | None = None
         deadline = self.deadline(timeout_s)
         with self._attribute_failures():
             self._channel = peers.take(self._address, deadline)
+            if data is None:
+                self._sent = tcp_sent(self._channel.fileno())
             self._channel.send(msgspec.structs.replace(opening, chain=opening.chain[1:]), deadline, payload=data)
         self._reply_deadline = self.deadline(timeout_s)
 
@@ -146,7 +163,7 @@ class Downstream:
 
         `timeout_s` is how long that sender waits for the reply.
         """
-        return Deadline.after(timeout_s * self._share)
+        return downstream_deadline(timeout_s, self._count)
 
     @contextlib.contextmanager
     def _attribute_failures(self) -> Iterator[None]:
@@ -200,11 +217,10 @@ class Downstream:
 
     def wait(self) -> tuple[ServerId, ...]:
         """Wait until all downstream servers have the chunk on disk, and return their IDs."""
-        deadline = self._reply_deadline
         with self._attribute_failures():
-            if deadline.has_passed and self._open.wait_readable(NOW):  # this server was slow, but the reply has arrived
-                deadline = Deadline.after(REPLY_READ_TIMEOUT_S)
-            reply = expect(self._open.receive(deadline).message, m.WriteChunkReply)
+            reply = expect(downstream_reply(self._open, self._reply_deadline), m.WriteChunkReply)
+        if self._sent is not None:
+            self._peers.meter.record_transfer(self._address, tcp_sent(self._open.fileno()).since(self._sent))
         self._peers.give(self._open)
         self._channel = None
         return reply.servers
@@ -387,6 +403,7 @@ class PeerConnections:
     """A pool of idle connections to other chunk servers, by address. `take` borrows one and `give` returns it."""
 
     def __init__(self, key: ClusterKey) -> None:
+        self.meter = LinkMeter()
         self._key = key
         self._lock = threading.Lock()
         self._idle: dict[str, deque[tuple[Channel, float]]] = {}
@@ -398,7 +415,11 @@ class PeerConnections:
             if not channel.is_broken and not channel.wait_readable(NOW):
                 return channel
             channel.close()  # an idle connection is readable only if the peer closed it or sent unsolicited data
-        return Channel.connect(address, self._key, deadline.no_later_than(CONNECT_TIMEOUT_S), bulk=True)
+        try:
+            return Channel.connect(address, self._key, deadline.no_later_than(CONNECT_TIMEOUT_S), bulk=True)
+        except (errors.ConnectionFailed, errors.DeadlineExceeded):
+            self.meter.record(LinkSample(address, 0))
+            raise
 
     def _pop(self, address: str) -> Channel | None:
         self.close_idle()

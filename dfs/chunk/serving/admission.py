@@ -40,6 +40,7 @@ class Rule:
 
 RULES: Final[dict[type[m.Message], Rule]] = {
     m.Ping: Rule(None),
+    m.CheckLink: Rule(None),
     m.ReadChunk: Rule(Rights.READ, Operation.READ),
     m.ReadRanges: Rule(Rights.READ, Operation.READ),
     m.DigestRanges: Rule(Rights.READ, Operation.READ),

@@ -48,6 +48,7 @@ from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received
 from dfs.net.parts import CRC_HIDDEN, ReplicaReport
 from dfs.net.security.auth import ClusterKey, is_background_token
+from dfs.net.security.caller import NODE
 from dfs.net.security.key_tokens import Grant
 
 CONNECTION_IDLE_S = 300.0  # idle timeout of a connection
@@ -93,8 +94,8 @@ class ChunkService:
         self.cluster = cluster or ClusterFacts(clock)
         self._admission = Admission(key, address, self.cluster)
         self.gate = self._admission.gate  # for the listener
-        self._peers = PeerConnections(key)
-        self._transfer = ChunkTransfer(store, self._peers, address, self._admission.may_use_reserve)
+        self.peers = PeerConnections(key)
+        self._transfer = ChunkTransfer(store, self.peers, address, self._admission.may_use_reserve)
         self._writes = Streams("chunk writes", STREAMS_MAX, BUFFER_SIZE)
         self._reads = Slots("chunk reads", READS_MAX)
         self._ranges = ByteBudget("ranges being read", RANGES_MEMORY_MAX)
@@ -102,13 +103,13 @@ class ChunkService:
         self.replicator = Replicator(
             store, key, address, is_serving_clients=self.meter.is_serving_clients, decoded=self.meter.decoded
         )
-        members = MemberAccess(store, self._peers, address)
+        members = MemberAccess(store, self.peers, address)
         self._conversions = Conversions(members, self.replicator)
         self._decoder = Decoder(members, LayoutCache(locate_group, clock), self.meter.decoded) if locate_group else None
         # A degraded read waits for read slots of other servers, so it must not hold one of this server.
         self._degraded_reads = Slots("degraded reads", READS_MAX)
         self.local = LocalSocketService(store, self._admission, self._reads, self.meter)
-        self.tails = TailService(tail_disks, store, self._peers)
+        self.tails = TailService(tail_disks, store, self.peers)
         self.drain: DiskDrain | None = None  # set by the daemon, which runs it
         self._stored_chunks = StoredChunks(store, self.tails)
         self._backups = BackupStore(store.server_id, tail_disks, self._holds)
@@ -133,7 +134,7 @@ class ChunkService:
     def close(self) -> None:
         """Close the outgoing connections. Incoming connections close with the listener."""
         self.replicator.close()
-        self._peers.close()
+        self.peers.close()
 
     def handle(self, channel: Channel) -> None:
         """Serve requests until the peer disconnects, times out or violates the protocol."""
@@ -171,6 +172,9 @@ class ChunkService:
         elif isinstance(request, TAIL_MESSAGES):
             self.meter.record_client_request(request.handle)
             self._count_records(received, self.tails.answer(channel, received))
+        elif isinstance(request, m.CheckLink) and channel.caller == NODE:
+            channel.skip_payload(received.payload_size, channel.payload_timeout(received, STALL_MAX_S))
+            self._send(channel, received, m.Done())
         else:
             self._answer(channel, received, None)
         return None

@@ -18,7 +18,6 @@ from dfs.checksum import Buffer
 from dfs.chunk.tails.log import Round, TailFile
 from dfs.chunk.tails.order import Admission, Sequencer
 from dfs.chunk.tails.pushes import Route
-from dfs.clock import Deadline
 from dfs.errors import DfsError, DiskFailed, InvalidArgument, StaleReplica, TailClosed
 from dfs.ids import id_text
 from dfs.net.messages import AppendRecords, AppendRecordsReply, ReplicateRecords
@@ -26,7 +25,6 @@ from dfs.net.parts import RecordGroup
 
 BATCH_SIZE_MAX = 16 * 1024 * 1024  # bytes per batch, unless it consists of a single group
 BATCH_GROUPS_MAX = 256  # groups in one batch
-BATCH_TIMEOUT_S = 5.0  # timeout for the downstream servers to receive and fsync a batch
 
 
 class PendingAck(Protocol):
@@ -39,7 +37,7 @@ class PendingAck(Protocol):
         """Stop waiting for the acknowledgement. A no-op after `wait`."""
 
 
-Forward = Callable[[ReplicateRecords, Buffer, Deadline], PendingAck]  # sends a batch to the next server
+Forward = Callable[[ReplicateRecords, Buffer], PendingAck]  # sends a batch to the next server
 ErrorHandler = Callable[[OSError, str], DfsError]  # translates an OSError and updates the disk's health
 CheckSpace = Callable[[int], None]  # raises if the disk lacks this many bytes above its reserve
 
@@ -191,7 +189,7 @@ class OpenTail:
         try:
             self._check_space(sum(map(len, parts)))
             if self._forward is not None:  # forward first: the last server in the chain is on the critical path
-                pending_ack = self._forward(message, payload, Deadline.after(BATCH_TIMEOUT_S))
+                pending_ack = self._forward(message, payload)
             with self._translate_errors():
                 self.file.stage(*parts)
                 self.file.append(Round(message.offset, message.groups))

@@ -22,7 +22,7 @@ from dfs import errors
 from dfs.checksum import BLOCK_SIZE, Buffer, block_checksums, combine_blocks
 from dfs.chunk.heartbeat import LeaderConnection
 from dfs.chunk.master_addresses import MasterAddresses
-from dfs.chunk.replication.chain import PeerConnections
+from dfs.chunk.replication.chain import PeerConnections, downstream_deadline, downstream_reply
 from dfs.chunk.storage.descriptors import path_exists
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.identity import COPY_SUFFIX, TAIL_DIRECTORY, TAIL_SUFFIX
@@ -56,7 +56,7 @@ from dfs.system.files import sync_directory
 TAILS_MAX = 1024  # tails per server that accept records; the leader may keep sealed ones for a backup
 PAYLOAD_TIMEOUT_S = 30.0  # the longest pause within the records of a message
 REPLY_TIMEOUT_S = 30.0  # timeout for sending a reply
-CREATE_TIMEOUT_S = 5.0  # timeout for the downstream servers to create their tails
+BATCH_TIMEOUT_S = 7.0  # for the whole chain to receive and fsync a batch; an appender waits longer
 TAIL_PAYLOAD_MAX = CHUNK_SIZE_MAX // m.RECORDS_PER_CHUNK_MIN  # bytes per message: the largest possible record
 assert TAIL_PAYLOAD_MAX >= BATCH_SIZE_MAX
 COMBINED_RECORDS_MAX = 4096  # up to this many records, combining their CRCs is faster than rereading the data
@@ -236,7 +236,7 @@ class TailService:
             with self._lock:
                 del self._paths[request.handle]
             raise self._directories.handle_error(path, error, f"creating tail {path}") from None
-        forward = self._forward_to(request.chain[0]) if request.chain else None
+        forward = self._forward_to(request.chain) if request.chain else None
         try:
             below = self._create_downstream(request) if request.chain else ()
         except errors.ChainBroken:
@@ -258,7 +258,7 @@ class TailService:
     def _create_downstream(self, request: m.CreateTail) -> tuple[ServerId, ...]:
         address, *rest = request.chain
         message = msgspec.structs.replace(request, chain=tuple(rest), is_head=False)
-        deadline = Deadline.after(CREATE_TIMEOUT_S)
+        deadline = downstream_deadline(m.TAIL_CREATE_TIMEOUT_S, len(request.chain))
         with _attribute_failure(address, "failed to create the tail"):
             channel = self._peers.take(address, deadline)
             try:
@@ -269,10 +269,12 @@ class TailService:
             self._peers.give(channel)
         return reply.servers
 
-    def _forward_to(self, address: str) -> Forward:
-        """Return a function that sends a batch of records to the next server in the replication chain."""
+    def _forward_to(self, chain: Sequence[str]) -> Forward:
+        """Return a function that sends a batch of records to the first of the downstream servers."""
+        address = chain[0]
 
-        def forward(message: m.ReplicateRecords, data: Buffer, deadline: Deadline) -> _ForwardedBatch:
+        def forward(message: m.ReplicateRecords, data: Buffer) -> _ForwardedBatch:
+            deadline = downstream_deadline(BATCH_TIMEOUT_S, len(chain))
             with _attribute_failure(address):
                 channel = self._peers.take(address, deadline)
                 try:
@@ -569,7 +571,7 @@ class _ForwardedBatch:
     def wait(self) -> None:
         address = self._channel.address
         with _attribute_failure(address):
-            reply = expect(self._channel.receive(self._deadline).message, m.ReplicateRecordsReply)
+            reply = expect(downstream_reply(self._channel, self._deadline), m.ReplicateRecordsReply)
             if reply.length != self._length:
                 raise errors.ProtocolError(
                     f"{address} holds {reply.length} bytes of the chunk after an append that ends at {self._length}"

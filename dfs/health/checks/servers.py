@@ -23,6 +23,12 @@ _MTU_HINT: Final = (
     "use the same MTU on all interfaces and switches between the machines, and allow ICMP; `ping -M do -s SIZE HOST`"
     " finds the limit"
 )
+_SLOW_HINTS: Final = {
+    "disk": "check its disks (smartctl) and other processes that use them",
+    "link": "check its machine's network: the speed and errors of the link (ethtool), the cable and the firewall",
+    "loss": "check its machine's network: the errors of the link (ethtool -S), the cable and the switch port",
+    "delay": "check its log for restarts, and its machine for a lack of CPU or memory and for a link that goes down",
+}
 
 
 def check_servers(seen: Observation) -> Iterator[Finding]:
@@ -32,8 +38,10 @@ def check_servers(seen: Observation) -> Iterator[Finding]:
     has_groups = bool(seen.cluster.erasure.groups)
     for server in seen.servers:
         yield from _check_heartbeats(server, unreported_log_reason(seen, server.info.name), has_groups=has_groups)
+        yield from _check_twin(server)
         if is_running(server):
             yield from _check_probes(server, seen.probe_failures.get(server.info.name, ""))
+            yield from _check_avoidance(server)
             yield from _check_hanging_disk(server)
             yield from _check_scrubbing(server)
     if up := [server.info.name for server in seen.servers if is_running(server) and not server.probe_failure]:
@@ -69,9 +77,12 @@ def _check_heartbeats(server: ServerStatus, log_reason: str, *, has_groups: bool
     if server.state == "alive":
         return
     if server.state == "slow":
-        code, what = Code.SERVER_SLOW, f"slow: a small write with fsync takes {server.disk_wait_ms} ms"
-        why = "the server gets no new chunks while faster ones are available, because writes would wait for it"
-        todo = "check its disks (smartctl) and other processes that use them"
+        reason = server.slow_reason or f"a small write with fsync takes {server.disk_wait_ms} ms"
+        code, what, summary = Code.SERVER_SLOW, f"slow: {reason}", f"{summary}: {reason}"
+        why = "writes wait for it, unless other servers can take its place"
+        if server.is_left_out:
+            why = "new chunks are written without it, and repair adds any copy that they lack"
+        todo = _SLOW_HINTS.get(server.slow_cause, _SLOW_HINTS["disk"])
     elif is_intentionally_offline(server):
         code, what = Code.SERVER_OFFLINE, f"{server.state}, as expected in mode {server.mode}"
         why = "chunks of a server in maintenance are not re-replicated; a drained server can be removed permanently"
@@ -96,10 +107,26 @@ def _check_heartbeats(server: ServerStatus, log_reason: str, *, has_groups: bool
     yield problem(code, f"{name} ({server.info.address})", what, why, todo, summary=summary, node=name)
 
 
+def _check_twin(server: ServerStatus) -> Iterator[Finding]:
+    if server.twin:
+        name, what = server.info.name, f"{server.twin} has the same ID, and is refused"
+        why = "a data directory was copied, and only one of the two servers can be in the cluster"
+        todo = f"stop the copy and empty its data directories; if {name} is the copy, then restart the original"
+        yield problem(Code.SERVER_TWIN, name, what, why, todo, summary=f"chunk server {name}: {what}", node=name)
+
+
+def _check_avoidance(server: ServerStatus) -> Iterator[Finding]:
+    """Only clients have seen these failures, so they neither degrade the cluster nor make the server suspect."""
+    if server.is_avoided and server.state == "alive" and not server.probe_failure:
+        name, what = server.info.name, "some clients keep failing to write to it, although the other nodes reach it"
+        why, todo = "their chunks may get fewer copies, which repair adds", "run `dfs doctor` on the clients' machines"
+        yield problem(Code.SERVER_AVOIDED, name, what, why, todo, summary=f"chunk server {name}: {what}", node=name)
+
+
 def _check_probes(server: ServerStatus, own_failure: str) -> Iterator[Finding]:
     """Report the failure of the leader's probes, or else that of the observer's own probe."""
     failure = server.probe_failure or own_failure
-    if not failure:
+    if not failure or (server.state == "slow" and server.slow_cause == "loss"):  # which fails probes by chance
         return
     is_mtu, source = failure == LARGE_PACKETS, "the leader" if server.probe_failure else "this machine"
     what = f"cannot exchange large packets with {source}" if is_mtu else f"cannot be reached from {source}"

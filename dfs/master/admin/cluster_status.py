@@ -32,6 +32,8 @@ from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.parts import ServerStatus
 
+AVOIDED_AFTER_S = 15.0  # of exclusions by clients; one failure makes a client exclude a server for 10 s
+
 
 class ClusterStatusReporter:
     """Handles `GetClusterStatus`."""
@@ -125,10 +127,10 @@ class ClusterStatusReporter:
         mode = server_mode(self._state, server, survey, wall_ms, self.depends_on)
         left_count, left_size = survey.left.get(server.server_id, (0, 0)) if survey is not None else (0, 0)
         location = self._state.parts.servers.layout[server.server_id]
-        is_slow = liveness is Liveness.ALIVE and self._view.is_slow(server.server_id)
+        limp = self._view.verdict.limping.get(server.server_id)
         return ServerStatus(
             info,
-            "slow" if is_slow else liveness.value,
+            "slow" if limp and liveness is Liveness.ALIVE else liveness.value,
             age_s,
             seen.capacity,
             seen.free,
@@ -150,4 +152,10 @@ class ClusterStatusReporter:
             machine=location.machine,
             start=self._view.starts.progress(server.address, now_s - self._config.dead_after_s),
             scrub_overdue_s=seen.scrub.overdue_s,
+            slow_cause=limp.cause if limp else "",
+            slow_reason=limp.text if limp else "",
+            is_left_out=self._view.is_left_out(server.server_id),
+            twin=self._view.twins.text(server.server_id, now_s),
+            has_masked_boot_id=seen.has_masked_boot_id,
+            is_avoided=seen.exclusions.duration_s(now_s) >= AVOIDED_AFTER_S,
         )

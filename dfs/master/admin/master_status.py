@@ -20,7 +20,7 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import MasterStatus
 from dfs.raft.replicated_log import ReplicatedLog
-from dfs.system.boot import boot_id
+from dfs.system.boot import boot_id, is_boot_id_masked
 
 
 def disk_space(config: ClusterConfig, name: str) -> tuple[int, int]:
@@ -94,4 +94,5 @@ class MasterStatusReporter:
             is_checksum_unconfirmed=checksums.is_unconfirmed,
             disk_wait_ms=round(status.disk_wait_s * 1000),
             boot_id=boot_id(),
+            has_masked_boot_id=is_boot_id_masked(),
         )

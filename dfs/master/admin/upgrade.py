@@ -55,6 +55,10 @@ class UpgradeCoordinator:
     def component(self) -> Component:
         return Component(handlers={m.FinishUpgrade: self.finish}, tasks=[NewClusterTask(self, self._state)])
 
+    def is_founding(self) -> bool:
+        """Return whether the cluster has never stored a file, and can go to the newest feature level by itself."""
+        return self._state.level < LEVEL and self._state.parts.is_untouched and not self.missing()
+
     def missing(self) -> list[str]:
         """Return the nodes that run an older version or have not contacted this leader."""
         servers = self._state.parts.servers.all()
@@ -143,10 +147,7 @@ class NewClusterTask:
         return 0.2 if self._state.parts.is_untouched and self._state.level < LEVEL else 60.0
 
     async def run_once(self) -> None:
-        if self._is_new():
+        if self._upgrade.is_founding():
             await self._upgrade.catch_up()
-            if self._is_new():
+            if self._upgrade.is_founding():
                 await self._upgrade.raise_level("a new cluster")
-
-    def _is_new(self) -> bool:
-        return self._state.level < LEVEL and self._state.parts.is_untouched and not self._upgrade.missing()

@@ -36,6 +36,7 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import saturated
 from dfs.net.security.auth import TOKEN_CACHE_SIZE, ClusterKey, Rights, sign_token
+from dfs.protection import promised_losses, replica_losses
 from dfs.small_data import INLINE_SIZE_MAX
 
 LOCATE_MANY_EXTENTS_MAX = 4_000  # per LocateManyReply; takes the master about 20 ms
@@ -73,7 +74,9 @@ class ServerTable:
             rank = _READ_ORDER.index(liveness) + (SLOW_PENALTY if is_slow or server.is_leaving else 0)
             is_unreachable = self._view is not None and self._view.is_unreachable(server_id)
             self._ranks.append(max(rank, UNREACHABLE_PENALTY) if is_unreachable else rank)
-            self._infos.append(server_info(server, is_alive=liveness is not Liveness.DEAD))
+            self._infos.append(
+                server_info(server, is_alive=liveness is not Liveness.DEAD, is_slow=is_slow or is_unreachable)
+            )
         return index
 
     def indexes(self, servers: Iterable[ServerId]) -> tuple[int, ...]:
@@ -102,8 +105,8 @@ class ServerTable:
         return tuple(self._infos)
 
 
-def server_info(server: RegisteredServer, *, is_alive: bool) -> parts.ServerInfo:
-    return parts.ServerInfo(server.server_id, server.name, server.address, server.rack, is_alive)
+def server_info(server: RegisteredServer, *, is_alive: bool, is_slow: bool = False) -> parts.ServerInfo:
+    return parts.ServerInfo(server.server_id, server.name, server.address, server.rack, is_alive, is_slow)
 
 
 def _located_file(
@@ -304,6 +307,8 @@ class ChunkLocator:
             raise InvalidArgument(f"replication must be between 1 and {m.REPLICATION_MAX}, got {replication}")
         if len(message.exclude) > m.EXCLUDE_MAX:
             raise InvalidArgument(f"{len(message.exclude)} servers are excluded; the limit is {m.EXCLUDE_MAX}")
+        for seen in filter(None, map(self._view.get, message.exclude)):
+            seen.exclusions.record(self._clock.monotonic(), self._clock.monotonic())
         size = self._config.chunk_size
         chains = self._chains(message.count, replication, message.exclude)
         table = ServerTable(self._state, self._view, self._clock.monotonic())
@@ -360,12 +365,23 @@ class ChunkLocator:
         return plan_chains(preferred, count, replication, self._config.chunk_size, self._rng.random)
 
     def _preferred(self, candidates: list[Candidate], replication: int, needed: int) -> list[Candidate]:
-        """Drop the slow servers if the others can hold all replicas, and the unreachable ones if they hold `needed`."""
-        reachable = [candidate for candidate in candidates if not self._view.is_unreachable(candidate.server_id)]
-        responsive = [candidate for candidate in reachable if not self._view.is_slow(candidate.server_id)]
-        if len(responsive) >= replication:
-            return responsive
-        return reachable if len(reachable) >= needed else candidates
+        """Return the candidates without those that limp, as far as the others can do without them."""
+        view = self._view
+        working = [it for it in candidates if not view.is_failing(it.server_id)]
+        prompt = [it for it in working if not view.is_slow(it.server_id)]
+        if len(prompt) == len(candidates):
+            return candidates
+        if replica_losses(prompt).covers(promised_losses(replication, 0, len({it.domain for it in working}))):
+            return [it for it in working if view.draw(it.server_id, self._rng.random)]
+        kept = [it for it in working if not view.is_left_out(it.server_id)]
+        return next((found for found in (kept, working) if len(found) >= needed), candidates)
+
+    def would_avoid(self, chain: Collection[ServerId]) -> bool:
+        """Return whether an open tail should move, because a new one would do without a suspect in its chain."""
+        if not (suspects := self._view.verdict.suspects.intersection(chain)):
+            return False
+        others = [it for it in self._candidates(())[0] if not self._view.is_left_out(it.server_id)]
+        return all(map(self._view.is_left_out, suspects)) and len(others) >= self._needed(len(chain))
 
     def _uses_writer_id(self, message: m.Allocate) -> bool:
         """Return whether new chunk handles embed a writer ID, which identifies the upload that they belong to.

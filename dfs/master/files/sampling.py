@@ -52,7 +52,8 @@ class ChainSampler:
             for _ in range(SAMPLES_MAX):
                 for server_id in index.sample(replication, self._rand):
                     if server_id not in seen:
-                        seen[server_id] = self._candidate(server_id, now_s, wall_ms)
+                        is_drawn = self._view.draw(server_id, self._rand)
+                        seen[server_id] = self._candidate(server_id, now_s, wall_ms) if is_drawn else None
                     if (candidate := seen[server_id]) is not None:
                         sample[server_id] = candidate
                 domains = {candidate.domain for candidate in sample.values()}
@@ -71,9 +72,9 @@ class ChainSampler:
         return self._state.parts.clock_at(self._clock.wall_ms())
 
     def _candidate(self, server_id: ServerId, now_s: float, wall_ms: int) -> Candidate | None:
-        """Return a server as a candidate, or None if it is slow, is unreachable or cannot accept a chunk."""
+        """Return a server as a candidate, or None if it is failing or cannot accept a chunk."""
         server, seen = self._state.parts.servers.get(server_id), self._view.get(server_id)
-        if server is None or seen is None or self._view.is_slow(server_id) or self._view.is_unreachable(server_id):
+        if server is None or seen is None or self._view.is_failing(server_id):
             return None
         if why_ineligible(server, self._view, now_s, wall_ms, self._config.chunk_size):
             return None

@@ -50,7 +50,6 @@ from dfs.net.security.auth import Rights
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import is_below, shown
 
-CREATE_TIMEOUT_S = 5.0  # for the whole chain to create the tail
 CREATE_TRIES_MAX = 4  # chains tried for one tail
 IDLE_S = 60.0  # seal a tail after this long without appends, so that the masters know its length
 APPENDER_IDLE_MS = 24 * 60 * 60 * 1000  # an appender that was never closed expires after this idle time
@@ -184,6 +183,8 @@ class TailCoordinator:
             length, changed_s = self.reports.last_change(tail.handle)
             if not self._is_chain_healthy(tail):
                 found.append((tail, "a server in its chain is dead, draining or in maintenance"))
+            elif self._access.would_avoid(tail.servers):
+                found.append((tail, "a server in its chain limps"))
             elif length < 0:
                 found.append((tail, "a server in its chain restarted"))
             elif self._sealer.may_search(tail, now_s):
@@ -265,7 +266,7 @@ class TailCoordinator:
             is_head=True,
         )
         try:
-            made = await self.calls.ask(chain[0].address, create, m.CreateTailReply, CREATE_TIMEOUT_S)
+            made = await self.calls.ask(chain[0].address, create, m.CreateTailReply, m.TAIL_CREATE_TIMEOUT_S)
         except errors.DfsError as error:
             log.warning("tail_not_made", path=message.path, head=chain[0].address, reason=error.message)
             failed = error.details.get("failed") or chain[0].address

@@ -95,7 +95,7 @@ def improvable_tails(parts: StateParts, view: ClusterView, clock: Clock, size: i
     now_s, now_ms, servers = clock.monotonic(), parts.clock_at(clock.wall_ms()), parts.servers.all()
     able = (it for it in servers if not why_ineligible(it, view, now_s, now_ms, size))
     layout, found = parts.servers.layout, set[ChunkHandle]()
-    possible = replica_losses(layout.of(it.server_id for it in able if not view.is_unreachable(it.server_id)))
+    possible = replica_losses(layout.of(it.server_id for it in able if not view.is_failing(it.server_id)))
     for (chain, factor), tails in _by_chain(parts).items():
         survived = replica_losses(layout.of(chain))
         if not survived.covers(possible.at_most(promised_losses(factor, 0, layout.domain_count))):

@@ -184,7 +184,7 @@ class Reports:
                     )
                 raise
         now_s = self._clock.monotonic()
-        self._view.register(
+        seen = self._view.register(
             message.server_id,
             message.incarnation,
             message.address,
@@ -193,6 +193,7 @@ class Reports:
             message.level,
             message.boot_id,
         )
+        seen.has_masked_boot_id = message.has_masked_boot_id
         if message.server_id in self.sessions:  # a scan, which a new leader need not repeat for every server
             self.unclaimed.drop_server(message.server_id)
         self.sessions[message.server_id] = ServerSession()
@@ -221,16 +222,25 @@ class Reports:
                 await self._leadership.propose_or_raise(PutHardware(server.server_id, seen.boot_id, devices))
 
     def _reject_duplicate_id(self, message: m.RegisterServer) -> None:
-        duplicate = self._view.duplicate_of(
-            message.server_id, message.incarnation, message.address, self._clock.monotonic()
-        )
-        if duplicate is None:
+        """Refuse a server whose ID is in use. One that has run beside its original stays refused, since it is outdated.
+
+        The server itself remembers that, because the leader may change when the original's machine restarts.
+        """
+        server_id, twins, now_s = message.server_id, self._view.twins, self._clock.monotonic()
+        known, twin = self._state.parts.servers.get(server_id), twins.find(server_id, message.incarnation)
+        is_proven = message.is_twin or (twin is not None and twin.is_proven)
+        duplicate = self._view.duplicate_of(server_id, message.incarnation, message.address, now_s)
+        original = duplicate or (known if is_proven and known and known.address != message.address else None)
+        if original is None:
             return
-        log.error("server_twin_refused", server=message.name, address=message.address, runs_at=duplicate.address)
+        twins.record(server_id, message.incarnation, f"{message.name} ({message.address})", now_s).is_proven = is_proven
+        log.error("server_twin_refused", server=message.name, address=message.address, runs_at=original.address)
         raise InvalidArgument(
             f"chunk server {message.name} at {message.address} has the same ID ({id_text(message.server_id)}) as the "
-            f"live server at {duplicate.address}: a data directory was copied, or one server was started twice. Stop "
-            "one of them; a copied data directory must be emptied before it can be used"
+            f"{'live ' if duplicate else ''}server at {original.address}: a data directory was copied, or one server "
+            "was started twice. Stop one of them, and restart this one if it is to stay; a copied data directory must "
+            "be emptied before it can be used",
+            **({"twin": "yes"} if is_proven else {}),
         )
 
     # --- heartbeats -----------------------------------------------------------------------------------
@@ -254,7 +264,9 @@ class Reports:
                 clock_ms=self._clock.wall_ms(),
                 revoked=self._state.parts.keys.revocations(),
                 has_groups=self._state.parts.uses_erasure,
+                is_new=self._state.is_new,
             )
+        self._view.record_links(message, self._state.parts.servers.layout, now_s)
         session.recent.record((replica.handle for replica in message.added), now_s, is_held=True)
         session.recent.record(message.removed, now_s, is_held=False)
         self._view.damaged.update(server_id, message.damaged, message.damaged_removed)
@@ -289,6 +301,8 @@ class Reports:
             has_groups=self._state.parts.uses_erasure,
             level=self._state.level,
             clock_ms=self._clock.wall_ms(),
+            link_checks=self._view.take_link_checks(server_id),
+            is_new=self._state.is_new,
         )
 
     async def _apply_changes(self, message: m.Heartbeat, session: ServerSession) -> None:

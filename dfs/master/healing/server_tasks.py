@@ -44,11 +44,6 @@ class LivenessTask:
         space = cache(lambda: space_status(self._state.parts, self._view.counted(servers.all(), now_s)))
         for transition in self._view.transitions(servers, now_s):
             self._log_transition(transition, now_s, space)
-        slower, recovered = self._view.update_slow_servers(now_s)
-        for event, changed in (("server_slow", slower), ("server_prompt_again", recovered)):
-            for server_id in changed:
-                if (server := self._state.parts.servers.get(server_id)) is not None:
-                    log.warning(event, server=server.name, address=server.address)
 
     def _log_transition(self, transition: Transition, now_s: float, get_space: Callable[[], SpaceStatus]) -> None:
         server = self._state.parts.servers.get(transition.server_id)

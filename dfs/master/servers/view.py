@@ -3,35 +3,32 @@
 None of this is replicated. A new leader starts with an empty view and presumes every registered server alive for
 `dead_after_s`, so that reads continue, but places new chunks only on servers that have sent it a heartbeat. The module
 is pure; times are arguments, in seconds of one monotonic clock.
-
-A server is slow relative to the median of all servers, never by an absolute threshold alone: on a loaded machine all
-servers are equally slow, and avoiding all of them would not help.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterable, Mapping
+import math
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
-from statistics import median
 
 from dfs.feature_level import LEVEL_FIRST
 from dfs.ids import ChunkHandle, ServerId
 from dfs.master.servers.damage import DamagedReplicas
+from dfs.master.servers.links import Links
 from dfs.master.servers.starts import Starts
+from dfs.master.servers.suspects import WAIT_HANGING_MS, CatchUp, Verdict, Vitals
+from dfs.master.servers.twins import Twins
 from dfs.master.servers.unclaimed import Unclaimed
 from dfs.master.state.views import RegisteredServer
-from dfs.net.messages import Heartbeat
+from dfs.net.messages import LINK_SAMPLES_MAX, Heartbeat
 from dfs.net.parts import ClientTraffic, DiskReport, ScrubStatus
+from dfs.protection import Layout
 
 SMOOTHING = 0.2  # weight of a heartbeat after a full interval; the average spans about ten heartbeats
-SLOW_FACTOR = 5.0  # a server becomes slow above this multiple of the median
-RECOVERED_FACTOR = 2.0  # a slow server recovers below this multiple of the median
-WAIT_FLOOR_MS = 100.0  # a synchronous write faster than this is never considered slow
-LATENESS_FLOOR_MS = 500.0  # the same floor for heartbeat delay
 ABSENCE_INTERVALS = 3  # a longer gap between heartbeats is an outage or restart, not slowness
-SERVERS_MIN = 3  # with only two servers, the median cannot identify the slow one
-SHARE_MAX = 3  # at most one server in three is marked slow, so that the others can absorb its load
+ABSENCE_MIN_S = 1.0  # a heartbeat that is later than this, and than one interval, counts as an absence
+SERIES_GAP_S = 15.0  # a series of absences or exclusions has ended after this long without another
 
 
 class LatencyStats:
@@ -57,23 +54,24 @@ class LatencyStats:
         self._last_s = now_s
 
 
-def slow_servers(latencies: Mapping[ServerId, LatencyStats], before: Collection[ServerId]) -> frozenset[ServerId]:
-    """Return the slow servers. Those in `before` stay slow until they are close to the median (hysteresis)."""
-    if len(latencies) < SERVERS_MIN:
-        return frozenset()
-    wait_ms = median(latency.wait_ms for latency in latencies.values())
-    lateness_ms = median(latency.lateness_ms for latency in latencies.values())
-    scores: dict[ServerId, float] = {}
-    for server_id, latency in latencies.items():
-        factor = RECOVERED_FACTOR if server_id in before else SLOW_FACTOR
-        score = max(
-            latency.wait_ms / max(WAIT_FLOOR_MS, factor * wait_ms),
-            latency.lateness_ms / max(LATENESS_FLOOR_MS, factor * lateness_ms),
-        )
-        if score > 1:
-            scores[server_id] = score
-    worst = sorted(scores, key=lambda server_id: (-scores[server_id], server_id))
-    return frozenset(worst[: len(latencies) // SHARE_MAX])
+@dataclass(slots=True)
+class Series:
+    """The latest series of events that have followed each other closely."""
+
+    _first_s: float = -math.inf
+    _last_s: float = -math.inf
+    _count: int = 0
+
+    def record(self, began_s: float, ended_s: float) -> None:
+        if not self.count(began_s):
+            self._first_s, self._count = began_s, 0
+        self._last_s, self._count = ended_s, self._count + 1
+
+    def count(self, now_s: float) -> int:
+        return self._count if now_s - self._last_s <= SERIES_GAP_S else 0
+
+    def duration_s(self, now_s: float) -> float:
+        return self._last_s - self._first_s if self.count(now_s) else 0.0
 
 
 PROBE_INTERVAL_S = 5.0  # between probes of a server that answers them
@@ -144,6 +142,10 @@ class ServerView:
     level: int = LEVEL_FIRST  # the newest feature level that the server supports
     probes: ProbeHistory = field(default_factory=ProbeHistory)
     boot_id: str = ""
+    has_masked_boot_id: bool = False
+    absences: Series = field(default_factory=Series)
+    link_checks: set[str] = field(default_factory=set)  # the addresses for its next heartbeat reply
+    exclusions: Series = field(default_factory=Series)  # from the allocations of clients
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +173,7 @@ class ClusterView:
         self._servers: dict[ServerId, ServerView] = {}
         self._by_address: dict[str, ServerId] = {}  # the server that registered last at each address
         self._last_liveness: dict[ServerId, Liveness] = {}
-        self._slow: frozenset[ServerId] = frozenset()
+        self.links, self.verdict, self.catch_up, self.twins = Links(), Verdict(), CatchUp(), Twins()
 
     def reset(self, now_s: float) -> None:
         """Forget all heartbeat information about the chunk servers after a leadership change."""
@@ -182,7 +184,7 @@ class ClusterView:
         self._servers.clear()
         self._by_address.clear()
         self._last_liveness.clear()
-        self._slow = frozenset()
+        self.links, self.verdict, self.catch_up, self.twins = Links(), Verdict(), CatchUp(), Twins()
 
     def is_new_leader(self, now_s: float) -> bool:
         """Return whether this leader is so new that healthy servers may not have sent it a heartbeat yet."""
@@ -219,7 +221,7 @@ class ClusterView:
         now_s: float,
         level: int = LEVEL_FIRST,
         boot_id: str = "",
-    ) -> None:
+    ) -> ServerView:
         """Register a server or a new incarnation of it, and mark any other server at its address as replaced."""
         other = self._servers.get(self._by_address.get(address, server_id))
         if other is not None and other.address == address and other.server_id != server_id:
@@ -233,7 +235,9 @@ class ClusterView:
             new = ServerView(server_id, incarnation, address, now_s, capacity, level=level, boot_id=boot_id)
             self._servers[server_id] = new
             if old is not None and old.incarnation != incarnation:  # restarted in this term, so all its traffic is new
-                new.traffic = ClientTraffic()
+                new.traffic, new.absences = ClientTraffic(), old.absences
+                new.absences.record(old.last_seen_s, now_s)
+        return self._servers[server_id]
 
     def record_heartbeat(self, heartbeat: Heartbeat, now_s: float) -> bool:
         """Record a heartbeat; return False if the sender must register first."""
@@ -241,6 +245,9 @@ class ClusterView:
         if server is None:
             return False
         self.starts.end(server.address)  # not only at the registration, which the last report may follow
+        if now_s - server.last_seen_s > self._interval_s + max(self._interval_s, ABSENCE_MIN_S):
+            server.absences.record(server.last_seen_s, now_s)
+        self.twins.record_heartbeat(server.server_id, server.incarnation)
         server.latency.record(heartbeat.disk_wait_ms, now_s, self._interval_s)
         server.last_seen_s = now_s
         server.capacity, server.free = heartbeat.capacity, heartbeat.free
@@ -255,12 +262,28 @@ class ClusterView:
         server.promised_count = max(0, server.promised_count - started) // 2
         return True
 
+    def record_links(self, heartbeat: Heartbeat, layout: Layout, now_s: float) -> None:
+        """Record the link samples of a registered server. A transfer to a server that is away tests no link."""
+        machine = layout[heartbeat.server_id].machine
+        self.links.record_traffic(machine, heartbeat.link_traffic, now_s)
+        for sample in heartbeat.link_samples[:LINK_SAMPLES_MAX]:
+            peer = self._by_address.get(sample.address)
+            if peer and peer in layout.locations and self.liveness(peer, now_s) is Liveness.ALIVE:
+                self.links.record(machine, layout[peer].machine, sample, now_s)
+
     def _add_traffic(self, server: ServerView, now: ClientTraffic) -> None:
         """Add the growth of a server's counters to the totals. A heartbeat that was overtaken adds nothing."""
         before = server.traffic or now
         server.traffic = ClientTraffic(max(now.read_size, before.read_size), max(now.written_size, before.written_size))
         self.client_read_size += server.traffic.read_size - before.read_size
         self.client_written_size += server.traffic.written_size - before.written_size
+
+    def take_link_checks(self, server_id: ServerId) -> tuple[str, ...]:
+        """Return the addresses that a server should check now."""
+        if (server := self._servers.get(server_id)) is None or not server.link_checks:
+            return ()
+        addresses, server.link_checks = tuple(sorted(server.link_checks)), set()
+        return addresses
 
     def promise(self, server_id: ServerId, size: int) -> None:
         """Account for a chunk that was allocated on this server but may not be written yet."""
@@ -299,19 +322,34 @@ class ClusterView:
         server = self._servers.get(server_id)
         return max(0.0, now_s - (self.began_s if server is None else server.last_seen_s))
 
-    def update_slow_servers(self, now_s: float) -> tuple[frozenset[ServerId], frozenset[ServerId]]:
-        """Re-evaluate which live servers are slow; return those that became slow and those that recovered."""
-        latencies = {
-            server_id: server.latency
-            for server_id, server in self._servers.items()
-            if self.liveness(server_id, now_s) is Liveness.ALIVE
-        }
-        before, self._slow = self._slow, slow_servers(latencies, self._slow)
-        return self._slow - before, before - self._slow
+    def vitals(self, layout: Layout, now_s: float) -> list[Vitals]:
+        """Return the evidence about the registered servers that have sent a heartbeat and are not dead."""
+        found = []
+        for location in layout.of(self._servers):
+            server = self._servers[location.server_id]
+            if server.has_heartbeat and self.liveness(server.server_id, now_s) is not Liveness.DEAD:
+                wait_ms = min(server.latency.wait_ms, server.disk_wait_ms)  # the average is slow to forget a hang
+                wait_ms = server.disk_wait_ms if server.disk_wait_ms >= WAIT_HANGING_MS else wait_ms
+                found.append(Vitals(location, wait_ms, server.latency.lateness_ms, server.absences.count(now_s)))
+        return found
 
     def is_slow(self, server_id: ServerId) -> bool:
-        """Return whether the server was slow at the last evaluation."""
-        return server_id in self._slow
+        """Return whether the server limped at the last evaluation."""
+        return server_id in self.verdict.limping
+
+    def is_failing(self, server_id: ServerId) -> bool:
+        """Return whether writes to the server are expected to fail although it sends heartbeats."""
+        limp = self.verdict.limping.get(server_id)
+        return self.is_unreachable(server_id) or (limp is not None and limp.is_failing)
+
+    def is_left_out(self, server_id: ServerId) -> bool:
+        """Return whether a new chunk should rather have fewer copies than one on this server."""
+        return self.is_failing(server_id) or (server_id in self.verdict.suspects and not self.catch_up.is_behind)
+
+    def draw(self, server_id: ServerId, rand: Callable[[], float]) -> bool:
+        """Return whether to consider a server that others can replace. One with a slow link gets a small share."""
+        limp = self.verdict.limping.get(server_id)
+        return not self.is_unreachable(server_id) and (limp is None or (limp.share > 0 and rand() < limp.share))
 
     def is_unreachable(self, server_id: ServerId) -> bool:
         """Return whether the leader's probes of the server fail although it sends heartbeats.

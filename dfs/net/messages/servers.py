@@ -22,13 +22,15 @@ REPORT_PAGE_MAX = 5000  # replicas in one ChunkReport
 HEARTBEAT_CHANGES_MAX = 5000  # added and removed replicas in one Heartbeat
 COPIES_WAITING_MAX = 512  # copy orders queued on one chunk server; enough small ones to outlast a heartbeat
 ORDERS_MAX = 1000  # orders in one reply
+LINK_SAMPLES_MAX = 32  # in one Heartbeat
 
 
 @message(0x0300)
 class RegisterServer(Message, frozen=True, array_like=True):
     """Register a chunk server with the leader. `incarnation` is generated each time the daemon starts.
 
-    The leader rejects a `capacity` of 0, and an ID that another live server uses (a copied data directory).
+    The leader rejects a `capacity` of 0, and an ID that another live server uses (a copied data directory). If both
+    have run at the same time, the error has the detail `twin`, and the sender sets `is_twin` from then on.
     """
 
     server_id: ServerId
@@ -39,6 +41,8 @@ class RegisterServer(Message, frozen=True, array_like=True):
     capacity: int
     level: int = 1  # the highest feature level that the daemon supports
     boot_id: str = ""  # of the kernel, which all servers of a machine share; "" if unknown
+    has_masked_boot_id: bool = False  # a container has replaced it with its own
+    is_twin: bool = False
 
 
 @message(0x0301)
@@ -76,6 +80,8 @@ class Heartbeat(Message, frozen=True, array_like=True):
     evicting: tuple[ChunkHandle, ...] = ()  # on a draining disk, and to be moved to other servers; at most EVICTING_MAX
     traffic: p.ClientTraffic = p.ClientTraffic()  # since the daemon started
     codec_error: str = ""  # why the server cannot encode or decode; checked only if the cluster uses erasure coding
+    link_samples: tuple[p.LinkSample, ...] = ()  # since the last heartbeat; not resent
+    link_traffic: int = 0  # bytes per second on its machine's busiest network interface
 
 
 @message(0x0303)
@@ -99,6 +105,8 @@ class HeartbeatReply(Message, frozen=True, array_like=True):
     masters: tuple[str, ...] = ()  # the client addresses of all masters, once the membership has changed
     has_groups: bool = False  # erasure coding is in use, so the server may be asked for chunks that it must decode
     activated: tuple[tuple[bytes, int, int], ...] = ()  # keys that were recently enabled: ID, generation, time in ms
+    link_checks: tuple[str, ...] = ()  # the addresses of chunk servers to which to send test transfers
+    is_new: bool = False  # the cluster has neither stored a file nor chosen its feature level, so `level` says nothing
 
 
 @message(0x0304)
@@ -128,6 +136,11 @@ class ReportStart(Message, frozen=True, array_like=True):
     name: str
     address: str
     progress: p.StartProgress
+
+
+@message(0x0307)
+class CheckLink(Message, frozen=True, array_like=True):
+    """A test transfer from another chunk server, whose payload is discarded. Reply: Done."""
 
 
 # --- administrators to the leader

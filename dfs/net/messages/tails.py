@@ -16,6 +16,7 @@ OFFSETS_MAX = 262_144  # offsets kept for all appenders of a file; each seal sen
 APPENDERS_MAX = 1024  # appenders of one file that have neither closed nor been idle for a day
 RECORDS_PER_CHUNK_MIN = 4  # the maximum record size is the chunk size divided by this
 TAIL_WAIT_MAX_MS = 10_000  # the longest that a ReadTail may wait for new records
+TAIL_CREATE_TIMEOUT_S = 5.0  # how long the leader waits for the whole chain to create a tail
 TAIL_REPORT_MAX = 4096  # tails in one TailReport
 
 

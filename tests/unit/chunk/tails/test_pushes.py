@@ -18,10 +18,11 @@ import pytest
 from dfs import errors
 from dfs.checksum import crc32c
 from dfs.chunk import streams
+from dfs.chunk.replication.chain import downstream_deadline
 from dfs.chunk.streams import APPENDS_SIZE_MAX
-from dfs.chunk.tails import open_tail, pushes
+from dfs.chunk.tails import pushes
 from dfs.chunk.tails.pushes import PIECE_SIZE_MIN, PUSH_SIZE_MIN, PUSHES_MAX
-from dfs.chunk.tails.service import TailService
+from dfs.chunk.tails.service import BATCH_TIMEOUT_S, TailService
 from dfs.client.appender import APPEND_TIMEOUT_S
 from dfs.clock import SYSTEM_CLOCK, StallTimeout
 from dfs.ids import new_chunk_handle
@@ -59,7 +60,7 @@ class Chain:
         self.resumed = threading.Event()
         self._stack = stack
         stack.callback(self.resumed.set)
-        self.tails = [TailService(it.store.data_disks, it.store, it.service._peers) for it in self.servers]
+        self.tails = [TailService(it.store.data_disks, it.store, it.service.peers) for it in self.servers]
         for position, server in enumerate(self.servers):
             server.service.tails = self.tails[position]
             self._intercept(position)
@@ -123,7 +124,7 @@ class Chain:
             assert file.read(0, file.length, TAIL_SIZE)[3] == content
         wait_until(self.is_released, WAIT_S, "all memory and slots are released")
         for server in self.servers:
-            server.service._peers.close_idle(0.0)
+            server.service.peers.close_idle(0.0)
         wait_until(lambda: not any(it.talking for it in self.servers[1:]), WAIT_S, "only pooled connections were open")
 
     def is_released(self) -> bool:
@@ -461,7 +462,7 @@ def test_progress_does_not_prolong_a_push_forever(chain: Chain, monkeypatch: pyt
 
 
 def test_timeouts_of_a_push_and_a_batch_are_shorter_than_that_of_the_appender() -> None:
-    assert pushes.PUSH_TIMEOUT_S + open_tail.BATCH_TIMEOUT_S < APPEND_TIMEOUT_S
+    assert pushes.PUSH_TIMEOUT_S + downstream_deadline(BATCH_TIMEOUT_S, 3).remaining_s() < APPEND_TIMEOUT_S
 
 
 @pytest.mark.full

@@ -1,0 +1,164 @@
+"""The leader's record of the links between machines, as the chunk servers have measured them. Pure.
+
+Real transfers can only clear a link or cast doubt on it, because a client influences how they go. A link in doubt is
+checked with test transfers between the servers (dfs.chunk.replication.link_checks), and only those count against it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from statistics import median_high
+from typing import Final, NamedTuple
+
+from dfs.net.parts import LinkSample
+
+MACHINES_MIN: Final = 3  # a link between only two machines says nothing about which of them is slow
+WITNESS_COUNT: Final = 2  # the other machines that check a machine's link
+CHECKS_KEPT: Final = 3  # a link is as good as the best of this many checks
+CHECK_AGE_MAX_S: Final = 60.0
+TRANSFER_AGE_MAX_S: Final = 5.0  # also of a machine's total traffic
+ROUTINE_CHECK_S: Final = 15.0  # between samples of a link that is not in doubt, while clients use the cluster
+DOUBT_CHECK_S: Final = 1.0  # between checks of a link in doubt
+KNOWN_CHECK_S: Final = 5.0  # between checks of a link that all kept checks have found bad
+DOUBT_FACTOR: Final = 3.0  # a link that is this much slower than the usual speed is in doubt
+LOSS_MIN: Final = 0.015  # as is one that resends this share of its packets
+
+
+class Quality(NamedTuple):
+    """The speed of a link in bytes per second, or 0 if nothing gets through, and the share of packets that it loses."""
+
+    speed: float
+    loss: float = 0.0
+    has_failures: bool = False
+
+
+@dataclass(slots=True)
+class _Direction:
+    """The samples of what one machine sends to another, each with the time of its report."""
+
+    checks: deque[tuple[float, LinkSample]] = field(default_factory=lambda: deque(maxlen=CHECKS_KEPT))
+    transfer: tuple[float, LinkSample] | None = None
+    ordered_s: float = -math.inf  # when the last check was ordered
+
+    @property
+    def latest(self) -> tuple[float, LinkSample] | None:
+        return max(filter(None, (self.transfer, *self.checks)), key=lambda it: it[0], default=None)
+
+    def speed(self, now_s: float) -> float:
+        samples = [it for _, it in self.checks]
+        if self.transfer is not None and now_s - self.transfer[0] <= TRANSFER_AGE_MAX_S:
+            samples.append(self.transfer[1])
+        return max((it.speed for it in samples), default=0)
+
+    def checked(self, now_s: float) -> Quality | None:
+        """Return the quality of this direction, or None if it has had too few checks."""
+        if len(self.checks) < CHECKS_KEPT:
+            return None
+        checks = [it for _, it in self.checks]
+        return Quality(self.speed(now_s), _loss(checks), any(not it.speed for it in checks))
+
+
+def _loss(samples: Sequence[LinkSample]) -> float:
+    resent_count = sum(it.resent_count for it in samples)
+    return resent_count / max(1, sum(it.segment_count for it in samples)) if resent_count > 1 else 0.0
+
+
+class Links:
+    """The samples of one leadership. A machine is named as in dfs.protection."""
+
+    def __init__(self) -> None:
+        self._directions = defaultdict[tuple[str, str], _Direction](_Direction)  # by sender and receiver
+        self._traffic: dict[str, tuple[float, float]] = {}  # by machine: when its recent peak was, and that peak
+
+    def record(self, sender: str, receiver: str, sample: LinkSample, now_s: float) -> None:
+        if sender != receiver and sample.is_check:
+            self._directions[sender, receiver].checks.append((now_s, sample))
+        elif sender != receiver:
+            self._directions[sender, receiver].transfer = now_s, sample
+
+    def record_traffic(self, machine: str, speed: float, now_s: float) -> None:
+        if speed >= self.traffic(machine, now_s):
+            self._traffic[machine] = now_s, speed
+
+    def traffic(self, machine: str, now_s: float) -> float:
+        """Return the bytes per second that a machine has recently moved in total. Its link is at least that fast."""
+        at_s, speed = self._traffic.get(machine, (now_s, 0.0))
+        return speed if now_s - at_s <= TRANSFER_AGE_MAX_S else 0.0
+
+    def expire(self, now_s: float) -> None:
+        for key, direction in list(self._directions.items()):
+            while direction.checks and now_s - direction.checks[0][0] > CHECK_AGE_MAX_S:
+                direction.checks.popleft()
+            if now_s - max(direction.ordered_s, (direction.latest or (-math.inf,))[0]) > CHECK_AGE_MAX_S:
+                del self._directions[key]
+
+    def best_speeds(self, now_s: float) -> dict[str, float]:
+        """Return for each machine the highest speed that it has shown with any other."""
+        best = defaultdict[str, float](float)
+        for machines, direction in self._directions.items():
+            for machine in machines:
+                best[machine] = max(best[machine], direction.speed(now_s))
+        return best
+
+    def usual_speed(self, now_s: float) -> float:
+        return median_high(self.best_speeds(now_s).values() or [0.0])
+
+    def checked(self, now_s: float) -> dict[str, dict[str, Quality]]:
+        """Return the quality of each checked link in its worse direction, by the machines at either end."""
+        found = defaultdict[str, dict[str, Quality]](dict)
+        for (one, other), direction in self._directions.items():
+            if (quality := direction.checked(now_s)) is not None:
+                back = found[one].get(other, quality)
+                speed, loss = min(quality.speed, back.speed), max(quality.loss, back.loss)
+                found[one][other] = found[other][one] = Quality(speed, loss, quality.has_failures or back.has_failures)
+        return found
+
+    def due_checks(self, machines: Sequence[str], now_s: float, *, is_in_use: bool) -> Mapping[str, list[str]]:
+        """Return the machines that each of the working `machines` should check now, and record that they were ordered.
+
+        A machine checks its successors in a ring. If a link is in doubt, so are the ring's links at both of its ends,
+        because they tell which end is at fault.
+        """
+        if len(machines) < MACHINES_MIN:
+            return {}
+        usual, working = self.usual_speed(now_s), set(machines)
+        doubted = {key for key, it in self._directions.items() if _is_in_doubt(it, usual) and working.issuperset(key)}
+        ends = {machine for key in doubted for machine in key}
+        due = defaultdict[str, list[str]](list)
+        for key in sorted({*_ring(machines), *doubted}):
+            if ends.isdisjoint(key) and not is_in_use:
+                continue
+            direction = self._directions[key]
+            if ends.isdisjoint(key):
+                is_due = now_s - max(direction.ordered_s, (direction.latest or (-math.inf,))[0]) >= ROUTINE_CHECK_S
+            else:
+                is_due = now_s - direction.ordered_s >= (
+                    KNOWN_CHECK_S if _is_known(direction, usual) else DOUBT_CHECK_S
+                )
+            if is_due:
+                direction.ordered_s = now_s
+                due[key[0]].append(key[1])
+        return due
+
+
+def _ring(machines: Sequence[str]) -> Iterator[tuple[str, str]]:
+    for index, machine in enumerate(machines):
+        yield from ((machine, machines[(index + step + 1) % len(machines)]) for step in range(WITNESS_COUNT))
+
+
+def _is_bad(sample: LinkSample, usual_speed: float) -> bool:
+    return not sample.speed or DOUBT_FACTOR * sample.speed < usual_speed or _loss([sample]) >= LOSS_MIN
+
+
+def _is_in_doubt(direction: _Direction, usual_speed: float) -> bool:
+    latest, checks = direction.latest, [it for _, it in direction.checks]
+    return latest is not None and (_is_bad(latest[1], usual_speed) or _loss(checks) >= LOSS_MIN)
+
+
+def _is_known(direction: _Direction, usual_speed: float) -> bool:
+    """Return whether all kept checks agree with the latest sample, so that another would hardly change anything."""
+    verdicts = [_is_bad(it, usual_speed) for _, it in direction.checks]
+    return verdicts == [_is_in_doubt(direction, usual_speed)] * CHECKS_KEPT

@@ -1,0 +1,60 @@
+"""Linux's counters of a TCP connection and of the network interfaces. Where they are missing, all are 0."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from pathlib import Path
+from typing import Final, NamedTuple
+
+INTERFACES_FILE: Final = Path("/proc/net/dev")
+# The fields of struct tcp_info (Linux 4.10): total_retrans, bytes_acked, min_rtt, data_segs_out, busy_time and
+# rwnd_limited.
+_TCP_INFO: Final = struct.Struct("=100xI16xQ20xI4xI8xQQ")
+
+
+class Sent(NamedTuple):
+    """What a TCP connection has sent.
+
+    `network_s` is the time in which data waited for the network. It excludes the time in which the sender had nothing
+    to send and that in which the receiver did not read, so neither a slow source nor a slow disk adds to it.
+    """
+
+    size: int = 0
+    network_s: float = 0.0
+    segment_count: int = 0
+    resent_count: int = 0
+    round_trip_s: float = 0.0  # the shortest
+
+    def since(self, before: Sent) -> Sent:
+        counts = self.segment_count - before.segment_count, self.resent_count - before.resent_count
+        return Sent(self.size - before.size, self.network_s - before.network_s, *counts, self.round_trip_s)
+
+    def plus(self, more: Sent) -> Sent:
+        counts = self.segment_count + more.segment_count, self.resent_count + more.resent_count
+        return Sent(self.size + more.size, self.network_s + more.network_s, *counts, more.round_trip_s)
+
+
+def tcp_sent(fd: int) -> Sent:
+    """Return the totals of the connection with this descriptor, which stays open."""
+    try:
+        with socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as duplicate:
+            info = duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        resent, size, round_trip_us, segments, busy_us, unread_us = _TCP_INFO.unpack(info)
+    except (OSError, AttributeError, struct.error):
+        return Sent()
+    return Sent(size, (busy_us - unread_us) / 1e6, segments, resent, round_trip_us / 1e6)
+
+
+def interface_totals() -> dict[tuple[str, str], int]:
+    """Return the bytes that each interface but the loopback has moved, by its name and direction."""
+    try:
+        lines = INTERFACES_FILE.read_text(errors="replace").splitlines()[2:]
+    except OSError:
+        return {}
+    totals = {}
+    for line in lines:
+        name, _, counters = line.strip().rpartition(":")
+        if name != "lo":
+            totals[name, "in"], totals[name, "out"] = map(int, counters.split()[0:9:8])
+    return totals
