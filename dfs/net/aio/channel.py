@@ -11,8 +11,9 @@ import contextlib
 import math
 import socket
 import time
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from dfs.clock import Deadline
 from dfs.config import split_address
@@ -42,6 +43,8 @@ CALLS_MAX: Final = 1024  # outstanding calls per channel
 WRITE_BUFFER_HIGH: Final = 1024 * 1024  # unsent bytes above which no new request is started (backpressure)
 WRITE_BUFFER_MAX: Final = 64 * 1024 * 1024  # unsent bytes above which the peer is disconnected
 STALL_TIMEOUT_S: Final = 30.0  # disconnect a peer that reads nothing, or stops within a frame, for this long
+
+ProtocolT = TypeVar("ProtocolT", bound=asyncio.Protocol)
 
 
 class FrameConnection(asyncio.Protocol):
@@ -390,7 +393,7 @@ class AioChannel:
         `ProtocolError` (not a dfs port) or `DeadlineExceeded`."""
         kinds = key.hellos.to_try(address, time.monotonic())
         while True:
-            connection = await _connect(address, key, deadline, kinds.pop(0))
+            connection = await dial(address, deadline, partial(_ClientConnection, address, key, kind=kinds.pop(0)))
             try:
                 async with asyncio.timeout(deadline.remaining_s()):
                     await connection.authenticated
@@ -470,8 +473,11 @@ class AioChannel:
             self._connection.fail(ConnectionFailed("closed"))
 
 
-async def _connect(address: str, key: ClusterKey, deadline: Deadline, kind: HelloKind) -> _ClientConnection:
-    """Connect to the first resolved address that accepts; raise the same errors as `AioChannel.connect`."""
+async def dial(address: str, deadline: Deadline, make: Callable[[float], ProtocolT]) -> ProtocolT:
+    """Connect to the first resolved address that accepts; raise `ConnectionFailed` or `DeadlineExceeded`.
+
+    `make` returns the connection's protocol, given the seconds that are left.
+    """
     host, port = split_address(address)
     doing = f"connecting to {address}"
     try:
@@ -481,7 +487,7 @@ async def _connect(address: str, key: ClusterKey, deadline: Deadline, kind: Hell
     failure: DfsError = ConnectionFailed(f"cannot connect to {address}: it has no network address", address=address)
     for left, resolved in zip(range(len(candidates), 0, -1), candidates, strict=True):
         seconds = deadline.check(doing)
-        made = partial(_ClientConnection, address, key, seconds, kind)
+        made = partial(make, seconds)
         try:
             async with asyncio.timeout(connect_timeout_s(seconds, left)):
                 return (await asyncio.get_running_loop().create_connection(made, resolved.host, port))[1]

@@ -17,13 +17,14 @@ from typing import Any, Final
 import msgspec
 
 from dfs.clock import Deadline, StallTimeout
-from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, FrameTooLarge, Overloaded, ProtocolError
+from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, DfsError, FrameTooLarge, Overloaded, ProtocolError
 from dfs.log import get_logger
-from dfs.net.aio.channel import STALL_TIMEOUT_S, FrameConnection
+from dfs.net.aio.channel import STALL_TIMEOUT_S, FrameConnection, dial
 from dfs.net.aio.listening import ACCEPT_TURNS, stop_listening
+from dfs.net.aio.relay import RelayEnd
 from dfs.net.frames import PREFIX_SIZE, TYPE_CODE, FrameHead, encode_frame, whole_frame
-from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
-from dfs.net.messages.transport import PROGRESS_ID_MIN, GetTransportStatus, Progress
+from dfs.net.messages import Done, ErrorReply, Message, decode, encode, is_known, unknown
+from dfs.net.messages.transport import PROGRESS_ID_MIN, GetTransportStatus, Progress, Relay
 from dfs.net.security.auth import ClusterKey, RefusalLog
 from dfs.net.security.caller import Caller, KeyGate
 from dfs.net.security.handshake import HANDSHAKE_TIMEOUT_S, Role, admission
@@ -36,6 +37,7 @@ REQUESTS_MAX: Final = 128  # requests of one connection in progress, or started 
 REQUEST_TIMEOUT_S: Final = 30.0  # for a request that specifies no timeout
 REQUEST_TIMEOUT_MAX_S: Final = 600.0  # the upper limit for a specified timeout
 REQUEST_GRACE_S: Final = 1.0  # a handler is cancelled this long after its deadline
+RELAY_CONNECT_S: Final = 2.0  # for connecting to the node that a `Relay` names
 
 log = get_logger(__name__)
 
@@ -148,8 +150,10 @@ class AioServer:
         limits: AioLimits,
         fast_paths: Mapping[int, FastPath],
         gate: KeyGate,
+        relay_target: Callable[[], str | None] | None = None,
     ) -> None:
         self.gate = gate
+        self.relay_target = relay_target
         self.key = key
         self.handler = handler
         self.allowed = allowed
@@ -158,7 +162,7 @@ class AioServer:
         self.refusals = RefusalLog(log)
         self.configured = ""  # the configured address, which clients dial
         self.address = ""  # the bound address
-        self.tasks: set[asyncio.Task[Message]] = set()  # requests in progress, including those of closed connections
+        self.tasks: set[asyncio.Task[Any]] = set()  # requests in progress, including those of closed connections
         self.answers: set[DirectFuture] = set()  # requests in progress that need no task
         self.port: Port[_ServerConnection]  # set by `start`
         self._review: asyncio.TimerHandle | None = None
@@ -178,6 +182,7 @@ class AioServer:
         fast_paths: Mapping[int, FastPath] | None = None,
         gate: KeyGate | None = None,
         advertised: str = "",
+        relay_target: Callable[[], str | None] | None = None,
     ) -> AioServer:
         """Listen on `host:port` (port 0 selects a free port); raise `ConfigError` on failure.
 
@@ -187,9 +192,9 @@ class AioServer:
 
         `fast_paths` maps type codes to handlers that are tried first for a complete request on an idle connection.
         `gate` admits access keys; by default they are refused. `advertised` is the address that clients dial, if it
-        differs.
+        differs. `relay_target` returns the only address that a `Relay` may name; by default all are refused.
         """
-        server = cls(key, handler, allowed, limits or AioLimits(), fast_paths or {}, gate or KeyGate())
+        server = cls(key, handler, allowed, limits or AioLimits(), fast_paths or {}, gate or KeyGate(), relay_target)
         sock = listening_socket(address, is_bulk=False)
         server.configured, server.address = advertised or address, address_text(sock.getsockname())
         server.port = Port(key, server.address, server.gate, server.limits.connections_max)
@@ -286,6 +291,7 @@ class _ServerConnection(FrameConnection):
         self._is_stopping = self._is_finishing = self._is_draining = False
         self._is_on_fast_path = False  # at most one request, which the server does not track
         self._fast_paths: Mapping[bytes, FastPath] = {}  # empty until the peer has authenticated
+        self._relay: RelayEnd | None = None  # the dialled end, once this connection is relayed
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -311,10 +317,13 @@ class _ServerConnection(FrameConnection):
         self.fail(ConnectionFailed("its access key is no longer valid, or exceeds its share of the connections"))
 
     def _idle_since_s(self) -> float:
+        if self._relay is not None:
+            return self._relay.idle_since_s()
         return BUSY if self._in_progress or self._waiting else self._used_s
 
     def _evict(self) -> None:
-        self._reply(0, EVICTED)
+        if self._relay is None:
+            self._reply(0, EVICTED)
         self.drain(self._server.limits.drain_s)
 
     def plaintext_received(self, data: bytes) -> None:
@@ -404,6 +413,9 @@ class _ServerConnection(FrameConnection):
                     if type(message) is GetTransportStatus and self._caller.is_node:
                         self._reply(head.request_id, self._server.port.status())
                         continue
+                    if type(message) is Relay and self._server.relay_target is not None:
+                        self._start_relay(head, message.address, self._server.relay_target())
+                        continue
                     raise ProtocolError(f"{type(message).__name__} is not accepted at this port")
                 if head.payload_size:
                     raise ProtocolError(f"{type(message).__name__} has a payload, which this port does not accept")
@@ -418,6 +430,39 @@ class _ServerConnection(FrameConnection):
             self.loop.call_soon(self._resume)
         if self._waiting or self._is_stopping or self._is_read_paused:
             self.pause_reading(bool(self._waiting) or self._is_stopping)
+
+    def _start_relay(self, head: FrameHead, address: str, target: str | None) -> None:
+        if self._in_progress or self._waiting or head.payload_size:
+            raise ProtocolError("Relay must be the only request in progress on its connection, and has no payload")
+        self.stop_requests()
+        if address != target:
+            self._reply(head.request_id, ErrorReply.of(Conflict("this master relays only to the leader it follows")))
+            self.close()
+            return
+        self._in_progress += 1
+        task = self.loop.create_task(self._open_relay(head.request_id, address))
+        self._server.tasks.add(task)
+        task.add_done_callback(self._server.tasks.discard)
+
+    async def _open_relay(self, request_id: int, address: str) -> None:
+        """Connect to `address`, reply, and hand this connection over. It stays registered at the port."""
+        try:
+            relay = await dial(address, Deadline.after(RELAY_CONNECT_S), lambda _: RelayEnd())
+        except DfsError as error:
+            self._reply(request_id, ErrorReply.of(error))
+            self.close()
+            return
+        finally:
+            self._in_progress -= 1
+        self._reply(request_id, Done())
+        self._flush()
+        if self._transport is None or not self.is_open or self.is_write_paused or relay.transport.is_closing():
+            relay.transport.abort()
+            self.close()
+            return
+        self._relay, self._is_read_paused = relay, False
+        relay.join(self._transport)
+        log.debug("connection_relayed", peer=self.peer, to=address)
 
     def _resume(self) -> None:
         self._has_yielded = False

@@ -19,8 +19,8 @@ from dfs.clock import NOW, Deadline, StallTimeout
 from dfs.errors import ConnectionFailed, DfsError, InternalError, ProtocolError
 from dfs.net.blocking.stream import KERNEL_WAIT_MAX_S, SocketStream
 from dfs.net.frames import PREFIX_SIZE, TYPE_CODE, FrameHead, decode_prefix, encode_frame, whole_frame
-from dfs.net.messages import ErrorReply, Message, decode, encode, is_known, unknown
-from dfs.net.messages.transport import PROGRESS_ID_MIN, GetTransportStatus, Progress
+from dfs.net.messages import Done, ErrorReply, Message, decode, encode, is_known, unknown
+from dfs.net.messages.transport import PROGRESS_ID_MIN, GetTransportStatus, Progress, Relay
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE, Caller
 from dfs.net.security.handshake import Handshake, admission
@@ -77,6 +77,7 @@ class Channel:
         self.address = stream.address
         self.caller = caller  # the authenticated initiator of an accepted connection
         self.key: ClusterKey | None = None  # the credential of a dialled connection
+        self.via = ""  # the address of the master that relays a dialled connection
         self._stream = stream
         self._port = port  # the listening port of an accepted connection
         self._payload_left = 0  # bytes announced by the peer, not yet read
@@ -89,16 +90,30 @@ class Channel:
         self._undecoded: FrameHead | None = None  # the prefix of an intact frame whose header could not be decoded
 
     @classmethod
-    def connect(cls, address: str, key: ClusterKey, deadline: Deadline, *, bulk: bool = False) -> Channel:
+    def connect(
+        cls, address: str, key: ClusterKey, deadline: Deadline, *, bulk: bool = False, via: str = ""
+    ) -> Channel:
         """Return an authenticated connection. `bulk` tunes it for throughput.
+
+        With `via`, the follower at that address relays the connection, and its refusal is raised. Authentication and
+        TLS remain end to end.
 
         Raise `ConnectionFailed`, `AuthenticationFailed`, `VersionMismatch`, `ProtocolError` (not a dfs port) or
         `DeadlineExceeded`.
         """
         dial = partial(SocketStream.connect, address, deadline, is_bulk=bulk, proxy=key.proxy)
+        if via:
+            dial = partial(cls._dial_through, via, address, key, deadline)
         channel = cls(dialled_stream(dial, address, key, deadline))
-        channel.key = key
+        channel.key, channel.via = key, via
         return channel
+
+    @classmethod
+    def _dial_through(cls, via: str, address: str, key: ClusterKey, deadline: Deadline) -> SocketStream:
+        with cls.connect(via, key, deadline) as follower:
+            expect(follower.call(Relay(address), deadline), Done)
+            deadline.restart()
+            return follower._stream.relayed_to(address)
 
     # --- sending ------------------------------------------------------------------------------------
 

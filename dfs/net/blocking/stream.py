@@ -133,6 +133,12 @@ class SocketStream:
         deadline.restart()
         return cls(sock, address, proxy)
 
+    def relayed_to(self, address: str) -> SocketStream:
+        """Move the socket to a new stream, without TLS, on which the peer acts as a proxy for `address`."""
+        with self._close_lock:
+            old, self.is_closed = self._socket, True
+            return SocketStream(socket.socket(old.family, old.type, old.proto, old.detach()), address, self.address)
+
     def endpoint(self, *, is_ours: bool) -> str:
         """Return the name of the local or the remote end of the connection, in a form that both sides agree on.
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from dfs.net.messages.base import Message, message
 
-__all__ = ["PROGRESS_ID_MIN", "GetTransportStatus", "Progress", "TransportStatus"]
+__all__ = ["PROGRESS_ID_MIN", "GetTransportStatus", "Progress", "Relay", "TransportStatus"]
 
 PROGRESS_ID_MIN: Final = 2**64 - 2**48  # a request with an ID from this one on asks for `Progress` frames
 
@@ -40,3 +40,14 @@ class Progress(Message, frozen=True, array_like=True):
 
     size: int
     elapsed_ms: int
+
+
+@message(0x0763)
+class Relay(Message, frozen=True, array_like=True):
+    """Ask a follower to pass this connection on to the leader, whose client address is `address`. Reply: Done.
+
+    It is the last request of a connection. After `Done`, the follower copies bytes in both directions, and the client
+    begins a new handshake with the leader. After an error, the follower closes the connection.
+    """
+
+    address: str
