@@ -252,7 +252,7 @@ class Master:
             require_namespace=self.write_guard.require_namespace,
             dispatch=self.dispatcher.dispatch,
         )
-        self.service = MasterService(state, key, self.access_control, self.dispatcher)
+        self.service = MasterService(state, key, self.access_control, self.dispatcher, self.leadership)
 
     def components(self) -> list[Component]:
         """Return all components, in the order in which their observers and interceptors are called."""

@@ -35,7 +35,7 @@ from dfs.system.restart import restart_in_place
 if TYPE_CHECKING:
     from dfs.net.metrics_port import MetricsPort
 
-DESCRIPTORS_WANTED = CONNECTIONS_MAX + 256  # 256 for the journal, Raft connections and logs
+DESCRIPTORS_WANTED = 2 * CONNECTIONS_MAX + 256  # two per relayed connection; 256 for the journal, Raft and logs
 STEP_DOWN_TIMEOUT_S = (
     2.0  # timeout for the leadership transfer at shutdown; if it fails, the other masters hold an election
 )

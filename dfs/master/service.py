@@ -8,6 +8,7 @@ from dfs.errors import DfsError
 from dfs.master.access.control import AccessControl
 from dfs.master.dispatcher import Dispatcher
 from dfs.master.files.versioned_replies import serve_with_versions
+from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
 from dfs.net.aio.server import AioServer, DirectFuture, FastPath, RequestContext
@@ -18,9 +19,14 @@ class MasterService:
     """The client port of one master. `handle` may serve many requests concurrently on one event loop."""
 
     def __init__(
-        self, state: MasterState, key: ClusterKey, access_control: AccessControl, dispatcher: Dispatcher
+        self,
+        state: MasterState,
+        key: ClusterKey,
+        access_control: AccessControl,
+        dispatcher: Dispatcher,
+        leadership: Leadership,
     ) -> None:
-        self._state, self._key = state, key
+        self._state, self._key, self._leadership = state, key, leadership
         self._access_control, self._dispatcher = access_control, dispatcher
 
     @property
@@ -44,7 +50,12 @@ class MasterService:
             fast_paths=self.fast_paths,
             gate=gate,
             advertised=advertised,
+            relay_target=self._followed_leader,
         )
+
+    def _followed_leader(self) -> str | None:
+        """Return the client address to which this master redirects, if any."""
+        return self._leadership.refusal().details.get("leader")
 
     def handle(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
         """Return an awaitable for the reply to a request. A failure is an `ErrorReply` or a raised `DfsError`."""
