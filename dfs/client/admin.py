@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -206,8 +207,13 @@ class ClusterAdmin(Caller):
             leaders = [answer for answer in answers if answer.status is not None and answer.status.role == "leader"]
             if leaders:
                 return max(leaders, key=lambda answer: answer.rank), answers
+            named = next((it.status.leader for it in answers if it.status is not None and it.status.leader), "")
             if deadline.has_passed:
-                raise NoQuorum("the cluster has no leader; see `dfs status`")
+                what = f"cannot reach the leader, master {named}" if named else "the cluster has no leader"
+                raise NoQuorum(f"{what}; see `dfs status`")
+            if named:
+                with contextlib.suppress(DfsError):  # a call finds a relay if this client cannot reach the leader
+                    self._masters.call(m.GetClusterStatus(), m.GetClusterStatusReply, deadline)
             time.sleep(POLL_INTERVAL_S)
 
     def _wait_until_leader(self, master: MasterAnswer, deadline: Deadline) -> None:

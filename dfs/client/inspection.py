@@ -58,6 +58,10 @@ class Inspection(Caller):
             self._masters.refresh()
         return self._masters.known.members
 
+    def relays(self) -> Mapping[str, str]:
+        """Return the address of the follower that relays this client's connections to a leader, by leader address."""
+        return dict(self._pool.relays)
+
     def report(self) -> m.GetReportReply:
         """Return the leader's report on chunk server activity, with the cluster's timing settings."""
         return self._ask(m.GetReport(), m.GetReportReply)

@@ -43,6 +43,9 @@ class MemoryInspection:
     failure: DfsError | None = None  # raised by `report`
     probe_failures: Mapping[str, str] = field(default_factory=dict)  # by chunk server name
 
+    def relays(self) -> dict[str, str]:
+        return {}
+
     def members(self) -> None:
         """Report no list of masters, so that cluster.ini applies."""
 

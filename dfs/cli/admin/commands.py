@@ -272,7 +272,7 @@ def _select_master(masters: dict[str, MasterAnswer], name: str | None) -> str:
     if name is None:
         leaders = [known for known, one in masters.items() if one.status is not None and one.status.role == "leader"]
         if not leaders:
-            raise InvalidArgument("there is currently no leader; specify NAME or --all")
+            raise InvalidArgument("no leader answers; specify NAME or --all")
         return max(leaders, key=lambda known: masters[known].rank)
     if name not in masters:
         raise InvalidArgument(f"unknown master {name!r}; known masters: {', '.join(sorted(masters))}")

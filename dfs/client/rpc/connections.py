@@ -10,7 +10,7 @@ import itertools
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -66,6 +66,7 @@ class ChannelPool:
         self.link = Link(has_proxy=bool(key.proxy))
         self.proxy = key.proxy
         self.connect_s = 0.0  # the shortest time that a new connection has taken, or 0 before the first one
+        self.relays: dict[str, str] = {}  # by the address of a leader: the follower through which it is reached
         self._key = key
         self._key_file = key_file
         self._clock = clock
@@ -115,11 +116,54 @@ class ChannelPool:
         """
         if (channel := self.take_idle(address, bulk=bulk)) is not None:
             return channel
+        if via := self.relays.get(address):
+            try:
+                return self._open(address, deadline, bulk, verify, via)
+            except Overloaded:
+                raise
+            except DfsError:
+                self.set_route(address, "")
+        return self._open(address, deadline, bulk, verify)
+
+    def find_route(self, address: str, followers: Sequence[str], timeout_s: float, verify: Verify | None) -> bool:
+        """Connect to a leader directly, or else through one of `followers`, and use the first route that works.
+
+        Return whether a relay is used from now on. Each attempt has `timeout_s`.
+        """
+        for via in ("", *followers):
+            if self._is_closed:
+                break
+            try:
+                channel = self._open(address, Deadline.after(timeout_s), False, verify, via)
+            except (ConnectionFailed, DeadlineExceeded):
+                continue
+            except DfsError:
+                if via:  # for example, the follower runs an older release
+                    continue
+                break  # the leader is reachable, and would refuse a relayed connection too
+            self.set_route(address, via)
+            self.give(address, channel)
+            return bool(via)
+        return False
+
+    def set_route(self, address: str, via: str) -> None:
+        """Relay new connections through `via`, or none if it is empty. Close the idle ones of the former route."""
+        with self._lock:
+            if self.relays.get(address, "") == via:
+                return
+            others = {leader: follower for leader, follower in self.relays.items() if leader != address}
+            self.relays = others | {address: via} if via else others
+            idle = self._idle.pop((address, False), [])
+            self._idle_count -= len(idle)
+        for _, channel in idle:
+            channel.close()
+
+    def _open(self, address: str, deadline: Deadline, bulk: bool, verify: Verify | None, via: str = "") -> Channel:
         step_s = deadline.remaining_s()  # for each round trip of the handshake
         step_s += QUEUE_DELAY_S if step_s and self.link.is_congested else 0.0  # a TCP connect cannot be prolonged later
         deadline = StallTimeout(time.monotonic() + step_s, step_s, None, self.link.excuse)
         began_s = time.monotonic()
-        channel = self._connect(address, deadline, bulk)
+        channel = self._connect(address, deadline, bulk, via)
         taken_s = time.monotonic() - began_s
         self.connect_s = min(self.connect_s or taken_s, taken_s)
         try:
@@ -130,11 +174,11 @@ class ChannelPool:
             raise
         return channel
 
-    def _connect(self, address: str, deadline: Deadline, bulk: bool) -> Channel:
+    def _connect(self, address: str, deadline: Deadline, bulk: bool, via: str) -> Channel:
         while True:
             key = self._key
             try:
-                return Channel.connect(address, key, deadline, bulk=bulk)
+                return Channel.connect(address, key, deadline, bulk=bulk, via=via)
             except (AuthenticationFailed, TokenInvalid) as error:
                 if self.has_newer_key(key):
                     continue
@@ -184,14 +228,15 @@ class ChannelPool:
             channel.close()
 
     def give(self, address: str, channel: Channel, *, bulk: bool = False) -> None:
-        """Return a connection to the pool, or close it if it is broken or the pool is full."""
+        """Return a connection to the pool, or close it if it is broken, its route has changed or the pool is full."""
         now_s = self._clock.monotonic()
         with self._lock:
             # Evict expired channels first, so that servers no longer in use do not fill the pool.
             closing = self._evict_expired(now_s) if self._idle_count >= IDLE_MAX else []
             channels = self._idle.setdefault((address, bulk), [])
             is_full = self._idle_count >= IDLE_MAX or len(channels) >= IDLE_PER_ADDRESS_MAX
-            if is_full or self._is_closed or channel.is_broken:
+            is_rerouted = (channel.via or self.relays) and channel.via != self.relays.get(address, "")
+            if is_full or is_rerouted or self._is_closed or channel.is_broken:
                 closing.append(channel)
             else:
                 channels.append((now_s, channel))

@@ -4,6 +4,9 @@ Each attempt has its own short timeout, so that a paused or partitioned master d
 While a master is unresponsive, the client polls the others for a new leader. It thus fails over promptly without
 resending to a leader that is merely slow. An error's `retry` attribute decides what happens next.
 
+If a follower names a leader that the client cannot reach, a thread looks for a follower that relays connections to it.
+Calls do not wait for that thread, so it does not delay the failover from a leader that is dead.
+
 A mutation has a call ID (session, sequence) and is resent with that ID until its outcome is known. The masters keep
 each result until the client acknowledges it, by sending a higher `first_unacked` sequence number. An abandoned call
 counts as finished, so the masters reject a delayed duplicate of it.
@@ -66,9 +69,11 @@ UNREACHABLE_GRACE_S = 5.0  # keep retrying for this long when all masters refuse
 REFRESH_S = 10.0  # how often a client in use asks the leader for the current masters
 SHORT_ATTEMPT_S = 1.0  # the timeout of a shorter retry says nothing about the master
 FALLBACK_AFTER_S = 3.0  # without a leader for this long, former addresses are tried too
+SEARCH_PAUSE_S = 0.5  # between two searches for a route to the leader
 TASK_RETRY_S = 0.2  # pause before a task is requested again that the leader could not start
 BRIEF_MAX = 80  # characters per master in an error message
-NO_LEADER = "has no leader"  # summary of a NotLeader or NoQuorum reply
+NO_LEADER = "has no leader"  # summary of a NotLeader or NoQuorum reply that names no leader
+UNREACHED_ADVICE = "check that master, and the network and firewall on the way to its address"
 RESOLVED_HINT_KEY = "leader"  # detail of a NotLeader error: the leader's client address
 
 log = get_logger(__name__)
@@ -100,6 +105,8 @@ class _CallAttempts:
         self.retryable_error: DfsError | None = None  # the leader's retryable error, if that was the latest result
         self.retries = 0
         self.answered: set[str] = set()
+        self.unreached: set[str] = set()  # the masters whose latest attempt got no reply
+        self.redirects: dict[str, DfsError] = {}  # by address: the latest reply, if it named a leader
         self.timeouts: dict[str, int] = {}
         self.last_results: dict[str, str] = {}  # by address: a summary of the latest reply or failure
         self.refusals: dict[str, DfsError] = {}  # by address: a permanent connection error
@@ -120,9 +127,28 @@ class _CallAttempts:
 
     @property
     def leaderless(self) -> bool:
-        """Whether at least one master replied, and the latest reply of each said that there is no leader."""
-        results = [self.last_results.get(address) for address in self.answered]
-        return bool(results) and all(result == NO_LEADER for result in results)
+        """Whether at least one master replied, and the latest reply of each said that it is not the leader."""
+        return bool(self.answered) and all(
+            address in self.redirects or self.last_results.get(address) == NO_LEADER for address in self.answered
+        )
+
+    @property
+    def unreached_leader(self) -> str:
+        """The leader that a follower's latest reply names, unless that master has itself denied being the leader."""
+        for error in self.redirects.values():
+            address = error.details[RESOLVED_HINT_KEY]
+            if address not in self.redirects and self.last_results.get(address) != NO_LEADER:
+                return _named_leader(error)
+        return ""
+
+    def record_result(self, address: str, result: str) -> None:
+        self.last_results[address] = result
+        self.redirects.pop(address, None)
+
+    def record_error_reply(self, address: str, error: DfsError) -> None:
+        self.record_result(address, _brief(error))
+        if _named_leader(error):
+            self.redirects[address] = error
 
     def begin_attempt(self, address: str) -> float:
         """Forget the errors that a new attempt supersedes, and return the time."""
@@ -138,7 +164,7 @@ class _CallAttempts:
             self.retryable_error, self.overloads = self._superseded
             self.last_results.setdefault(address, result)
         else:
-            self.last_results[address] = result
+            self.record_result(address, result)
 
     def record_refusal(self, address: str, error: DfsError) -> None:
         """Record a permanent connection error, which supersedes that master's earlier replies and timeouts."""
@@ -189,6 +215,7 @@ class Masters:
         self._unresponsive_until_s: dict[str, float] = {}
         self._handshakes: dict[str, HandshakeQueue] = {}  # by address
         self._asking = threading.Lock()  # held by the thread that polls for a new leader
+        self._search_at_s = 0.0  # when the next search for a route may begin; infinite during one
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -206,6 +233,11 @@ class Masters:
             if address is None or (channel := self._pool.take_idle(address)) is None:
                 return
             self._refresh_at_s = time.monotonic() + REFRESH_S
+            for relayed in self._pool.relays:
+                if relayed == address:  # the direct route may work again
+                    self._search_route(address, ())
+                else:
+                    self._pool.set_route(relayed, "")
             with self._pool.lent(address, channel):
                 reply = exchange(channel, m.GetMasterStatus(), Deadline.after(OPINION_TIMEOUT_S))
             if isinstance(reply, m.GetMasterStatusReply):
@@ -216,6 +248,7 @@ class Masters:
 
     def close(self) -> None:
         """Check the masters' addresses at least once, so that short-lived clients also follow changes."""
+        self._search_at_s = float("inf")
         if not self._has_refreshed:
             self.refresh()
 
@@ -357,11 +390,12 @@ class Masters:
                 continue
             error = answer.error()
             history.answered.add(address)
+            history.unreached.discard(address)
             if isinstance(error, DeadlineExceeded):  # the master hit the attempt's deadline, not the call's
                 history.is_uncertain = True
                 self._record_timeout(address, _brief(error), deadline, history)
                 continue
-            history.last_results[address] = _brief(error)
+            history.record_error_reply(address, error)
             waits = is_patient and error.details.get(SPACE) != SPACE_EXHAUSTED
             if error.retry is Retry.NEVER or (error.retry is Retry.SAME and not waits):
                 return answer
@@ -370,7 +404,7 @@ class Masters:
                 history.retryable_error = error
                 history.is_uncertain |= error.retry is Retry.UNKNOWN
                 return None
-            self._follow(error, address, order)
+            self._follow(error, address, order, history)
         return None
 
     def _unresponsive(self) -> list[str]:
@@ -401,14 +435,14 @@ class Masters:
                 if not (is_refused and self._pool.has_newer_key(channel.key)):
                     return answer
                 channel.close()
-            history.last_results[address] = "the access key was rotated"
+            history.record_result(address, "the access key was rotated")
             return None
         except InvalidArgument:  # the message could not be encoded, so nothing was sent
             raise
         except (NotLeader, NoQuorum) as error:  # the answer to the check of a new connection
             return m.ErrorReply.of(error)
         except Overloaded as error:  # the master closed the connection without executing the request
-            history.last_results[address] = _brief(error)
+            history.record_result(address, _brief(error))
             if IDLE_CLOSED not in error.details:
                 history.overloads[address] = error
             return None
@@ -419,11 +453,12 @@ class Masters:
             self._record_timeout(address, result, deadline, history)
         except DfsError as error:
             reason = error.message
-            history.last_results[address] = _brief(error)
+            history.record_result(address, _brief(error))
             if error.retry is Retry.NEVER:  # for example, a wrong secret or an incompatible version
                 history.record_refusal(address, error)
             self._forget_leader(address)
         history.is_uncertain |= is_sent
+        history.unreached.add(address)
         log.debug("master_attempt_failed", address=address, reason=reason)
         return None
 
@@ -494,7 +529,7 @@ class Masters:
             if self._leader == address:
                 self._leader = None
 
-    def _follow(self, error: DfsError, address: str, order: MasterRound) -> None:
+    def _follow(self, error: DfsError, address: str, order: MasterRound, history: _CallAttempts) -> None:
         """Follow the leader hint in a follower's error."""
         self._forget_leader(address)
         self._add_addresses(hinted_masters(error))
@@ -503,6 +538,30 @@ class Masters:
             return
         self._add_addresses((hint,))
         order.hint(hint)
+        if hint in history.unreached or hint in self._unresponsive():
+            self._search_route(hint, (address, *(other for other in self.addresses if other not in (address, hint))))
+
+    def _search_route(self, leader: str, followers: Sequence[str]) -> None:
+        """Start a thread that looks for a route to the leader, unless one is running or has just ended."""
+
+        def search() -> None:
+            try:
+                if self._pool.find_route(leader, followers, CONNECT_TIMEOUT_S, self._verify):
+                    log.info("leader_relayed", leader=leader, follower=self._pool.relays.get(leader))
+                    with self._lock:
+                        self._unresponsive_until_s.pop(leader, None)
+                    self._pool.find_route(leader, (), CONNECT_TIMEOUT_S, self._verify)  # it may only have paused
+            finally:
+                self._search_at_s = time.monotonic() + SEARCH_PAUSE_S
+
+        with self._lock:
+            if time.monotonic() < self._search_at_s:
+                return
+            self._search_at_s = float("inf")
+        try:
+            threading.Thread(target=search, name="dfs-route", daemon=True).start()
+        except RuntimeError:  # the process is exiting, or has reached its limit of threads
+            self._search_at_s = time.monotonic() + SEARCH_PAUSE_S
 
     # --- failing a call -------------------------------------------------------------------------------------
 
@@ -533,6 +592,11 @@ class Masters:
                 f"running ({way_to_start(self._configured)}) and that the addresses are correct",
                 address=self._configured[0],
             )
+        if leader := history.unreached_leader:
+            raise NoQuorum(
+                f"cannot reach the leader of cluster {self._cluster!r}, {leader}, for {waited_s:.1f} s "
+                f"({history.results}); {UNREACHED_ADVICE}"
+            )
         raise NoQuorum(
             f"no quorum: cluster {self._cluster!r} has had no leader for {waited_s:.1f} s ({history.results}); "
             f"{self._quorum_advice}"
@@ -542,6 +606,12 @@ class Masters:
         """Return the error for a mutation that was sent but whose outcome is unknown."""
         name, waited_s = type(message).__name__, time.monotonic() - history.started_s
         if history.leaderless and not history.retryable_error:
+            if leader := history.unreached_leader:
+                return NoQuorum(
+                    f"cannot reach the leader, {leader}, for {waited_s:.1f} s ({history.results}); {name} may or may "
+                    f"not have been applied: {UNREACHED_ADVICE}, then check before retrying",
+                    may_have_happened="yes",
+                )
             return NoQuorum(
                 f"no quorum for {waited_s:.1f} s ({history.results}); {name} may or may not have been applied: "
                 f"{self._quorum_advice}, then check before retrying",
@@ -565,11 +635,17 @@ def _refused_resend(reason: str) -> AuthenticationFailed:
     return AuthenticationFailed(text, may_have_happened="yes")
 
 
+def _named_leader(error: DfsError) -> str:
+    """Describe the leader that a redirect names, such as "master m1 at HOST:PORT"; return "" for any other error."""
+    address = error.details.get(RESOLVED_HINT_KEY, "") if isinstance(error, NotLeader) else ""
+    return address and (error.message.partition("; the leader is ")[2] or address)
+
+
 def _brief(error: DfsError) -> str:
     """Return a short summary of an error, for a message that lists several masters."""
     match error:
         case NotLeader() | NoQuorum():
-            return NO_LEADER
+            return f"follows {leader}" if (leader := _named_leader(error)) else NO_LEADER
         case ConnectionFailed():  # keep only REASON of "cannot connect to ADDRESS: REASON; ADVICE"
             why = error.message.partition(": ")[2]
             return (why or error.message).partition(";")[0][:BRIEF_MAX]
