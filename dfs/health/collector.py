@@ -102,14 +102,15 @@ def _ask_masters(client: DfsClient, seen: Observation) -> Observation:
     ]
     masters.sort(key=lambda master: master.name)
     unresponsive.sort(key=lambda master: master.name)
-    return replace(seen, masters=masters, unresponsive=unresponsive, members=members, asked_ms=asked_ms)
+    relays = client.inspection.relays()
+    return replace(seen, masters=masters, unresponsive=unresponsive, relays=relays, members=members, asked_ms=asked_ms)
 
 
 def _ask_leader(client: DfsClient, seen: Observation, extras: Extra) -> Observation:
     try:
         cluster = client.cluster_status()
         seen = replace(seen, cluster=cluster)
-        if seen.leader is None:  # it may just have been elected
+        if seen.leader is None:  # it may just have been elected, or be reachable only through the relay found now
             seen = _ask_masters(client, seen)
         if Extra.REPORT in extras:
             seen = replace(seen, report=client.inspection.report())
@@ -125,6 +126,8 @@ def _ask_leader(client: DfsClient, seen: Observation, extras: Extra) -> Observat
             with contextlib.suppress(DfsError):  # empty masters may refuse to list
                 seen = replace(seen, keys=client.keys.list())
     except DfsError as error:
+        if seen.leader is None and seen.named_leader:  # the followers may have lost that leader meanwhile
+            seen = _ask_masters(client, seen)
         return replace(seen, error=error)
     return seen
 
@@ -141,14 +144,17 @@ def _why_no_leader(masters: Sequence[MasterStatus], unresponsive: Sequence[Unres
 def _ping(
     client: DfsClient, seen: Observation, config: ClusterConfig, wanted: Collection[str] | None
 ) -> dict[str, NodeAnswer]:
-    """Ping the nodes of `config`. One that fails gets its configured role, or is omitted if it is meant to be down."""
+    """Ping the nodes of `config`. One that fails gets its configured role, or is omitted if it is meant to be down.
+
+    A leader that is reached through a relay is omitted too, because its reply would not show that it is reachable.
+    """
     nodes = {name: node.address for name, node in config.nodes.items() if wanted is None or name in wanted}
     masters = {master.name for master in config.masters}
     excused = {server.info.name for server in seen.servers if is_intentionally_offline(server)}
     return {
         name: answer if answer.error is None else replace(answer, role="master" if name in masters else "chunk")
         for name, answer in zip(nodes, client.inspection.ping(nodes.values(), NODE_TIMEOUT_S), strict=True)
-        if answer.error is None or name not in excused
+        if (answer.error is None or name not in excused) and answer.address not in seen.relays
     }
 
 

@@ -76,6 +76,7 @@ class Observation:
 
     masters: Sequence[MasterStatus] = ()  # those that responded, sorted by name
     unresponsive: Sequence[UnresponsiveMaster] = ()
+    relays: Mapping[str, str] = field(default_factory=dict)  # the relaying follower's address, by the leader's
     cluster: GetClusterStatusReply | None = None  # None if no leader responded
     error: DfsError | None = None  # why a request to the leader failed
     config: ClusterConfig | None = None  # cluster.ini, if the observer has one
@@ -100,6 +101,12 @@ class Observation:
         """The master that reports itself as the leader; if several do, the one with the highest term."""
         leaders = [master for master in self.masters if master.role == "leader"]
         return max(leaders, key=lambda master: master.term, default=None)
+
+    @property
+    def named_leader(self) -> str:
+        """The name of the leader according to the follower with the highest term; "" if no follower has one."""
+        followers = [master for master in self.masters if master.role == "follower" and master.leader]
+        return max(followers, key=lambda master: master.term).leader if followers else ""
 
     @property
     def now_ms(self) -> int:

@@ -20,7 +20,7 @@ from dfs.config import BYTE_ORDER_MARKS, ClusterConfig, load_config
 from dfs.errors import ConfigError, ConnectionFailed, DfsError
 from dfs.feature_level import LEVEL_OBJECTS
 from dfs.health.checks.machine import diagnose_config, diagnose_machine, diagnose_secret
-from dfs.health.checks.masters import MASTER_DISK
+from dfs.health.checks.masters import MASTER_DISK, check_relayed_leader
 from dfs.health.checks.servers import check_reach
 from dfs.health.codes import Code, Level
 from dfs.health.collector import Extra, observe
@@ -172,6 +172,7 @@ def _check_reach(cli: Cli) -> Iterator[Finding]:
     seen = observe(cli.client, None, Extra.PROBES)
     if seen.error is not None:
         raise seen.error
+    yield from check_relayed_leader(seen)
     yield from check_reach(seen)
 
 

@@ -21,6 +21,7 @@ DISK_WAIT_HANGING_MS: Final = 20_000  # for one write with fsync; a saturated ha
 FREE_FULL: Final = 128 << 20  # bytes for the journal to grow; the next checkpoint must fit as well
 FREE_LOW: Final = 1 << 30  # bytes, in addition to the size of two checkpoints
 MASTER_DISK: Final = ": data_dir"  # follows a master's name in the location of a finding about its free space
+UNREACHED_LEADER: Final = "is the leader, but cannot be reached from this machine"
 ISOLATED_HINT: Final = (
     "check the network between this master and the others. If their logs say that a disk was replaced or restored,"
     f" this master may hold the newest metadata: keep its data_dir, and {RECOVER_HINT}"
@@ -30,6 +31,7 @@ ISOLATED_HINT: Final = (
 def check_masters(seen: Observation) -> Iterator[Finding]:
     yield from _check_config(seen)
     yield from _check_unresponsive(seen)
+    yield from check_relayed_leader(seen)
     for master in seen.masters:
         yield from _check_member(seen, master)
         yield from check_hanging_disk(master)
@@ -56,7 +58,9 @@ def _unlisted_leader(seen: Observation) -> str:
     """Return the name of the leader if the observer reached it only through a follower's redirect."""
     if seen.cluster is None or seen.leader is not None:
         return ""
-    return next((master.leader for master in seen.masters if master.leader), "")
+    leader = next((master.leader for master in seen.masters if master.leader), "")
+    is_listed = any(master.name in (leader, master.address) for master in seen.unresponsive)  # or its name is unknown
+    return "" if is_listed else leader
 
 
 def _is_silent(seen: Observation) -> bool:
@@ -68,10 +72,27 @@ def _check_unresponsive(seen: Observation) -> Iterator[Finding]:
         if master.is_refusal:
             code, what = Code.MASTER_REJECTS_CLIENT, "refuses this client"
             why, todo = master.error.message, "use the cluster name and the secret that the master started with"
+        elif seen.leader is None and master.name == seen.named_leader:
+            code, what = Code.MASTER_DOWN, UNREACHED_LEADER
+            why, todo = "the other masters still follow it", f"unless it has just stopped, {_port_hint(master.address)}"
         else:
             code, what = Code.MASTER_DOWN, "does not answer"
             why, todo = "it may not count towards the quorum", "start it, or check its log and its network"
         yield problem(code, master.name, what, why, todo, summary=f"master {master.name} {what}", node=master.name)
+
+
+def _port_hint(address: str) -> str:
+    return f"check the network and the firewalls between this machine and {address}"
+
+
+def check_relayed_leader(seen: Observation) -> Iterator[Finding]:
+    if seen.leader is not None:
+        name = seen.leader.name
+        for address, follower in seen.relays.items():
+            why, summary = f"the master at {follower} relays the requests", f"master {name} {UNREACHED_LEADER}"
+            yield problem(
+                Code.MASTER_DOWN, name, UNREACHED_LEADER, why, _port_hint(address), summary=summary, node=name
+            )
 
 
 def _is_isolated(seen: Observation, master: MasterStatus) -> bool:
@@ -102,7 +123,7 @@ def _check_member(seen: Observation, master: MasterStatus) -> Iterator[Finding]:
     elif seen.leader is not None and _is_isolated(seen, master):
         what = f"has no contact with the leader, {seen.leader.name}"
         why = "this master does not count towards the quorum, so another failure may stop all writes"
-        summary = f"master {name} has no contact with a leader"
+        summary = f"master {name} {what}"
         yield problem(Code.MASTER_ISOLATED, name, what, why, ISOLATED_HINT, summary=summary, node=name)
 
 
@@ -136,7 +157,7 @@ def _check_quorum(seen: Observation) -> Iterator[Finding]:
     shown = f"{voting} of {count_text(count, 'master')} {'is' if voting == 1 else 'are'} voting, {wanted}"
     if not seen.masters and not _is_silent(seen):
         return  # masters that refuse this client may well have a leader
-    if seen.leader is None and not _unlisted_leader(seen):
+    if seen.leader is None and not (seen.named_leader or _unlisted_leader(seen)):
         yield from _explain_no_leader(seen, shown)
         return
     if seen.leader is not None:
@@ -150,6 +171,8 @@ def _check_quorum(seen: Observation) -> Iterator[Finding]:
     if seen.error is not None:
         what, why = seen.error.message, "the chunk servers cannot be checked"
         summary = f"the leader does not respond ({what})"
+        if seen.leader is None and seen.named_leader:
+            summary = f"the leader, {seen.named_leader}, responds neither directly nor through another master"
         yield problem(Code.LEADER_UNRESPONSIVE, "leader", what, why, "try again", summary=summary)
 
 

@@ -273,7 +273,7 @@ def test_exit_reason_of_a_local_daemon_is_shown(
 
 def test_master_without_leader_contact_degrades_the_cluster(client: MemoryClient, run: Run) -> None:
     change_masters(client, leader=("m1", "m1", ""))
-    assert run("status").output.splitlines()[0] == "degraded: master m3 has no contact with a leader"
+    assert run("status").output.splitlines()[0] == "degraded: master m3 has no contact with the leader, m1"
 
 
 def test_failed_election_shows_its_reason(
