@@ -153,7 +153,12 @@ class ChannelPool:
                 return
             others = {leader: follower for leader, follower in self.relays.items() if leader != address}
             self.relays = others | {address: via} if via else others
-            idle = self._idle.pop((address, False), [])
+        self.close_idle_to(address)
+
+    def close_idle_to(self, address: str, *, bulk: bool = False) -> None:
+        """Close the idle connections to a node that has failed, since each could take a whole timeout to fail too."""
+        with self._lock:
+            idle = self._idle.pop((address, bulk), [])
             self._idle_count -= len(idle)
         for _, channel in idle:
             channel.close()

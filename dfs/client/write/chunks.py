@@ -128,6 +128,7 @@ class ChunkWriter:
             now_s = time.monotonic()
             for server in failure.failed:
                 self._health.failed(server, now_s)
+                self._pool.close_idle_to(server.address, bulk=True)
             log.warning("chunk_not_written", handle=target.handle, head=head, reason=failure.error.message)
             raise
         if chunk.length >= FAST_SPEED and self.link.record_finished(chunk.length, time.monotonic() - began_s):

@@ -22,7 +22,7 @@ from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new
 from dfs.master.files.file_versions import FileVersions
 from dfs.master.files.sampling import ChainSampler, candidate_of
 from dfs.master.healing.group_layout import GroupLocations
-from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
+from dfs.master.healing.placement import REPLICAS_MIN_AUTOMATIC, Candidate, plan_chains, replicas_needed
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness, ServerView, replaced_servers, room_of, why_ineligible
 from dfs.master.state.content.extents import HOLE
@@ -374,14 +374,17 @@ class ChunkLocator:
         if replica_losses(prompt).covers(promised_losses(replication, 0, len({it.domain for it in working}))):
             return [it for it in working if view.draw(it.server_id, self._rng.random)]
         kept = [it for it in working if not view.is_left_out(it.server_id)]
-        return next((found for found in (kept, working) if len(found) >= needed), candidates)
+        if len(kept) >= max(needed, REPLICAS_MIN_AUTOMATIC):  # speed is never worth the last spare copy
+            return kept
+        return working if len(working) >= needed else candidates
 
     def would_avoid(self, chain: Collection[ServerId]) -> bool:
         """Return whether an open tail should move, because a new one would do without a suspect in its chain."""
         if not (suspects := self._view.verdict.suspects.intersection(chain)):
             return False
-        others = [it for it in self._candidates(())[0] if not self._view.is_left_out(it.server_id)]
-        return all(map(self._view.is_left_out, suspects)) and len(others) >= self._needed(len(chain))
+        other_count = sum(not self._view.is_left_out(it.server_id) for it in self._candidates(())[0])
+        needed = max(self._needed(len(chain)), REPLICAS_MIN_AUTOMATIC)
+        return other_count >= needed and all(map(self._view.is_left_out, suspects))
 
     def _uses_writer_id(self, message: m.Allocate) -> bool:
         """Return whether new chunk handles embed a writer ID, which identifies the upload that they belong to.

@@ -137,9 +137,10 @@ def _link_limp(peers: Sequence[Quality], traffic: float, usual_speed: float, fac
     """Judge a machine by its best link. One that moves much `traffic` is busy, and neither slow nor lossy."""
     if len(peers) < WITNESS_COUNT:
         return None
-    speed, loss = max(it.speed for it in peers), min(it.loss for it in peers)
+    checked, loss = max(it.speed for it in peers), min(it.loss for it in peers)
+    speed = checked and max(checked, traffic)
     is_lossy = loss >= LOSS_MIN and 2 * traffic < usual_speed
-    is_slow = factor * max(speed, traffic if speed else 0.0) < usual_speed
+    is_slow = factor * speed < usual_speed
     if not (is_lossy or is_slow):
         return None
     text = f"its link loses {loss:.0%} of the packets"

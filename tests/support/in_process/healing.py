@@ -60,7 +60,7 @@ class Scene:
         leader = self.trio.leader
         # The leader's own liveness task would take time that the test has skipped for a pause of the master.
         liveness = LivenessTask(leader.config, leader.state, leader.view, leader.clock)
-        background_tasks = [liveness, *tasks_of(leader, "reports", "writers", *HEALING_TASKS)]
+        background_tasks = [liveness, *tasks_of(leader, "suspicion", "reports", "writers", *HEALING_TASKS)]
         for _ in range(0, seconds, self.interval_s):
             self.trio.clock.advance(self.interval_s)
             for name, server in self.servers.items():

@@ -5,8 +5,9 @@
 
 from __future__ import annotations
 
+import math
 import random
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -32,7 +33,7 @@ from dfs.net.messages import (
     StatReply,
     encode,
 )
-from dfs.net.parts import CallId, CopyFailure, CopyReplica, DiskReport, NewChunk, NewExtent, ReplicaReport
+from dfs.net.parts import CallId, CopyFailure, CopyReplica, DiskReport, LinkSample, NewChunk, NewExtent, ReplicaReport
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE
 from dfs.testing.clock import FakeClock
@@ -171,6 +172,10 @@ class FakeChunkServer:
         self.disk_state = "ok"
         self.disk_wait_ms = 0
         self.evicting: tuple[ChunkHandle, ...] = ()
+        self.link_samples: list[LinkSample] = []  # for the next heartbeat
+        self.link_traffic = 0
+        self.check_link: Callable[[str], LinkSample] | None = None  # answers the leader's orders
+        self.copies_max = math.inf  # per heartbeat
         self.replicas: dict[ChunkHandle, ReplicaReport] = {}
         self.fetched: list[CopyReplica] = []  # copy orders that `work` has executed
         self._added: list[ReplicaReport] = []
@@ -203,6 +208,7 @@ class FakeChunkServer:
     ) -> HeartbeatReply:
         """Send a heartbeat to the leader."""
         disk = DiskReport("/data", 2 * self.free, self.free, len(self.replicas), self.disk_state)
+        samples, self.link_samples = tuple(self.link_samples), []
         return await self.trio.expect(
             HeartbeatReply,
             Heartbeat(
@@ -219,6 +225,8 @@ class FakeChunkServer:
                 tuple(copy_failures),
                 disk_wait_ms=self.disk_wait_ms,
                 evicting=self.evicting,
+                link_samples=samples,
+                link_traffic=self.link_traffic,
             ),
         )
 
@@ -230,7 +238,9 @@ class FakeChunkServer:
             await self.register()
         elif reply.must_report:
             await self.report()
-        for order in reply.copies:
+        if self.check_link is not None:
+            self.link_samples += map(self.check_link, reply.link_checks)
+        for order in reply.copies[: min(len(reply.copies), self.copies_max)]:
             self._added.append(self.put(order.handle, order.length, order.crc))
             self.fetched.append(order)
         for handle in (order.handle for order in reply.orders):

@@ -198,6 +198,18 @@ def test_good_replicas_come_first_then_failed_ones_then_dead_ones() -> None:
     assert [found.name for found in health.order(servers, 111, turn=0)] == ["c2", "c3", "c4", "c1"]
 
 
+def test_server_that_keeps_failing_is_avoided_for_longer() -> None:
+    health, now_s, periods_s = ServerHealth(10), 0.0, []
+    for pause_s in (0, 2, 2, 2, 60):
+        now_s = failed_s = now_s + pause_s
+        health.failed(server(1), now_s)
+        health.failed(server(1), now_s)  # another thread
+        while health.bad(now_s):
+            now_s += 1
+        periods_s.append(now_s - failed_s)
+    assert periods_s == [10, 20, 30, 30, 10]
+
+
 def test_a_server_that_worked_is_good_again() -> None:
     health = ServerHealth()
     health.failed(server(1), now_s=0)

@@ -1,7 +1,11 @@
 """The protection line states what the chunks and the metadata survive together."""
 
-import pytest
+import dataclasses
 
+import pytest
+from msgspec.structs import replace
+
+from dfs.config import RACK_UNSET
 from dfs.health.observation import Observation
 from dfs.health.survival import survival
 from dfs.net import messages as m
@@ -29,6 +33,17 @@ def observed(protection, hosts, *, kernels="", down=0, replication=3, level=6):
         servers, SpaceStatus(*[0] * 12), replication, 1, level=level, protection=protection
     )
     return Observation(masters=masters, members=m.MemberList(0, tuple(members)), cluster=cluster)
+
+
+def test_containers_that_mask_the_boot_id_qualify_the_promise_of_a_machine():
+    def masked(rack):
+        seen = observed(MACHINES, "xyz")
+        first, *rest = seen.cluster.servers
+        first = replace(first, info=replace(first.info, rack=rack), has_masked_boot_id=True)
+        return survival(dataclasses.replace(seen, cluster=replace(seen.cluster, servers=(first, *rest))))
+
+    assert masked(RACK_UNSET).text.endswith("1 machine (unless the containers of x share a machine with others)")
+    assert (masked(RACK_UNSET).machine_losses, masked("host-1").machine_losses) == (None, 1)
 
 
 @pytest.mark.parametrize(

@@ -476,3 +476,17 @@ def test_appender_learns_of_a_hung_server(chain: Chain, monkeypatch: pytest.Monk
     error = expect(reply, m.ErrorReply).error()
     assert isinstance(error, errors.TailClosed)
     assert error.details["failed"] in [server.address for server in chain.servers[MIDDLE : position + 1]]
+
+
+@pytest.mark.parametrize("hung", [1, 2])
+def test_chain_blames_the_server_that_hangs(chain: Chain, monkeypatch: pytest.MonkeyPatch, hung: int) -> None:
+    """Each server waits less long than the one before it, so the last that waits is the first to give up."""
+    monkeypatch.setattr(m, "TAIL_CREATE_TIMEOUT_S", 3.0)
+    monkeypatch.setattr("dfs.chunk.tails.service.BATCH_TIMEOUT_S", 3.0)
+    chain.hung.add(hung)
+    handle, addresses = new_chunk_handle(), tuple(server.address for server in chain.servers[1:])
+    create = m.CreateTail(handle, token(handle, Rights.SEAL), addresses, 0, TAIL_SIZE, TAIL_SIZE // 4, (), True)
+    for call in (lambda: chain.connect().call(create, soon()), lambda: chain.append(b"record")):
+        with pytest.raises(errors.DfsError) as raised:
+            call()
+        assert raised.value.details["failed"] == chain.servers[hung].address

@@ -1,4 +1,4 @@
-"""Copy orders, surplus replicas and slow server detection. Every order ends, whatever its server reports."""
+"""Copy orders and surplus replicas. Every order ends, whatever its server reports."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from dfs.master.healing.orders import (
 )
 from dfs.master.healing.repair import CopyPlan
 from dfs.master.healing.survey import Work
-from dfs.master.servers.view import LatencyStats, slow_servers
 from dfs.master.state.views import ChunkView
 from dfs.net.parts import COPY_PREEMPTED, CopyFailure
 
@@ -203,52 +202,3 @@ def test_due_replicas_are_the_oldest_and_readding_resets_the_time() -> None:
     for server_id, due, _ in queue.due(100.0):
         queue.drop(server_id, due)  # modification during iteration is allowed
     assert len(queue) == 0
-
-
-# --- slow servers -------------------------------------------------------------------------------------
-
-
-def latencies(*waits_ms: int, beats: int = 30) -> dict[ServerId, LatencyStats]:
-    found = {ServerId(bytes([number]) * 16): LatencyStats() for number in range(1, len(waits_ms) + 1)}
-    for beat in range(beats):
-        for latency, wait_ms in zip(found.values(), waits_ms, strict=True):
-            latency.record(wait_ms, float(beat), 1.0)
-    return found
-
-
-def test_a_server_is_slow_by_comparison_with_the_others_only() -> None:
-    assert slow_servers(latencies(10, 12, 900, 11), ()) == {OTHER}
-    assert slow_servers(latencies(900, 800, 900, 1000), ()) == frozenset(), "all are alike"
-    assert slow_servers(latencies(1, 1, 90, 1), ()) == frozenset(), "below the latency floor"
-    assert slow_servers(latencies(1, 5000), ()) == frozenset(), "two servers are too few to compare"
-    assert len(slow_servers(latencies(1, 1, 1, 1, 9000, 9000, 9000), ())) == 2, "the others must absorb the load"
-
-
-def test_slow_server_recovers_only_near_the_median() -> None:
-    halfway = latencies(100, 100, 350, 100)
-    assert slow_servers(halfway, ()) == frozenset()
-    assert slow_servers(halfway, {OTHER}) == {OTHER}
-    assert slow_servers(latencies(100, 100, 150, 100), {OTHER}) == frozenset()
-
-
-def test_late_heartbeats_count_as_slowness_but_an_outage_does_not() -> None:
-    found = latencies(1, 1, 1, 1)
-    now_s = dict.fromkeys(found, 29.0)
-    for _ in range(20):
-        for server_id, latency in found.items():
-            now_s[server_id] += 2.9 if server_id == OTHER else 1.0
-            latency.record(1, now_s[server_id], 1.0)
-    assert slow_servers(found, ()) == {OTHER}
-    absent = latencies(1, 1, 1, 1)
-    absent[OTHER].record(1, 1000.0, 1.0)
-    assert slow_servers(absent, ()) == frozenset()
-
-
-def test_many_early_heartbeats_of_a_busy_server_weigh_no_more_than_one_in_time() -> None:
-    calm, busy = LatencyStats(), LatencyStats()
-    for latency in (calm, busy):
-        latency.record(0, 0.0, 1.0)
-    for beat in range(1, 101):
-        busy.record(1000, beat / 100, 1.0)
-    calm.record(1000, 1.0, 1.0)
-    assert calm.wait_ms * 0.8 < busy.wait_ms <= calm.wait_ms

@@ -1,0 +1,49 @@
+"""A chunk server measures its links to other servers by the kernel's counters."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from dfs.chunk.link_meter import SAMPLE_S, SAMPLE_SIZE, LinkMeter
+from dfs.chunk.replication.chain import PeerConnections
+from dfs.chunk.replication.link_checks import LinkChecks
+from dfs.net.parts import LinkSample
+from dfs.system import network_counters
+from dfs.system.network_counters import Sent, interface_totals
+from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer
+
+
+def test_check_measures_a_running_server_and_fails_for_a_stopped_one(tmp_path: Path) -> None:
+    with contextlib.closing(PeerConnections(KEY)) as peers:
+        server = LoopbackChunkServer(tmp_path / "a")
+        try:
+            LinkChecks(peers).check(server.address)
+        finally:
+            server.close()
+        (sample,) = peers.meter.take()
+        assert (sample.is_check, sample.speed > 0, sample.segment_count > 0) == (True, True, True)
+        LinkChecks(peers).check(server.address)
+        assert peers.meter.take()[-1] == LinkSample(server.address, 0, is_check=True)
+
+
+def test_transfers_become_a_sample_once_they_outlast_the_clock_tick_and_slow_start() -> None:
+    meter = LinkMeter()
+    meter.record_transfer("near", Sent(1000, 0.8 * SAMPLE_S, 10, 1))
+    meter.record_transfer("far", Sent(1000, 2 * SAMPLE_S, round_trip_s=SAMPLE_S))
+    assert meter.take() == ()
+    meter.record_transfer("near", Sent(1000, 1.2 * SAMPLE_S, 10, 0))
+    meter.record_transfer("fast", Sent(3 * SAMPLE_SIZE, 0.0))
+    assert meter.take() == (
+        LinkSample("near", round(1000 / SAMPLE_S), 20, 1),
+        LinkSample("fast", round(SAMPLE_SIZE / SAMPLE_S)),
+    )
+
+
+def test_interface_totals_omit_the_loopback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    counters = "1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16"
+    (tmp_path / "dev").write_text(f"Inter-|\n face |\n    lo: {counters}\neth0:1:{counters}\n")
+    monkeypatch.setattr(network_counters, "INTERFACES_FILE", tmp_path / "dev")
+    assert interface_totals() == {("eth0:1", "in"): 1, ("eth0:1", "out"): 9}
