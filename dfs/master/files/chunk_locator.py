@@ -20,7 +20,7 @@ from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.formatting import size_text
 from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
 from dfs.master.files.file_versions import FileVersions
-from dfs.master.files.sampling import ChainSampler, candidate_of
+from dfs.master.files.sampling import ChainSampler, candidate_of, fast_enough
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.placement import REPLICAS_MIN_AUTOMATIC, Candidate, plan_chains, replicas_needed
 from dfs.master.raft_state import MasterState
@@ -372,7 +372,7 @@ class ChunkLocator:
         if len(prompt) == len(candidates):
             return candidates
         if replica_losses(prompt).covers(promised_losses(replication, 0, len({it.domain for it in working}))):
-            return [it for it in working if view.draw(it.server_id, self._rng.random)]
+            return fast_enough(working, view)
         kept = [it for it in working if not view.is_left_out(it.server_id)]
         if len(kept) >= max(needed, REPLICAS_MIN_AUTOMATIC):  # speed is never worth the last spare copy
             return kept

@@ -7,12 +7,14 @@ index never places a chunk on a server that has become ineligible.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from statistics import median_low
 
 from dfs.clock import Clock
 from dfs.config import ClusterConfig
 from dfs.ids import ServerId
 from dfs.master.healing.placement import Candidate, DomainIndex, plan_chains
 from dfs.master.raft_state import MasterState
+from dfs.master.servers.suspects import LINK
 from dfs.master.servers.view import ClusterView, ServerView, why_ineligible, working_disk_count
 from dfs.protection import Location
 
@@ -52,10 +54,10 @@ class ChainSampler:
             for _ in range(SAMPLES_MAX):
                 for server_id in index.sample(replication, self._rand):
                     if server_id not in seen:
-                        is_drawn = self._view.draw(server_id, self._rand)
-                        seen[server_id] = self._candidate(server_id, now_s, wall_ms) if is_drawn else None
+                        seen[server_id] = self._candidate(server_id, now_s, wall_ms)
                     if (candidate := seen[server_id]) is not None:
                         sample[server_id] = candidate
+                sample = {it.server_id: it for it in fast_enough([*sample.values()], self._view)}
                 domains = {candidate.domain for candidate in sample.values()}
                 if len(sample) >= replication and len(domains) >= min(replication, index.domain_count):
                     break
@@ -79,6 +81,20 @@ class ChainSampler:
         if why_ineligible(server, self._view, now_s, wall_ms, self._config.chunk_size):
             return None
         return candidate_of(seen, self._state.parts.servers.layout[server_id])
+
+
+def fast_enough(candidates: list[Candidate], view: ClusterView) -> list[Candidate]:
+    """Drop the servers that limp. One with a slow link stays if the others are so busy that it is no slower."""
+    limping = view.verdict.limping
+    if not limping:
+        return candidates
+    usual_load = 1 + median_low([it.load for it in candidates if it.server_id not in limping] or [0])
+    return [
+        it
+        for it in candidates
+        if (limp := limping.get(it.server_id)) is None
+        or (limp.cause == LINK and (it.load + 1) * limp.factor <= usual_load)
+    ]
 
 
 def candidate_of(seen: ServerView, location: Location) -> Candidate:

@@ -51,7 +51,6 @@ class Limp(NamedTuple):
     cause: str
     text: str
     is_severe: bool = True  # it may make the server a suspect
-    share: float = 0.0  # of its usual part of the new chunks, which it gets even if other servers could take them
 
     @property
     def is_failing(self) -> bool:
@@ -152,7 +151,7 @@ def _link_limp(peers: Sequence[Quality], traffic: float, usual_speed: float, fac
     if is_slow and all(it.has_failures for it in peers):
         return Limp(math.inf, cause, text)
     times = max(SLOW_LINK_FACTOR, usual_speed / speed)
-    return Limp(times, cause, text, share=0.0 if is_lossy else 1 / times)
+    return Limp(times, cause, text)
 
 
 class CatchUp:

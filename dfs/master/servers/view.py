@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from dfs.feature_level import LEVEL_FIRST
@@ -345,11 +345,6 @@ class ClusterView:
     def is_left_out(self, server_id: ServerId) -> bool:
         """Return whether a new chunk should rather have fewer copies than one on this server."""
         return self.is_failing(server_id) or (server_id in self.verdict.suspects and not self.catch_up.is_behind)
-
-    def draw(self, server_id: ServerId, rand: Callable[[], float]) -> bool:
-        """Return whether to consider a server that others can replace. One with a slow link gets a small share."""
-        limp = self.verdict.limping.get(server_id)
-        return not self.is_unreachable(server_id) and (limp is None or (limp.share > 0 and rand() < limp.share))
 
     def is_unreachable(self, server_id: ServerId) -> bool:
         """Return whether the leader's probes of the server fail although it sends heartbeats.

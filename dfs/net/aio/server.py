@@ -462,7 +462,8 @@ class _ServerConnection(FrameConnection):
             return
         self._relay, self._is_read_paused = relay, False
         relay.join(self._transport)
-        log.debug("connection_relayed", peer=self.peer, to=address)
+        seen_as = address_text(relay.transport.get_extra_info("sockname"))  # in the other node's logs and audit log
+        log.info("connection_relayed", peer=self.peer, to=address, seen_as=seen_as)
 
     def _resume(self) -> None:
         self._has_yielded = False

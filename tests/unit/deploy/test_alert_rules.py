@@ -106,6 +106,7 @@ FAULTS = {
     "DfsMasterDiskSlow": latencies("dfs_master_journal_sync_seconds", is_slow=True),
     "DfsMasterLoopLags": latencies("dfs_master_loop_lag_seconds", is_slow=True),
     "DfsCheckpointsFail": {"m2 dfs_master_checkpoint_index": 0, "m2 dfs_master_applied_index": 1_000_001},
+    "DfsChunkServerImpaired": {'m1 dfs_chunk_server_findings{server="c1",code="server_slow"}': 1},
     "DfsChunkServerDead": {'m1 dfs_chunk_servers{state="dead"}': 1},
     "DfsChunkServerUnreachable": {finding("server_unreachable"): 1},
     "DfsChunkServerDropsLargePackets": {finding("server_drops_large_packets"): 1},

@@ -9,6 +9,7 @@ import pytest
 
 from dfs.client.plan import ServerHealth
 from dfs.errors import InvalidArgument
+from dfs.master.healing.placement import SCAN_MAX
 from dfs.master.servers.suspects import CATCH_UP_S
 from dfs.net import messages as m
 from dfs.net.parts import LinkSample
@@ -163,14 +164,16 @@ def test_only_one_failure_domain_is_written_without() -> None:
     run(test())
 
 
-def test_slow_link_gets_chunks_by_its_speed_where_others_can_take_its_place() -> None:
+@pytest.mark.parametrize("count", [6, SCAN_MAX + 2])
+def test_slow_link_gets_chunks_by_its_speed_where_others_can_take_its_place(count: int) -> None:
     async def test() -> None:
-        scene = await Machines.of(6)
+        scene = await Machines.of(count)
         scene.speeds["c2"] = SPEED // 10
         await scene.in_use(NAMED_WITHIN_S)
-        counts = await scene.chains(600)
-        assert counts.total() == 3 * 600
-        assert 0 < counts["c2"] < counts["c1"] / 3
+        assert "c2" not in await scene.chains(2 * count), "the others finish sooner, although each has several chunks"
+        counts = await scene.chains(20 * count)
+        assert counts.total() == 3 * 20 * count
+        assert 0 < counts["c2"] < counts["c1"] / 5
 
     run(test())
 
