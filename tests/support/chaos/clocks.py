@@ -88,26 +88,31 @@ def is_possible() -> bool:
         return float(done.stdout) - time.time() > DAY_S / 2
 
 
+def build_library(library: Path, program: str) -> Path:
+    """Compile a C program into a shared library, and return its path."""
+    compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
+    if compiler is None:
+        raise DfsError(f"no C compiler (cc) found to build {library.name}")
+    source = library.with_suffix(".c")
+    source.write_text(program, encoding="ascii")
+    done = subprocess.run(
+        [compiler, "-O1", "-shared", "-fPIC", "-o", str(library), str(source), "-ldl"],
+        capture_output=True,
+        text=True,
+        timeout=COMPILE_TIMEOUT_S,
+        check=False,
+    )
+    if done.returncode:
+        raise DfsError(f"cannot compile {library.name}: {done.stderr.strip()}")
+    return library
+
+
 class Clocks:
     """The clock offsets of `names`, initially zero, stored in `directory`. Raises `DfsError` without a C compiler."""
 
     def __init__(self, directory: Path, names: Sequence[str]) -> None:
-        compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
-        if compiler is None:
-            raise DfsError("no C compiler (cc) found to build the clock library")
         self._directory = directory
-        self._library = directory / "wall_clock.so"
-        source = directory / "wall_clock.c"
-        source.write_text(_PROGRAM, encoding="ascii")
-        done = subprocess.run(
-            [compiler, "-O1", "-shared", "-fPIC", "-o", str(self._library), str(source), "-ldl"],
-            capture_output=True,
-            text=True,
-            timeout=COMPILE_TIMEOUT_S,
-            check=False,
-        )
-        if done.returncode:
-            raise DfsError(f"cannot compile the clock library: {done.stderr.strip()}")
+        self._library = build_library(directory / "wall_clock.so", _PROGRAM)
         for name in names:
             self.set(name, 0.0)
 

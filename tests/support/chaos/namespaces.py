@@ -50,7 +50,7 @@ class Namespaces:
         try:
             self._subnet, self._claim = _claimed_subnet()
             _ip("link", "add", self.bridge, "type", "bridge")
-            _ip("addr", "add", f"{NETWORK.format(self._subnet, 1)}/24", "dev", self.bridge)
+            _ip("addr", "add", f"{self.own_address}/24", "dev", self.bridge)
             _ip("link", "set", self.bridge, "up")
             for name in self._number:
                 self._add(name)
@@ -64,6 +64,11 @@ class Namespaces:
 
     def address(self, name: str) -> str:
         return NETWORK.format(self._subnet, self._number[name])
+
+    @property
+    def own_address(self) -> str:
+        """The address from which this process reaches the nodes."""
+        return NETWORK.format(self._subnet, 1)
 
     def launcher(self, name: str) -> tuple[str, ...]:
         """Return the command prefix that runs a process in the node's namespace."""
@@ -82,6 +87,12 @@ class Namespaces:
             yield
         finally:
             _ip("link", "set", outer, "master", self.bridge)
+
+    def limit(self, name: str, mbit: int) -> None:
+        """Limit both directions of a node's link to `mbit` Mbit/s."""
+        queue = ("root", "tbf", "rate", f"{mbit}mbit", "burst", "32kb", "latency", "100ms")
+        run_subprocess(("tc", "qdisc", "replace", "dev", f"d{self._tag}-{self._number[name]}", *queue))
+        run_subprocess(("tc", "-n", self._namespace(name), "qdisc", "replace", "dev", "eth0", *queue))
 
     def cut(self, sender: str, receiver: str) -> None:
         """Drop all packets from `sender` to `receiver` until `heal` is called."""

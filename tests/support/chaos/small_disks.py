@@ -45,8 +45,8 @@ def is_permitted() -> bool:
 class SmallDisks:
     """A context manager that creates each of `directories` and mounts a new disk on it."""
 
-    def __init__(self, directories: Sequence[Path]) -> None:
-        self._directories = directories
+    def __init__(self, directories: Sequence[Path], size_mib: int = SIZE_MIB) -> None:
+        self._directories, self._size_mib = directories, size_mib
         self._images: dict[Path, Path] = {}
         self._mounted: set[Path] = set()
         self._shared: list[Path] = []
@@ -61,7 +61,7 @@ class SmallDisks:
                 directory.mkdir(parents=True, exist_ok=True)
                 image = self._images[directory] = self._store / str(number)
                 with image.open("wb") as file:
-                    file.truncate(SIZE_MIB << 20)
+                    file.truncate(self._size_mib << 20)
                 run_subprocess(("mkfs.ext4", "-q", "-F", "-m", "0", str(image)))
                 self._mount(directory)
         except BaseException:
