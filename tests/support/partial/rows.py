@@ -22,7 +22,7 @@ STEADY_AFTER_S = 30  # the write rate is measured from this time on
 STEPS_MIN = 3  # of each loop during a fault that ends early
 RECOVERY_WAIT_S = 300
 SUSPECT = re.compile(r"suspect|(server|master|machine|link)_slow")  # codes of findings
-# The conditions that concern no particular machine run only once.
+# The non-faults that concern no particular machine run only once.
 ROWS = [(name, role) for name in FAULTS for role in ROLES] + [(name, "leader") for name in NON_FAULTS]
 ROWS += [("large-repair", "follower"), ("link-at-half", "follower")]
 
@@ -123,7 +123,7 @@ def run_row(site: Site, name: str, role: str, seconds: float = NAMING_S) -> Resu
     """Apply a condition for `seconds`. A fault that is not named by then lasts until it is, or until `NAMING_S`."""
     wait_until(lambda: site.status()["health"] == "healthy", RECOVERY_WAIT_S, "the cluster is healthy", interval_s=2)
     leader, term = site.leader()
-    result = Result(name, role, leader if role == "leader" else others(leader)[term % 2])
+    result = Result(name, role, leader if role == "leader" else others(leader)[0])
     with ThreadPoolExecutor(16) as pool:
         watch, before_s = Watch(site, pool), time.monotonic()
         with (FAULTS | NON_FAULTS)[name](site, result.machine) as peer:

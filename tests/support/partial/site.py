@@ -201,5 +201,14 @@ class Site(contextlib.ExitStack):
     def resident_mib(self) -> dict[str, int]:
         """Return the resident set size of each running daemon."""
         pids = self.local.pids() | {name: self._client_processes[name].pid for name in ("mount", "s3")}
-        pages = {name: int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for name, pid in pids.items()}
-        return {name: count * os.sysconf("SC_PAGE_SIZE") >> 20 for name, count in pages.items()}
+        return {name: _resident_size(pid) >> 20 for name, pid in pids.items()}
+
+
+def _resident_size(pid: int | str) -> int:
+    """Return the bytes of a process and its children. The mount, for example, is a child of its supervisor."""
+    try:
+        pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    except OSError:  # it has exited
+        return 0
+    return pages * os.sysconf("SC_PAGE_SIZE") + sum(map(_resident_size, children))
