@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import os
 import signal
 import threading
@@ -188,6 +189,7 @@ def serve(
             page = _metrics_page(config, server, service, store, leader)
             port.attach(page, functools.partial(heartbeats.readiness_problem, config.dead_after_s))
             stack.callback(port.detach)
+        gc.collect()  # the command line postpones the first one, and until then failed transfers keep their buffers
         log.info("serving", address=listener.address, server=store.server_id)
         try:
             serve_forever(listener, key, service.handle, ServeLimits(drain_s=DRAIN_S), stop, gate=service.gate)

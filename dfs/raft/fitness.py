@@ -52,17 +52,16 @@ class Handover(NamedTuple):
 
 @dataclass(slots=True)
 class Fitness:
-    """The evidence about the masters. The first three fields come from outside Raft (dfs.master.healing.suspicion)."""
+    """The evidence about the masters. All but `reports` comes from outside Raft (dfs.master.healing.suspicion)."""
 
     suspects: frozenset[str] = frozenset()  # on the leader: the masters on the suspect machine
+    has_bad_link: bool = False  # on the leader: that is why its own machine is suspect
     heard_count: int = 0  # on the leader: the chunk servers whose heartbeats arrive
-    stranded_count: int = 0  # on a follower: the chunk servers that reach it, but not the leader
+    stranded: tuple[int, int] = 0, 0  # on a follower: a term, and how many chunk servers cannot reach its leader
     reports: dict[str, FollowerReport] = field(default_factory=dict)
 
-    def handover(
-        self, name: str, disk: Disk, followers: Mapping[str, bool], quorum: int, now_s: float
-    ) -> Handover | None:
-        """Return to whom the leader `name` should yield, if to anyone.
+    def handover(self, disk: Disk, followers: Mapping[str, bool], quorum: int, now_s: float) -> Handover | None:
+        """Return to whom the leader should yield, if to anyone.
 
         `followers` says of each other voter whether it has stored entries that the leader has not. A quorum without
         the leader must be working, because a leader whose disk hangs cannot even vote.
@@ -87,7 +86,7 @@ class Fitness:
         for peer in fit:
             if reports[peer].stranded_count > self.heard_count:
                 return Handover(peer, f"most chunk servers reach {peer}, but not this master")
-        return Handover(fit[0], "its machine is suspect") if fit and name in self.suspects else None
+        return Handover(fit[0], "its machine has a bad link") if fit and self.has_bad_link else None
 
     def is_limping(self, follower: str, disk: Disk) -> bool:
         """Return whether a follower should campaign last, given the leader's disk."""

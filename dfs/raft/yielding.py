@@ -39,12 +39,14 @@ class Yielding:
             return
         self._check_at_s = now_s + CHECK_EVERY_S
         node.engine.campaign_delay_s = CAMPAIGN_DELAY * node.timeouts_s[1] if now_s < self._limps_until_s else 0.0
+        if not node.is_leader:
+            self.fitness.reports.clear()
         if not node.is_leader or node.is_handing_over:
             return
         stored = node.journal.durable_index
         followers = {peer: node.filter.acknowledged_index(peer) > stored for peer in node.engine.other_voters}
         quorum = (len(followers) + 1) // 2 + 1
-        if (handover := self.fitness.handover(node.name, self._disk, followers, quorum, now_s)) is not None:
+        if (handover := self.fitness.handover(self._disk, followers, quorum, now_s)) is not None:
             self._check_at_s = now_s + RETRY_S
             self._task = node.loop.create_task(self._hand_over(handover), name="raft-yield")
 
@@ -63,14 +65,14 @@ class Yielding:
 
     def query(self, number: int) -> AgeQuery:
         """Return a follower's periodic query, which also carries its report."""
-        node, disk = self._node, self._disk
+        node, disk, (term, stranded_count) = self._node, self._disk, self.fitness.stranded
         return AgeQuery(
             node.journal.term,
             number,
             node.disk_level,
             worst_sync_ms=round(1000 * disk.worst_s),
             usual_sync_ms=round(1000 * disk.usual_s),
-            stranded_count=self.fitness.stranded_count,
+            stranded_count=stranded_count if term == node.journal.term else 0,
             campaigns_last=self._now_s < self._limps_until_s,
         )
 

@@ -16,7 +16,7 @@ from dfs.clock import Clock, Deadline
 from dfs.config import ClusterConfig
 from dfs.feature_level import LEVEL_ATTRIBUTES
 from dfs.formatting import shell_quote, size_text
-from dfs.ids import ChunkHandle, ServerId, id_text
+from dfs.ids import ChunkHandle, ServerId
 from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.connections import Connections
@@ -273,7 +273,10 @@ class TailCoordinator:
             excluded |= self._server_ids(failed.split(","))
             return None
         if made.servers != tuple(server.server_id for server in chain):
-            raise errors.ProtocolError(f"chunk {id_text(handle)} was created by servers other than those chosen for it")
+            why = "a server that has not registered yet answers at the address of another"
+            log.warning("tail_not_made", path=message.path, head=chain[0].address, reason=why)
+            excluded.update(server.server_id for server in chain if server.server_id not in made.servers)
+            return None
         try:
             creator = message.creator if self._state.level >= LEVEL_ATTRIBUTES else None
             begin = BeginTail(message.path, inode, version, handle, made.servers, size_max, True, creator)

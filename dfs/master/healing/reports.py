@@ -194,6 +194,8 @@ class Reports:
             message.boot_id,
         )
         seen.has_masked_boot_id = message.has_masked_boot_id
+        for location in self._state.parts.servers.layout.of([message.server_id]):
+            self._view.links.forget(location.machine)
         if message.server_id in self.sessions:  # a scan, which a new leader need not repeat for every server
             self.unclaimed.drop_server(message.server_id)
         self.sessions[message.server_id] = ServerSession()

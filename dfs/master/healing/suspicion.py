@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
@@ -13,7 +14,7 @@ from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.servers.suspects import DISK, Verdict, judge
+from dfs.master.servers.suspects import DISK, LINK, LOSS, Verdict, judge
 from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.tasks import run_periodically
 from dfs.net import messages as m
@@ -55,7 +56,8 @@ class SuspicionTask:
         )
 
     def _reset(self) -> None:
-        self._fitness.suspects, self._fitness.heard_count = frozenset(), len(self._state.parts.servers)
+        self._fitness.suspects, self._fitness.has_bad_link = frozenset(), False
+        self._fitness.heard_count = len(self._state.parts.servers)
 
     async def run_once(self) -> None:
         view, servers, now_s = self._view, self._state.parts.servers, self._clock.monotonic()
@@ -67,11 +69,20 @@ class SuspicionTask:
         self._log_changes(before, verdict)
         self._update_catch_up(now_s)
         self._order_checks(now_s)
-        # A chunk server's disk says nothing about that of the master beside it, which Raft judges by itself.
-        unfit = {servers.layout[it].machine for it in verdict.suspects if verdict.limping[it].cause != DISK}
-        is_one_machine = len(set(machines.values())) == 1
-        self._fitness.suspects = frozenset(() if is_one_machine else (it for it in masters if masters[it] in unfit))
-        self._fitness.heard_count = sum(view.liveness(it, now_s) is Liveness.ALIVE for it in servers)
+        self._update_fitness(masters, now_s)
+
+    def _update_fitness(self, masters: Mapping[str, str], now_s: float) -> None:
+        """Tell Raft which masters are on a suspect machine, given the machine of each.
+
+        A chunk server's disk says nothing about that of the master beside it. Delays are no reason to yield: Raft
+        replaces a leader that is away, and under overload the leader's machine is the worst, whichever it is.
+        """
+        view, servers, fitness = self._view, self._state.parts.servers, self._fitness
+        causes = {servers.layout[it].machine: view.verdict.limping[it].cause for it in view.verdict.suspects}
+        unfit = [name for name, machine in masters.items() if causes.get(machine, DISK) != DISK]
+        fitness.suspects = frozenset(unfit if len(unfit) < len(masters) else ())
+        fitness.has_bad_link = causes.get(masters.get(self._leadership.name, "")) in (LINK, LOSS)
+        fitness.heard_count = sum(view.liveness(it, now_s) is Liveness.ALIVE for it in servers)
 
     def _log_changes(self, before: Verdict, after: Verdict) -> None:
         for server_id in sorted(before.limping.keys() ^ after.limping.keys()):
@@ -126,4 +137,5 @@ class Redirects:
         if status.leader is None or (status.term, status.leader) != self._leader:
             self._times_s, self._leader = {}, (status.term, status.leader)
         self._times_s = {key: it for key, it in self._times_s.items() if now_s - it[1] <= REDIRECT_GAP_MAX_S}
-        self._fitness.stranded_count = sum(last - first >= STRANDED_AFTER_S for first, last in self._times_s.values())
+        count = sum(last_s - first_s >= STRANDED_AFTER_S for first_s, last_s in self._times_s.values())
+        self._fitness.stranded = status.term, count

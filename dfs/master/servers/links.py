@@ -88,6 +88,11 @@ class Links:
         at_s, speed = self._traffic.get(machine, (now_s, 0.0))
         return speed if now_s - at_s <= TRANSFER_AGE_MAX_S else 0.0
 
+    def forget(self, machine: str) -> None:
+        """Drop the samples of a machine whose server has restarted, since it failed them while it was down."""
+        for key in [key for key in self._directions if machine in key]:
+            del self._directions[key]
+
     def expire(self, now_s: float) -> None:
         for key, direction in list(self._directions.items()):
             while direction.checks and now_s - direction.checks[0][0] > CHECK_AGE_MAX_S:

@@ -27,6 +27,7 @@ WAIT_FLOOR_MS: Final = 100.0  # a synchronous write faster than this is never co
 WAIT_SUSPECT_MS: Final = 300.0  # and one faster than this is not worth a copy
 WAIT_HANGING_MS: Final = 5000.0
 LATENESS_FLOOR_MS: Final = 500.0  # the same floor for heartbeat delay
+PUNCTUAL_MS: Final = 100.0  # if most heartbeats are later, the cluster is overloaded, and absences are to be expected
 ABSENCES_MIN: Final = 3  # recent ones, after which a server counts as flapping
 SLOW_LINK_FACTOR: Final = 4.0  # a link counts as slow below this fraction of the usual speed
 RECOVERED_LINK_FACTOR: Final = 3.0
@@ -102,9 +103,9 @@ def _own_limps(server: Vitals, usual: Vitals, has_limped: bool) -> Iterator[Limp
         text = f"a small write with fsync takes {server.wait_ms:.0f} ms"
         yield Limp(times, DISK, text, is_severe=server.wait_ms >= WAIT_SUSPECT_MS)
     if server.lateness_ms > max(LATENESS_FLOOR_MS, factor * usual.lateness_ms):
-        times = server.lateness_ms / max(LATENESS_FLOOR_MS / SLOW_FACTOR, usual.lateness_ms)
+        times = server.lateness_ms / max(PUNCTUAL_MS, usual.lateness_ms)
         yield Limp(times, DELAY, f"its heartbeats are {server.lateness_ms:.0f} ms late")
-    if server.absence_count >= ABSENCES_MIN * (1 + usual.absence_count):
+    if server.absence_count >= ABSENCES_MIN * (1 + usual.absence_count) and usual.lateness_ms < PUNCTUAL_MS:
         yield Limp(SLOW_FACTOR, DELAY, f"it has been away {server.absence_count} times in a row")
 
 
@@ -122,14 +123,22 @@ def _link_limps(
         factor = RECOVERED_LINK_FACTOR if machine in slow else SLOW_LINK_FACTOR
         if limp := _link_limp(list(peers.values()), links.traffic(machine, now_s), usual_speed, factor):
             found[machine] = limp
-    # If only two machines cannot reach each other, no chain may have both. Either of them can be avoided.
-    cut = {
-        machine: [it for it in peers if not peers[it].speed and it not in found] for machine, peers in checked.items()
-    }
-    if ends := [machine for machine, peers in cut.items() if peers and machine not in found]:
-        end = min(ends, key=lambda it: (-len(cut[it]), it == leading, it not in slow, it))
-        found[end] = Limp(math.inf, LINK, f"its machine and {min(cut[end])} cannot exchange data")
+    found |= _cut_link({machine: peers for machine, peers in checked.items() if machine not in found}, slow, leading)
     return found if 2 * len(found) < len(machines) else {}
+
+
+def _cut_link(checked: Mapping[str, Mapping[str, Quality]], slow: Collection[str], leading: str) -> dict[str, Limp]:
+    """Choose one of two machines that cannot reach each other, although both reach others. No chain may have both."""
+    known = {machine: peers for machine, peers in checked.items() if len(peers) >= WITNESS_COUNT}
+    cuts = [
+        (one, other) for one, peers in known.items() for other in peers if other in known and not peers[other].speed
+    ]
+
+    def innocence(machine: str) -> tuple[int, bool, bool]:
+        return -sum(it.has_failures for it in known[machine].values()), machine == leading, machine not in slow
+
+    worst = sorted(cuts, key=lambda cut: (innocence(cut[0]), cut))[:1]
+    return {one: Limp(math.inf, LINK, f"its machine and {other} cannot exchange data") for one, other in worst}
 
 
 def _link_limp(peers: Sequence[Quality], traffic: float, usual_speed: float, factor: float) -> Limp | None:

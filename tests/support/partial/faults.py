@@ -132,8 +132,7 @@ def deaf_to(site: Site, machine: str, *addresses: str):
 
 
 def deaf_to_client(site: Site, machine: str):
-    """The monitoring host counts as part of the client's network."""
-    return deaf_to(site, machine, site.network.address(CLIENT), site.network.own_address)
+    return deaf_to(site, machine, site.network.address(CLIENT))
 
 
 def only_raft_port(site: Site, machine: str):
@@ -143,9 +142,8 @@ def only_raft_port(site: Site, machine: str):
 
 @contextmanager
 def deaf_to_one(site: Site, machine: str):
-    """Cut a link between the leader and a follower."""
-    leader, _ = site.leader()
-    peer = others(machine)[0] if machine == leader else leader
+    """Cut the link to a follower's machine."""
+    peer = next(it for it in others(machine) if it != site.leader()[0])
     with deaf_to(site, machine, site.network.address(peer)):
         yield peer
 
@@ -277,4 +275,3 @@ NON_FAULTS = {
     "link-at-half": partial(slow_link, mbit=LINK_MBIT // 2),
     "all-disks-slow": lambda site, _: slow_syncs(site, *MACHINES),
 }
-ELECTIONS_MAX = {"all-disks-slow": 1}  # the leader may yield once before it can know that the others are as slow

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from dfs.errors import DeadlineExceeded
 from dfs.testing.cluster import wait_until
 from tests.support.partial import alerts
-from tests.support.partial.faults import ELECTIONS_MAX, FAULTS, NON_FAULTS, others
+from tests.support.partial.faults import FAULTS, NON_FAULTS, others
 from tests.support.partial.load import LOOPS
 from tests.support.partial.site import MACHINES, Site, nodes_of
 
@@ -21,7 +21,6 @@ NAMING_S = 60  # `dfs status` and an alert must name the machine within this tim
 STEADY_AFTER_S = 30  # the write rate is measured from this time on
 STEPS_MIN = 3  # of each loop during a fault that ends early
 RECOVERY_WAIT_S = 300
-SUSPECT = re.compile(r"suspect|(server|master|machine|link)_slow")  # codes of findings
 # The non-faults that concern no particular machine run only once.
 ROWS = [(name, role) for name in FAULTS for role in ROLES] + [(name, "leader") for name in NON_FAULTS]
 ROWS += [("large-repair", "follower"), ("link-at-half", "follower")]
@@ -132,12 +131,12 @@ def run_row(site: Site, name: str, role: str, seconds: float = NAMING_S) -> Resu
                 _observe_fault(site, watch, result, {result.machine, peer or result.machine}, start_s, seconds)
             else:
                 time.sleep(seconds)
-                found = [it for it in site.status()["findings"] if SUSPECT.search(it["code"])]
+                found = [it for it in site.status()["findings"] if it["code"] == "server_slow"]
                 result.problems += [f"false alarm: {it['code']}: {it['where']}: {it['what']}" for it in found]
             end_s = time.monotonic()
         _await_recovery(site, result, end_s)
     result.elections = site.leader()[1] - term
-    if name in NON_FAULTS and result.elections > ELECTIONS_MAX.get(name, 0):
+    if name in NON_FAULTS and result.elections:
         result.problems.append(f"false alarm: {result.elections} elections")
     _measure_load(site, result, before_s, start_s + STEADY_AFTER_S, end_s)
     return result

@@ -20,7 +20,7 @@ def disk(usual_s: float = 0.01, wait_s: float = 0.0) -> Disk:
 
 
 def successor(own, m2=GOOD, m3=GOOD, *, ahead=True, now_s=0.0, **facts) -> str | None:
-    found = Fitness(reports={"m2": m2, "m3": m3}, **facts).handover("m1", own, {"m2": ahead, "m3": ahead}, 2, now_s)
+    found = Fitness(reports={"m2": m2, "m3": m3}, **facts).handover(own, {"m2": ahead, "m3": ahead}, 2, now_s)
     return found and found.successor
 
 
@@ -48,7 +48,7 @@ def test_only_a_hanging_leader_yields_to_a_master_that_has_just_limped() -> None
     assert successor(disk(wait_s=5), m2=limped) == "m3"
     assert successor(disk(wait_s=5), limped, limped) == "m2"
     assert successor(disk(usual_s=0.5), limped, limped) is None
-    assert successor(disk(), limped, limped, suspects=frozenset({"m1"})) is None
+    assert successor(disk(), limped, limped, has_bad_link=True) is None
 
 
 def test_leader_yields_to_the_master_that_more_chunk_servers_reach() -> None:
@@ -56,9 +56,9 @@ def test_leader_yields_to_the_master_that_more_chunk_servers_reach() -> None:
     assert successor(disk(), m3=GOOD._replace(stranded_count=1), heard_count=2) is None
 
 
-def test_leader_leaves_a_suspect_machine() -> None:
-    assert successor(disk(), suspects=frozenset({"m1", "m2"})) == "m3"
-    assert successor(disk(), suspects=frozenset({"m2"})) is None
+def test_leader_leaves_a_machine_with_a_bad_link() -> None:
+    assert successor(disk(), suspects=frozenset({"m1", "m2"}), has_bad_link=True) == "m3"
+    assert successor(disk(), suspects=frozenset({"m1"})) is None
 
 
 def test_follower_limps_if_it_is_suspect_or_usually_slow() -> None:
@@ -67,6 +67,7 @@ def test_follower_limps_if_it_is_suspect_or_usually_slow() -> None:
     assert not known.is_limping("m3", disk(usual_s=0.5))
 
 
+@pytest.mark.guarantee("A machine that limps is treated like a stopped one")
 def test_changes_resume_while_the_former_leaders_disk_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fitness, "HANGING_S", 0.5)
     thawed = threading.Event()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -86,6 +87,7 @@ NON_FAULTS = {
 }
 
 
+@pytest.mark.guarantee("A machine that limps is treated like a stopped one")
 @pytest.mark.parametrize("reason", FAULTS)
 def test_limping_machine_is_named_left_out_and_taken_back(reason: str) -> None:
     async def test() -> None:
@@ -117,6 +119,23 @@ def test_no_false_alarm(name: str, count: int) -> None:
         for _ in range(40):
             await scene.in_use(1)
             assert not await scene.slow()
+
+    run(test())
+
+
+@pytest.mark.parametrize("fault", [FAULTS["its link loses 5%"], FAULTS["a small write with fsync takes"]])
+def test_only_a_bad_link_makes_the_leader_leave_its_machine(fault) -> None:
+    async def test() -> None:
+        scene = await Machines.of()
+        leader = scene.trio.leader
+        masters = [
+            replace(it, address=f"10.0.1.{2 if it.name == leader.name else 3}:1") for it in leader.config.masters
+        ]
+        leader.leadership.config = replace(leader.config, masters=tuple(masters))
+        fault(scene)
+        await scene.in_use(NAMED_WITHIN_S)
+        is_link = bool(scene.losses)
+        assert (leader.log.fitness.has_bad_link, leader.name in leader.log.fitness.suspects) == (is_link, is_link)
 
     run(test())
 
@@ -245,7 +264,7 @@ def test_follower_counts_the_servers_that_cannot_reach_the_leader() -> None:
         counts = []
         for second in range(12):
             await count()
-            counts.append(follower.log.fitness.stranded_count)
+            counts.append(follower.log.fitness.stranded[1])
             for server in scene.servers.values():
                 if second == 0 or (second < 5 and server.name != "c1"):
                     await trio.refused(m.Heartbeat(server.server_id, server.incarnation, 1, 1, 0, 0, ()), to=name)
