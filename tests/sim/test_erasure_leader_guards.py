@@ -29,12 +29,15 @@ from dfs.master.healing.reports import Reports
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.tasks import Removal, SurplusTask
 from dfs.master.state import commands as c
+from dfs.master.state import file_extents
 from dfs.master.state.content.groups import Slot
+from dfs.master.state.handlers.relocation import RelocateExtents
 from dfs.net import messages as m
 from dfs.net.copy_orders import CopyOrder
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import WHOLE
 from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, restore_newest, simulated, wait_until
+from tests.support.sim.cluster.servers import CAPACITY
 from tests.support.sim.source_mutations import Mutations
 
 MUTATIONS = Mutations()
@@ -388,6 +391,122 @@ async def test_compaction_counts_a_holder_that_registers_during_the_copy(cluster
 @simulated("abc")
 async def test_compaction_does_not_count_a_holder_that_has_yet_to_register(cluster):
     assert await compact_while_a_holder_returns(cluster, delay_s=1) == 2  # only its first heartbeat has arrived
+
+
+# The leader cannot withdraw a proposal. The oracle must not blame it for what it learns later, and repair must follow.
+
+SLOW_COMMIT_S = 1.5
+
+
+def is_proposed(cluster, kind):
+    entries = filter(None, (entry for entry, _ in cluster.leader.log.pending))
+    return any(isinstance(c.decode_command(it)[1], kind) for it in entries)
+
+
+async def compact_slowly(cluster, after_copy):
+    """Start to compact /file, and return when the commit is proposed. `after_copy` gets the servers of the copy."""
+
+    async def slow_down(request):
+        if isinstance(request, CopyOrder):
+            cluster.commit_s = SLOW_COMMIT_S
+            await after_copy(cluster.holders(request.handle))
+
+    cluster.paused.add("repair")
+    cluster.after_request = slow_down
+    await cluster.change(m.Truncate, "/file", MIB // 6)
+    await wait_until(cluster, lambda: is_proposed(cluster, RelocateExtents))
+
+
+async def check_repair_of_the_copy(cluster):
+    """Check that the commit leaves /file on the live servers of one rack, and that repair spreads it again."""
+
+    def racks():
+        ((_, extent),) = file_extents.extents_in(cluster.chunks, cluster.parts.find("/file"))
+        return {it.rack for it in cluster.holders(extent.handle) if it.is_up}
+
+    await wait_until(cluster, lambda: cluster.commands["RelocateExtents"])
+    assert len(racks()) == 1
+    cluster.commit_s = 0.005
+    cluster.paused.clear()
+    for server in cluster.servers:
+        server.capacity = CAPACITY
+    await cluster.settle(lambda: len(racks()) < 2)
+
+
+async def put_and_stop_a_rack(cluster):
+    """Return the stopped holder of /file, which is in rack a."""
+    (handle,) = await cluster.put("/file", [MIB], 2)
+    cluster.paused.add("repair")
+    (holder,) = (it for it in cluster.holders(handle) if it.rack == "a")
+    holder.stop()
+    await cluster.step(cluster.config.dead_after_s + 2)
+    return holder
+
+
+async def put_and_fill_its_servers(cluster):
+    """Make the copy of /file go to other servers."""
+    (handle,) = await cluster.put("/file", [MIB], 2)
+    for server in cluster.holders(handle):
+        server.capacity = server.used
+    await cluster.step(2)
+
+
+@simulated("abb")
+async def test_a_rack_that_returns_while_a_compaction_commits_gets_a_replica(cluster):
+    holder = await put_and_stop_a_rack(cluster)
+    await compact_slowly(cluster, lambda _: asyncio.sleep(0))
+    holder.start()
+    await check_repair_of_the_copy(cluster)
+
+
+@simulated("abb")
+async def test_a_rack_that_is_registering_when_a_compaction_is_proposed_gets_a_replica(cluster):
+    async def restart_with_another_label(_servers):
+        holder.rack = "c"  # so the registration waits for a commit
+        holder.start()
+        await asyncio.sleep(SLOW_COMMIT_S / 2)
+
+    holder = await put_and_stop_a_rack(cluster)
+    await compact_slowly(cluster, restart_with_another_label)
+    await check_repair_of_the_copy(cluster)
+
+
+@simulated("aabb")
+async def test_a_copy_whose_server_changes_its_rack_just_before_the_commit_is_spread_again(cluster):
+    async def relabel(servers):
+        moved, other = servers
+        moved.rack = other.rack
+        moved.start()
+        await wait_until(cluster, lambda: is_proposed(cluster, c.PutServer))
+
+    await put_and_fill_its_servers(cluster)
+    await compact_slowly(cluster, relabel)
+    await check_repair_of_the_copy(cluster)
+
+
+@simulated("aabb")
+async def test_a_copy_whose_server_is_declared_dead_during_the_commit_is_repaired(cluster):
+    async def stop_new_holder(servers):
+        server = servers[0]
+        server.stop()
+        await asyncio.sleep(server.heard_s + cluster.config.dead_after_s - SLOW_COMMIT_S / 2 - cluster.now)
+
+    await put_and_fill_its_servers(cluster)
+    await compact_slowly(cluster, stop_new_holder)
+    await check_repair_of_the_copy(cluster)
+
+
+@detects(Mover._commit, ".covers(needed)", ".covers(Losses(1, 0))")
+@simulated("abb")
+async def test_compaction_counts_a_rack_that_returns_before_the_proposal(cluster):
+    async def restart_holder(_servers):
+        if not holder.is_up:
+            holder.start()
+            await asyncio.sleep(2)
+
+    holder = await put_and_stop_a_rack(cluster)
+    await compact_slowly(cluster, restart_holder)
+    await wait_until(cluster, lambda: cluster.commands["RelocateExtents"])  # the oracle rejects a copy in one rack
 
 
 # --- deleting strays

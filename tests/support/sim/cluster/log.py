@@ -167,6 +167,8 @@ class SimLog:
     def _enqueue(self, command: bytes | None, waiter: Waiter) -> None:
         if not self.is_leader:
             raise NotLeader(f"master {self.node} is not the leader")
+        if command is not None:
+            self._cluster.oracle.protection.record_proposal(decode_command(command)[1])
         self.pending.append(item := (command, waiter))
         self.soon(self._cluster.commit_s, lambda: self._complete_through(item))
 

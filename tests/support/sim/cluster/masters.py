@@ -110,10 +110,14 @@ class SimMaster(Node):
             caller, request = Caller(request.key_id, 1), request.request
         is_sign_of_life = isinstance(request, m.Heartbeat | m.RegisterServer | m.ChunkReport)
         sender = self.cluster.server_of(request.server_id) if is_sign_of_life else None
-        if sender is not None:
+        is_registration = isinstance(request, m.RegisterServer)  # it may wait for a commit, and counts only afterwards
+        if sender is not None and not is_registration:
             previous_s, sender.heard_s = sender.heard_s, self.cluster.now
         reply = await serve(self.master, request, RequestContext("sim:1", 1, Deadline.after(timeout_s), caller))
-        if isinstance(reply, m.HeartbeatReply) and reply.must_register:  # a server is live only once it has registered
+        if is_registration:
+            if isinstance(reply, m.RegisterServerReply):
+                sender.heard_s = self.cluster.now
+        elif isinstance(reply, m.HeartbeatReply) and reply.must_register:  # a server is live only once it is registered
             sender.heard_s = previous_s
         elif (
             sender is not None and self.replication.leader is self.log

@@ -2,7 +2,8 @@
 
 Faults may weaken a chunk, but an action of the leader must leave it as strong as it was or as it is promised to be. An
 action is not blamed for a fault that the leader cannot have noticed: a stopped server counts until it can be declared
-dead, and a lost replica until the leader has been told. A replica stops counting when its deletion is ordered.
+dead, and a lost replica until the leader has been told. A replica stops counting when its deletion is ordered. Nor is a
+command blamed for a change of liveness or failure domains between its proposal and its commit.
 """
 
 from __future__ import annotations
@@ -43,6 +44,19 @@ class Tolerance(NamedTuple):
     racks: int
 
 
+class Proposal(NamedTuple):
+    """What a leader could know when it proposed a command. `before` is the tolerance of the affected chunks."""
+
+    before: dict[ChunkHandle, Tolerance]
+    dead: frozenset[SimServer]
+    domains: tuple[dict[ServerId, object], bool]
+
+
+def _decision_of(command: FormGroups | RelocateExtents) -> object:
+    """All commands of a compaction job follow from one decision, because stopping would duplicate shared data."""
+    return command.chunk.handle if isinstance(command, RelocateExtents) else command
+
+
 @lru_cache(10_000)
 def survived(own: frozenset[object], others: Sequence[frozenset[object]], parity_count: int) -> int:
     """A chunk is lost with all holders of itself and of `parity_count` other members. Try every such set."""
@@ -69,8 +83,12 @@ def members_of(chunks: ChunkMap, handle: ChunkHandle) -> tuple[ChunkHandle, ...]
 class Protection:
     def __init__(self, cluster: SimCluster, oracle: Oracle) -> None:
         self._cluster, self._oracle = cluster, oracle
+        self._proposals: dict[object, Proposal] = {}  # by decision
+        self._recalled: Proposal | None = None  # replaces the current liveness and domains
 
     def is_known_dead(self, server: SimServer) -> bool:
+        if self._recalled is not None:
+            return server in self._recalled.dead
         cluster = self._cluster
         silent_s = cluster.now - max(server.heard_s, cluster.replication.elected_s)
         return silent_s > cluster.config.dead_after_s or server.server_id not in cluster.parts.servers
@@ -113,7 +131,7 @@ class Protection:
         return self._domains()[1]
 
     def _domains(self) -> tuple[dict[ServerId, object], bool]:
-        return expected_domains(self._cluster.parts.servers.all())
+        return self._recalled.domains if self._recalled else expected_domains(self._cluster.parts.servers.all())
 
     def weakest(self) -> int:
         """Return the server losses that all chunks of files survive, counting the disks of stopped servers too."""
@@ -143,35 +161,58 @@ class Protection:
         server.doomed.add(handle)
         if (chunk := chunks.view(handle)) is not None and server.server_id in chunk.servers:
             self._oracle.report(f"{action} concerns a registered replica")
-        self._compare(action, before, parity_count_of(chunks, handle))
+        for member, old in before.items():
+            if loss := self._loss(member, old, parity_count_of(chunks, handle)):
+                self._oracle.report(f"{action} {loss}")
         is_alone = group is not None and handle in server.replicas and len(self.presumed_holders(handle)) < 2
         for claim in self._oracle.claims(self._cluster.now) if is_alone else ():
             kept = claim.image.parts.chunks
             if claim.name != "an export" and factor_of(kept, handle) > 1 and kept.group_of(handle) is None:
                 self._oracle.report(f"{action} leaves one replica, although {claim.name} knows no parity")
 
+    def record_proposal(self, command: m.Message) -> None:
+        begins_job = isinstance(command, RelocateExtents) and _decision_of(command) not in self._proposals
+        if begins_job or isinstance(command, FormGroups):
+            dead = frozenset(filter(self.is_known_dead, self._cluster.servers))
+            self._proposals[_decision_of(command)] = Proposal(self._affected(command)[0], dead, self._domains())
+
     @contextlib.contextmanager
     def command(self, command: m.Message) -> Iterator[None]:
-        chunks, before, parity_count = self._cluster.chunks, {}, 0
-        if isinstance(command, FormGroups):
-            before = self._measure([*command.replaced, *(it for new in command.groups for it in new.members)])
-        elif isinstance(command, RelocateExtents):
-            used = [it.handle for it in command.sources if factor_of(chunks, it.handle)]
-            if used:
-                measured = [self.tolerance(chunks, it, self._registered_holders) for it in used]
-                before = {command.chunk.handle: Tolerance(*map(min, zip(*measured, strict=True)))}
-                parity_count = min(parity_count_of(chunks, it) for it in used)
+        """Check that a command weakens no chunk, unless it would not have done so when it was proposed."""
+        before, old_parity_count = self._affected(command)
         yield
         for handle, old in before.items():  # a policy may have asked for another code, or for none
-            self._compare(type(command).__name__, {handle: old}, parity_count or parity_count_of(chunks, handle))
+            parity_count = old_parity_count or parity_count_of(self._cluster.chunks, handle)
+            if (loss := self._loss(handle, old, parity_count)) and self._was_foreseeable(command, handle, parity_count):
+                self._oracle.report(f"{type(command).__name__} {loss}")
 
-    def _compare(self, action: str, before: Mapping[ChunkHandle, Tolerance], parity_count: int) -> None:
+    def _affected(self, command: m.Message) -> tuple[dict[ChunkHandle, Tolerance], int]:
+        """Return the tolerance of the data that a command affects, by future chunk, and a copy's parity count."""
         chunks = self._cluster.chunks
-        for handle, old in before.items():
-            if factor := factor_of(chunks, handle):
-                new, promised = self.tolerance(chunks, handle, self.presumed_holders), max(factor - 1, parity_count)
-                if new.servers < min(old.servers, promised) or new.racks < min(old.racks, promised, self.has_racks()):
-                    self._oracle.report(f"{action} takes {handle[:4].hex()} (factor {factor}) from {old} to {new}")
+        if isinstance(command, FormGroups):
+            return self._measure([*command.replaced, *(it for new in command.groups for it in new.members)]), 0
+        sources = command.sources if isinstance(command, RelocateExtents) else ()
+        if used := [it.handle for it in sources if factor_of(chunks, it.handle)]:
+            measured = [self.tolerance(chunks, it, self._registered_holders) for it in used]
+            weakest = Tolerance(*map(min, zip(*measured, strict=True)))
+            return {command.chunk.handle: weakest}, min(parity_count_of(chunks, it) for it in used)
+        return {}, 0
+
+    def _was_foreseeable(self, command: FormGroups | RelocateExtents, handle: ChunkHandle, parity_count: int) -> bool:
+        self._recalled = proposal = self._proposals[_decision_of(command)]
+        try:
+            return handle not in proposal.before or bool(self._loss(handle, proposal.before[handle], parity_count))
+        finally:
+            self._recalled = None
+
+    def _loss(self, handle: ChunkHandle, old: Tolerance, parity_count: int) -> str:
+        """Describe the promised tolerance that a chunk has lost, or return "" if it has lost none."""
+        chunks = self._cluster.chunks
+        if factor := factor_of(chunks, handle):
+            new, promised = self.tolerance(chunks, handle, self.presumed_holders), max(factor - 1, parity_count)
+            if new.servers < min(old.servers, promised) or new.racks < min(old.racks, promised, self.has_racks()):
+                return f"takes {handle[:4].hex()} (factor {factor}) from {old} to {new}"
+        return ""
 
     # --- the verdict
 

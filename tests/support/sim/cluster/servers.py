@@ -44,7 +44,7 @@ class SimServer(Node):
         self.number, self.rack, self.server_id = number, rack, ServerId(bytes([len(cluster.servers) + 1]) * 16)
         self.disk, self.capacity, self.home_rack = Disk(), CAPACITY, rack
         self.is_destroyed = False
-        self.heard_s = 0.0  # when a leader last accepted its heartbeat, or received its registration or report
+        self.heard_s = 0.0  # when a leader last accepted its heartbeat or registration, or received its report
         self.sends_reports = True
         self.page_size = m.REPORT_PAGE_MAX
         self.disk_s = 0.001  # the time of one disk operation
