@@ -72,6 +72,8 @@ KILLERS = {
     "stranger_refused": 1_000_000,
     "join_by_own_file": 1_000_254,
     "reused_name_refused": 1_000_006,
+    "hanging_leader_stays": 23,
+    "slow_leader_always_yields": 7,
 }
 
 

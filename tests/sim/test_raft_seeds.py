@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from dfs.raft import node
+from tests.support.sim.raft.partial_failures import PARTIAL_FAILURES
 from tests.support.sim.raft.plan import MEMBERS_FIRST, Plan
 from tests.support.sim.raft.simulation import run
 
@@ -59,6 +60,13 @@ def test_plans_of_seeds_cover_both_sizes_and_every_fault() -> None:
     assert {plan.size for plan in plans} == {3, 5}
     assert {plan.profile for plan in plans} == {"mixed", "power", "laggards", "minorities", "elections", "mistakes"}
     assert {fault for plan in plans for fault in plan.faults} >= {"power_all", "power_in_write", "one_way", "disk_full"}
+
+
+def test_seeds_with_partial_failures_keep_all_invariants_and_replay_exactly() -> None:
+    outcomes = [run(seed) for seed in (23, MEMBERS_FIRST)]
+    assert [(one.seed, one.failure) for one in outcomes if one.failure] == []
+    assert all(one.faults.keys() & set(PARTIAL_FAILURES) for one in outcomes)
+    assert run(outcomes[0].seed).digest == outcomes[0].digest
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -376,7 +376,7 @@ class VirtualOs:
 
     @classmethod
     def register(cls, disk: VirtualDisk, target: _Inode | _Directory) -> int:
-        cls._next_descriptor += 1
+        VirtualOs._next_descriptor += 1  # shared with subclasses
         cls._descriptors[cls._next_descriptor] = (disk, target)
         return cls._next_descriptor
 

@@ -66,6 +66,10 @@ class VirtualNet:
     def block(self, source: str, target: str) -> None:
         self.blocked.add((source, target))
 
+    def unblock(self, source: str, target: str) -> None:
+        self.blocked.discard((source, target))
+        self.resend()
+
     def heal(self) -> None:
         self.blocked.clear()
         self.resend()

@@ -124,7 +124,6 @@ class MembershipSimulation(RaftSimulation):
     # --- faults
 
     def _fault(self, kind: str) -> None:
-        self._outcome.faults[kind] = self._outcome.faults.get(kind, 0) + 1
         hosts = list(self.world.hosts.values())
         getattr(self, f"_do_{kind}")(self._rng.choice(hosts), hosts)
 
@@ -205,7 +204,7 @@ class MembershipSimulation(RaftSimulation):
         if not is_complete:
             raise InvariantViolation(f"{change.action} {change.name} is impossible without faults: {self._positions()}")
 
-    async def _finish(self) -> None:
+    async def _recover(self) -> None:
         """Complete the abandoned changes, and grow to an odd number of at least three voters."""
         await asyncio.sleep(CALM_AFTER_S)  # requests that are still running end
         if self._moving is not None and all(one.get(self._moving) for one in self._model.possible):
@@ -217,6 +216,9 @@ class MembershipSimulation(RaftSimulation):
         while len(voters := self._wanted()) < 3 or len(voters) % 2 == 0:
             await self._complete(self._change("add", self._prepare_unused()))
         await self._settle()
+
+    async def _finish(self) -> None:
+        await self._recover()
         if self.plan.checks_availability:
             while len(voters := self._wanted()) > VOTERS_MAX:  # abandoned additions have completed late
                 await self._complete(self._change("remove", voters[-1]))

@@ -7,6 +7,7 @@ searches for one. docs/internals/testing.md maps the mutations to the defects th
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +15,7 @@ from typing import Any
 
 from dfs.errors import NotLeader
 from dfs.master.raft_state import MasterState
-from dfs.raft import change_plan, library_storage, membership
+from dfs.raft import change_plan, fitness, library_storage, membership
 from dfs.raft import engine as raft_engine
 from dfs.raft import node as raft_node
 from dfs.raft.change_plan import PeerReport
@@ -505,6 +506,19 @@ def _join_by_own_file() -> list[Change]:
 @_mutation("adopting the disk of a master whose name is reused")
 def _reused_name_refused() -> list[Change]:
     return [(Identity, "adopt_disks", lambda _identity, _members: set())]
+
+
+# --- partial failures -------------------------------------------------------------------------------------------
+
+
+@_mutation("the handover of a leader whose disk hangs")
+def _hanging_leader_stays() -> list[Change]:
+    return [(fitness, "HANGING_S", math.inf)]
+
+
+@_mutation("comparing a slow leader with its followers")
+def _slow_leader_always_yields() -> list[Change]:
+    return [(fitness.FollowerReport, "worst_s", 0.0)]
 
 
 def run_mutated(mutation: str, seed: int) -> Outcome:

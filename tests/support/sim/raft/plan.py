@@ -12,9 +12,12 @@ from dataclasses import dataclass, replace
 
 from dfs.raft.engine import BACKLOG_HIGH
 from tests.support.sim.raft.mistakes import MISTAKES
+from tests.support.sim.raft.partial_failures import PARTIAL_FAILURES
 from tests.support.sim.raft.world import RaftLimits
 
 MISTAKE_SHARE = 0.25  # share of seeds with operator errors; most Raft bugs are found without them
+PARTIAL_FAILURE_SHARE = 0.3  # share of seeds with a second round of faults
+DEFAULT_ELECTION_TIMEOUT_S = (0.5, 1.0)  # as in cluster.ini
 MEMBERS_FIRST = 1_000_000  # seeds from this one on change the membership
 MEMBER_FAULTS = (
     "kill_at_change", "isolate_at_change", "long_absence", "wrong_file", "move", "wipe", "copy", "put_back",
@@ -51,6 +54,24 @@ class Plan:
     @property
     def changes_members(self) -> bool:
         return self.seed >= MEMBERS_FIRST
+
+    def second_round(self, start_s: float) -> Plan | None:
+        """Return the plan for a round of partial failures after this one, if the seed has one.
+
+        These take many seconds to have an effect. The round has the default election timeouts, like a real cluster.
+        """
+        rng = random.Random(f"{self.seed} second round")
+        if self.profile == "mistakes" or rng.random() >= PARTIAL_FAILURE_SHARE:
+            return None
+        return replace(
+            self,
+            duration_s=start_s + rng.uniform(10.0, 20.0),
+            fault_gap_s=rng.choice((1.0, 2.5)),
+            faults=(*PARTIAL_FAILURES, "slow_disk", "hanging_disk", *rng.choices(self.faults, k=3)),
+            think_s=rng.choice((0.1, 0.3)),
+            checks_availability=rng.random() < 0.5,
+            limits=replace(self.limits, election_timeout_s=DEFAULT_ELECTION_TIMEOUT_S),
+        )
 
     @classmethod
     def of(cls, seed: int) -> Plan:

@@ -20,10 +20,11 @@ from dataclasses import dataclass, field
 from dfs.chaos.linearizability import check, split
 from dfs.errors import DfsError, DiskFailed, DiskFull
 from tests.support.doubles.virtual_loop import Machine
-from tests.support.sim.raft.availability import check_availability
+from tests.support.sim.raft.availability import check_availability, check_disk_availability
 from tests.support.sim.raft.clients import MODEL, Client, History
 from tests.support.sim.raft.invariants import InvariantChecker, InvariantViolation
 from tests.support.sim.raft.mistakes import MISTAKES, OperatorErrors
+from tests.support.sim.raft.partial_failures import PARTIAL_FAILURES, PartialFailures
 from tests.support.sim.raft.plan import Plan
 from tests.support.sim.raft.world import Incarnation, MasterHost, RaftWorld
 
@@ -97,6 +98,7 @@ class RaftSimulation:
         self._rng = random.Random(f"{plan.seed} faults")
         self._clients = [Client(self.world, f"c{n}", self.history, plan.keys) for n in range(1, plan.clients + 1)]
         self._mistakes = OperatorErrors(self.world, self._rng, self._trace, self._restart)
+        self._partial_failures = PartialFailures(self.world, self._trace, self._processes)
         self._broken: InvariantViolation | None = None
         self._is_healing = False
         self._is_over = False
@@ -158,22 +160,46 @@ class RaftSimulation:
     # --- phases of a run
 
     async def _main(self) -> None:
-        loop, plan = self.world.loop, self.plan
         for host in self.world.hosts.values():
-            loop.create_task(self._start(host))
+            self._restart(host)
+        await self._inject_faults()
+        await self._finish()
+        if (plan := self.plan.second_round(self.world.loop.time())) is not None:
+            await self._run_second_round(plan)
+
+    async def _run_second_round(self, plan: Plan) -> None:
+        self._trace("the masters restart for a round of partial failures")
+        self.plan, self.world.limits = plan, plan.limits
+        for host in self.world.hosts.values():
+            host.die(with_power=False)
+        await self._settle()
+        self._is_healing, self.world.duplicate_rate = False, plan.duplicate_rate
+        await self._inject_faults()
+        await self._recover()
+        if plan.checks_availability:
+            await check_disk_availability(self.world, Client(self.world, "c98", self.history, 1), self._processes)
+            await self._settle()
+        self._check()
+
+    async def _inject_faults(self) -> None:
+        loop, plan = self.world.loop, self.plan
         workers = self._start_workers()
         while loop.time() < plan.duration_s:
             await asyncio.sleep(self._rng.expovariate(1.0) * plan.fault_gap_s)
             self._check()
-            self._fault(self._rng.choice(plan.faults))
+            kind = self._rng.choice(plan.faults)
+            self._outcome.faults[kind] = self._outcome.faults.get(kind, 0) + 1
+            getattr(self._partial_failures, kind)() if kind in PARTIAL_FAILURES else self._fault(kind)
         await self._heal_all()
         for worker in workers:
             await worker
-        await self._finish()
 
     def _start_workers(self) -> list[asyncio.Task[None]]:
         loop, plan = self.world.loop, self.plan
         return [loop.create_task(client.work_until(plan.duration_s, plan.think_s)) for client in self._clients]
+
+    async def _recover(self) -> None:
+        await self._settle()
 
     async def _finish(self) -> None:
         plan = self.plan
@@ -252,6 +278,7 @@ class RaftSimulation:
             self._mistakes.restore_config(host)
             host.disk.operations_left, host.disk.capacity = 1 << 60, 1 << 60
             host.disk.fails_next_sync = False
+            host.slow_until_s = host.hangs_until_s = 0.0
             if host.process is not None:
                 host.process.machine.resume()
         self.world.net.heal()
@@ -297,7 +324,6 @@ class RaftSimulation:
     # --- faults
 
     def _fault(self, kind: str) -> None:
-        self._outcome.faults[kind] = self._outcome.faults.get(kind, 0) + 1
         hosts = list(self.world.hosts.values())
         host = self._rng.choice(hosts)
         if kind in MISTAKES:

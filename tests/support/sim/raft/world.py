@@ -41,6 +41,8 @@ from tests.support.doubles.virtual_net import VirtualNet, VirtualTransport
 
 RAFT_PORT = 7100
 FAST_DISK_SHARE = 0.4  # share of the time during which the disk is fast enough for inline writes
+SLOW_SYNC_S = 0.5  # mean duration of a journal write on a slow disk
+HANG_POLL_S = 0.1  # a hang can end early
 _NO_MACHINE = Context()  # for messages in transit, which belong to no machine
 # Staleness queries are numbered per process, and rely on the link to keep those of different processes apart.
 _NEVER_DUPLICATED = (Ping, AgeQuery, AgeReply)
@@ -84,6 +86,7 @@ class MasterHost:
         self.highest_index = 0  # the highest log index that it has ever held
         self.wall_ahead_ms = 0
         self.slowness = self.rng.choice((0.2, 1.0, 1.0, 5.0))  # of the disk
+        self.slow_until_s = self.hangs_until_s = 0.0  # faults of the disk, during which the event loop keeps running
         self.process: Incarnation | None = None
         self._world = world
 
@@ -97,6 +100,10 @@ class MasterHost:
         """Replace the data directory with a copy."""
         self.directory_count += 1
         self.disk.put_back(files)
+
+    @property
+    def is_disk_limping(self) -> bool:
+        return self._world.loop.now_s < max(self.slow_until_s, self.hangs_until_s)
 
     @property
     def raft_address(self) -> str:
@@ -211,6 +218,8 @@ class RaftWorld:
             self.net.name_host(host.address, host.name)
         self.on_failure: Callable[[MasterHost, DfsError], None] = lambda _host, _error: None
         self.on_death: Callable[[MasterHost, bool], None] = lambda _host, _with_power: None
+        self.synced_s = 0.0  # the clock by which journals measure their syncs; only `_JournalOs` advances it
+        self.waited_s = 0.0  # for how long the journal write that is now being performed has waited for its disk
         self._rng = random.Random(f"{seed} outside")
         self._echo_rng = random.Random(f"{seed} echo")
 
@@ -259,6 +268,7 @@ class RaftWorld:
         limits = self.limits
         time = SimpleNamespace(monotonic=self._monotonic)
         system = VirtualOs(self.rng_of)
+        journal_time = SimpleNamespace(monotonic=self._monotonic, perf_counter=lambda: self.synced_s)
 
         def uniform() -> float:
             return self.rng_of(current_machine()).random()
@@ -290,7 +300,8 @@ class RaftWorld:
             (transport, "time", time),
             (transport, "random_fraction", uniform),
             (membership, "os", system),
-            (raft_journal, "os", system),
+            (raft_journal, "os", _JournalOs(self)),
+            (raft_journal, "time", journal_time),
             (files, "os", system),
             (descriptors, "os", system),
             (identity, "os", system),
@@ -405,6 +416,18 @@ class _InstantThread:
         """Do nothing: the target has already finished."""
 
 
+class _JournalOs(VirtualOs):
+    """A simulated write waits first and is then performed at once. This attributes the wait to its fdatasync."""
+
+    def __init__(self, world: RaftWorld) -> None:
+        super().__init__(world.rng_of)
+        self._world = world
+
+    def fdatasync(self, descriptor: int) -> None:
+        self._world.synced_s += self._world.waited_s
+        super().fdatasync(descriptor)
+
+
 class _VirtualJournal(Journal):
     """A journal with a simulated writer thread, on a disk that is sometimes fast enough for inline writes."""
 
@@ -415,6 +438,8 @@ class _VirtualJournal(Journal):
 
     @property
     def is_disk_fast(self) -> bool:
+        if self.virtual_writer.is_limping:
+            return False
         if not self._quick_left:
             self._is_quick_now = self.pace_rng.random() < FAST_DISK_SHARE
             self._quick_left = self.pace_rng.randint(1, 200)
@@ -437,22 +462,36 @@ class _VirtualJournal(Journal):
 
 
 class VirtualWriter:
-    """The journal's queue and writer thread, which runs the journal's real write step after a disk delay."""
+    """The journal's queue and writer thread, which runs the journal's real write step after a disk delay.
+
+    The journal's own measurements see only the delays of a slow or hanging disk.
+    """
 
     def __init__(self, world: RaftWorld, machine: Machine, journal: Journal) -> None:
         self.jobs: deque[Any] = deque()
         self._world, self._machine, self._journal = world, machine, journal
         self._timer: Any = None
         self._is_broken = False
+        self._is_waiting = False  # a write is in progress on a slow or hanging disk
+        self._is_marking = False  # that write is a MARK, which began when the queue was empty
+
+    @property
+    def is_limping(self) -> bool:
+        return self._is_waiting or self._host.is_disk_limping
+
+    @property
+    def _host(self) -> MasterHost:
+        return self._world.computers[self._machine.name]
 
     def put(self, job: Any) -> None:
         self.jobs.append(job)
-        if len(self.jobs) == 1:
+        if len(self.jobs) == 1 and not self._is_waiting:
             self._work_after(self._delay_s())
 
     def get(self, timeout: float | None = None) -> Any:
         del timeout
-        if not self.jobs:
+        is_marking, self._is_marking = self._is_marking, False
+        if is_marking or not self.jobs:
             raise queue.Empty
         return self.jobs.popleft()
 
@@ -470,14 +509,14 @@ class VirtualWriter:
 
     def be_interrupted(self, rng: random.Random) -> None:
         """Simulate a power loss during the current job by running only its first few operations."""
-        disk = self._world.computers[self._machine.name].disk
+        disk = self._host.disk
         disk.on_power_cut = lambda: None
         disk.operations_left = rng.randint(0, 3)
         with contextlib.suppress(MachineDied):
             self._machine.run(self._step)
 
     def _delay_s(self) -> float:
-        host = self._world.computers[self._machine.name]
+        host = self._host
         rng = host.rng
         slow = host.slowness * (20.0 if rng.random() < 0.02 else 1.0)
         return self._world.limits.disk_delay_s * slow * (0.5 + rng.random())
@@ -488,6 +527,28 @@ class VirtualWriter:
         self._timer = self._world.loop.call_later(delay_s, self._work, context=self._machine.context.copy())
 
     def _work(self) -> None:
+        host, now_s = self._host, self._world.loop.now_s
+        is_write = not isinstance(self.jobs[0], raft_journal._MarkDue) if self.jobs else self._journal._needs_mark
+        if is_write and host.is_disk_limping:
+            self._is_waiting, self._is_marking = True, not self.jobs
+            self._journal._progress_s, self._journal._is_working = self._machine.monotonic(), True
+            sync_s = SLOW_SYNC_S * host.rng.uniform(0.8, 1.2) if now_s < host.slow_until_s else 0.0
+            self._world.loop.call_later(sync_s, self._wait_for_disk, now_s)
+        else:
+            self._complete()
+
+    def _wait_for_disk(self, began_s: float) -> None:
+        world = self._world
+        if world.loop.now_s < self._host.hangs_until_s:
+            world.loop.call_later(HANG_POLL_S, self._wait_for_disk, began_s)
+            return
+        self._is_waiting, world.waited_s = False, world.loop.now_s - began_s
+        try:
+            self._complete()
+        finally:
+            world.waited_s = 0.0
+
+    def _complete(self) -> None:
         self._step()
         if self._is_broken:
             return
@@ -525,6 +586,9 @@ class _VirtualCheckpointWriter(CheckpointWriter):
 
     def _write(self, attempt: int, head: CheckpointHead, pieces: list[bytes]) -> None:
         if attempt != self._attempt or not self._child:
+            return
+        if self._world.loop.now_s < self._world.computers[current_machine().name].hangs_until_s:
+            self._world.loop.call_later(HANG_POLL_S, self._write, attempt, head, pieces)
             return
         draft = self._draft(head.index)
         try:
