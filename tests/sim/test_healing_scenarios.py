@@ -340,6 +340,32 @@ async def test_data_and_parity_of_wiped_servers_are_rebuilt(cluster):
     assert cluster.oracle.protection.weakest() == 2
 
 
+# --- partial failures
+
+
+@simulated("abc")
+async def test_the_leader_learns_of_slow_and_hanging_disks_from_heartbeats(cluster):
+    def waits_ms():
+        return [cluster.master.view.get(it.server_id).disk_wait_ms for it in cluster.servers]
+
+    cluster.servers[0].slow_until_s = cluster.servers[1].hangs_until_s = cluster.now + 10
+    await cluster.step(8)
+    assert waits_ms() == [500, pytest.approx(8000, abs=1500), 1]
+    await cluster.step(4)
+    assert waits_ms() == [1, 1, 1]
+
+
+@simulated("abc")
+async def test_a_replica_is_repaired_once_its_server_can_reach_a_source(cluster):
+    (handle,), (target, *sources) = await cluster.put("/file", [MIB]), cluster.servers
+    for source in sources:
+        cluster.links.drop_replies(source, target, cluster.now + 20)
+    target.lose(handle)
+    await cluster.step(19)
+    assert cluster.holders(handle) == sources
+    await cluster.settle(lambda: handle not in target.replicas)
+
+
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=str)
 def test_mutation_is_detected(mutation):
     mutation.check_detected()

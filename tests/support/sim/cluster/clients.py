@@ -29,17 +29,20 @@ class Clients:
         self._broken: dict[str, ChunkHandle] = {}
         self._appending: set[str] = set()
 
-    async def _reach(self, info: ServerInfo) -> SimServer:
+    async def _reach(self, info: ServerInfo, previous: SimServer | None) -> SimServer:
+        """Wait for the next server of a chain, to which the `previous` one forwards the data."""
         server = self._cluster.nodes[info.address]
         await server.use_disk()
-        if not server.is_up or server.is_cut_off or server.server_id != info.server_id:
+        is_connected = not server.is_cut_off and self._cluster.links.can_call(previous, server)
+        if not (server.is_up and is_connected) or server.server_id != info.server_id:
             raise ConnectionFailed(f"{info.name} does not answer")
         return server
 
     async def _write(self, handle: ChunkHandle, content: Content, chain: Iterable[ServerInfo]) -> NewChunk:
-        self._files.written[handle], length = content, size_of(content)
+        self._files.written[handle], length, server = content, size_of(content), None
         for info in chain:
-            (await self._reach(info)).store(handle, length)
+            server = await self._reach(info, server)
+            server.store(handle, length)
         return NewChunk(handle, length, report_of(handle, length).crc, tuple(info.server_id for info in chain))
 
     async def put(
@@ -99,8 +102,10 @@ class Clients:
                 self._tails[path] = reply.tail.handle, [reply.servers[index] for index in reply.tail.chain]
             handle, chain = self._tails.pop(path)
             self._broken[path], tails, offset = handle, [], size_of(self._files.written[handle])
+            server = None
             for info in chain:
-                tails.append((await self._reach(info)).disk.tails.get(handle))
+                server = await self._reach(info, server)
+                tails.append(server.disk.tails.get(handle))
                 if tails[-1] is None or not tails[-1].is_open or tails[-1].length != offset:
                     for tail in filter(None, tails):
                         tail.is_open = False

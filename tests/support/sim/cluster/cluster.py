@@ -36,7 +36,7 @@ from tests.support.sim.cluster.disk import Copy
 from tests.support.sim.cluster.log import Replication
 from tests.support.sim.cluster.masters import SimMaster
 from tests.support.sim.cluster.metadata import Image
-from tests.support.sim.cluster.network import Node, call
+from tests.support.sim.cluster.network import Links, Node, call
 from tests.support.sim.cluster.oracle import Oracle
 from tests.support.sim.cluster.recovery import Recovery
 from tests.support.sim.cluster.servers import RESERVE, SimServer, host_of_machine
@@ -100,6 +100,7 @@ class SimCluster:
         self.clock, self.key = VirtualClock(self.loop), ClusterKey.from_secret(b"0" * 64, "test")
         self.nodes: dict[str, Node] = {}  # by address
         self.servers: list[SimServer] = []
+        self.links = Links(self)
         self.checkpoints: dict[tuple[int, int], Image] = {}  # by size and checksum
         self.oracle = Oracle(self)
         self.clients, self.recovery = Clients(self), Recovery(self)
@@ -247,10 +248,10 @@ class SimCluster:
     def readable_copies(self, handle: ChunkHandle) -> list[Copy]:
         return [copy for it in self.responsive() for copy in it.disk.copies(handle) if not copy.is_tail]
 
-    def read(self, addresses: Iterable[str], handle: ChunkHandle, length: int) -> int:
-        """Return the blocks that these servers can supply. A reader reports the corruption that it meets."""
+    def read(self, reader: SimServer, addresses: Iterable[str], handle: ChunkHandle, length: int) -> int:
+        """Return the blocks that these servers can supply. The reader reports the corruption that it meets."""
         blocks = 0
-        for server in (it for it in self.responsive() if it.address in addresses):
+        for server in (it for it in self.responsive() if it.address in addresses and self.links.can_call(reader, it)):
             for copy in server.disk.copies(handle):
                 blocks |= 0 if copy.is_tail else copy.blocks_at(length)
             if handle in server.replicas:

@@ -9,6 +9,7 @@ from dfs.net import messages as m
 from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.convergence import converge, delete_everything
 from tests.support.sim.cluster.events import administration, clients, master_faults, server_faults, versions
+from tests.support.sim.cluster.events.partial_failures import inject_partial_failures
 from tests.support.sim.cluster.events.run import DIRECTORIES, DURATION_S, SNAPSHOTS, Events, Run
 
 TOPOLOGIES = (  # the rack of each server, and the codes
@@ -68,6 +69,7 @@ class History:
     async def _generate(self, cluster: SimCluster) -> None:
         run, rng = self._run, cluster.rng
         await self._prepare(cluster)
+        run.spawn(inject_partial_failures(cluster, self._seed))
         recovery, events_per_s, check_s = run.spawn(master_faults.recover(run)), rng.choice((0.5, 1.0, 1.5)), 0.0
         while cluster.now < DURATION_S:
             run.happen()

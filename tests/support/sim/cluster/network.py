@@ -64,14 +64,42 @@ class Node:
     async def serve(self, request: m.Message, timeout_s: float) -> m.Message:
         raise NotImplementedError
 
-    async def _answer(self, request: m.Message, timeout_s: float, reply: asyncio.Future[m.Message], delay_s: float):
+    async def _answer(
+        self, caller: Node | None, request: m.Message, timeout_s: float, reply: asyncio.Future[m.Message]
+    ) -> None:
+        delay_s = LATENCY_S + self.delay_s + (0 if caller is None else caller.delay_s)
         await asyncio.sleep(delay_s)
         try:
             result = await self.serve(request, timeout_s)
         except DfsError as error:
             result = m.ErrorReply.of(error)
         outcome = result.error() if isinstance(result, m.ErrorReply) else result
-        self.cluster.loop.call_later(delay_s, _resolve, reply, outcome)
+        if self.cluster.links.delivers_reply(caller, self):
+            self.cluster.loop.call_later(delay_s, _resolve, reply, outcome)
+
+
+class Links:
+    """The one-way faults between addresses. A client, which is `None`, has none."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        self._cluster = cluster
+        self._requests: dict[tuple[str, str], float] = {}  # until when they are dropped, by sender and receiver
+        self._replies: dict[tuple[str, str], float] = {}
+
+    def drop_requests(self, sender: Node, receiver: Node, until_s: float) -> None:
+        self._requests[sender.address, receiver.address] = until_s
+
+    def drop_replies(self, sender: Node, receiver: Node, until_s: float) -> None:
+        self._replies[sender.address, receiver.address] = until_s
+
+    def delivers_request(self, caller: Node | None, target: Node) -> bool:
+        return caller is None or self._requests.get((caller.address, target.address), 0) <= self._cluster.now
+
+    def delivers_reply(self, caller: Node | None, target: Node) -> bool:
+        return caller is None or self._replies.get((target.address, caller.address), 0) <= self._cluster.now
+
+    def can_call(self, caller: Node | None, target: Node) -> bool:
+        return self.delivers_request(caller, target) and self.delivers_reply(caller, target)
 
 
 def _resolve(reply: asyncio.Future[m.Message], outcome: m.Message | DfsError) -> None:
@@ -86,13 +114,13 @@ async def call(cluster: SimCluster, source: Node | None, address: str, request: 
         await asyncio.sleep(LATENCY_S)
         raise ConnectionFailed(f"{address} refused the connection")
     is_connected = not (target.is_cut_off or (source is not None and source.is_cut_off))
-    if is_connected and isinstance(request, m.Ping):
+    is_connected &= cluster.links.delivers_request(source, target)
+    if isinstance(request, m.Ping) and is_connected and cluster.links.delivers_reply(source, target):
         return m.Pong(target.name, "", "", cluster.clock.wall_ms())
     reply: asyncio.Future[m.Message] = cluster.loop.create_future()
     timer = cluster.loop.call_later(timeout_s, _resolve, reply, DeadlineExceeded(f"{address} did not answer"))
-    if is_connected:
-        delay_s = LATENCY_S + target.delay_s + (0 if source is None else source.delay_s)
-        target.spawn(target._answer(request, timeout_s, reply, delay_s))
+    if is_connected and not isinstance(request, m.Ping):
+        target.spawn(target._answer(source, request, timeout_s, reply))
     target._replies[reply] = None
     try:
         return await reply

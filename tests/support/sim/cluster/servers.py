@@ -25,6 +25,7 @@ CAPACITY = 64 * MIB
 RESERVE = 8 * MIB
 REPLY_TIMEOUT_S = 3.0
 TAIL_REPORT_S = 3.0
+SLOW_DISK_S = 0.5  # the time of one operation while a disk is slow
 STEPS_MAX = 8  # exchanges with the leader per heartbeat interval
 
 
@@ -49,6 +50,7 @@ class SimServer(Node):
         self.page_size = m.REPORT_PAGE_MAX
         self.disk_s = 0.001  # the time of one disk operation
         self.hangs_until_s = 0.0  # the disk does not respond, but heartbeats continue
+        self.slow_until_s = 0.0
         self.evicting: tuple[ChunkHandle, ...] = ()
         self.lost: set[ChunkHandle] = set()  # replicas whose loss the leader cannot know of yet
         self.start()
@@ -58,6 +60,7 @@ class SimServer(Node):
         self.boot()
         self.incarnation, self._report_id, self._must_report = self.cluster.rng.randbytes(8), 0, False
         self._leader: Node | None = None
+        self._probed_s = self.cluster.now  # when the latest test write began
         self._changed: dict[ChunkHandle, ReplicaReport | None] = {}
         self._damage: dict[ChunkHandle, bool] = {}
         self._failures: list[CopyFailure] = []
@@ -96,8 +99,18 @@ class SimServer(Node):
 
     # --- the disk
 
+    @property
+    def _latency_s(self) -> float:
+        return max(self.disk_s, SLOW_DISK_S if self.cluster.now < self.slow_until_s else 0)
+
+    def _probe_disk(self) -> int:
+        """Return the milliseconds that a test write takes. One that hangs counts with its time so far."""
+        if self.hangs_until_s <= self.cluster.now:
+            self._probed_s = self.cluster.now
+        return round(1000 * max(self._latency_s, self.cluster.now - self._probed_s))
+
     async def use_disk(self) -> None:
-        await asyncio.sleep(self.disk_s * self.cluster.rng.uniform(0, 2))
+        await asyncio.sleep(self._latency_s * self.cluster.rng.uniform(0, 2))
         while (left_s := self.hangs_until_s - self.cluster.now) > 0:  # noqa: ASYNC110 - a hang can end early
             await asyncio.sleep(min(1.0, left_s + 0.001))
 
@@ -203,7 +216,7 @@ class SimServer(Node):
             removed=tuple(handle for handle, replica in changed.items() if replica is None),
             copying=tuple(self._copying),
             copy_failures=failures,
-            disk_wait_ms=round(1000 * self.disk_s),
+            disk_wait_ms=self._probe_disk(),
             damaged=tuple(handle for handle, is_damaged in damage.items() if is_damaged),
             damaged_removed=tuple(handle for handle, is_damaged in damage.items() if not is_damaged),
             mark=self.disk.mark,
@@ -290,7 +303,7 @@ class SimServer(Node):
 
     def _copy(self, order: CopyReplica) -> ReplicaReport:
         if order.handle not in self.replicas:
-            found = self.cluster.read((self.address, *order.sources), order.handle, order.length)
+            found = self.cluster.read(self, (self.address, *order.sources), order.handle, order.length)
             if (group := order.group) is not None and found != WHOLE:
                 members = [self._read_member(it) for it in group.data + group.parity if it.handle != order.handle]
                 found |= sum(it for it in BLOCKS if sum(bool(it & blocks) for blocks in members) >= len(group.data))
@@ -304,7 +317,7 @@ class SimServer(Node):
     def _read_member(self, member: GroupMember) -> int:
         if member.handle in self.cluster.oracle.wrong_parity:
             return 0
-        return self.cluster.read(member.sources + member.fallbacks, member.handle, member.length)
+        return self.cluster.read(self, member.sources + member.fallbacks, member.handle, member.length)
 
     # --- requests
 
