@@ -76,7 +76,6 @@ async def check_disk_availability(world: RaftWorld, client: Client, processes: C
 
 
 async def _check_hanging_leader(world: RaftWorld, client: Client, processes: Callable[[], list[Incarnation]]) -> None:
-    await _forget_faults(client)
     host = (await stable_leader(processes)).host
     host.hangs_until_s = math.inf
     if await _longest_stall_s(world, client) > STALL_MAX_S:
