@@ -72,6 +72,7 @@ def run(config: ClusterConfig, name: str) -> None:
         key = ClusterKey.load(config.secret_file, config.name, encrypt=config.encrypt)
         raise_descriptor_limit(DESCRIPTORS_WANTED)
         limit_arenas()
+        gc.collect()  # the command line postpones the first one, and until then failed transfers keep their buffers
         stop = threading.Event()
         with _stop_on_signals(stop) as signals:
             late = LateAddresses([server.bind_address])
@@ -189,7 +190,6 @@ def serve(
             page = _metrics_page(config, server, service, store, leader)
             port.attach(page, functools.partial(heartbeats.readiness_problem, config.dead_after_s))
             stack.callback(port.detach)
-        gc.collect()  # the command line postpones the first one, and until then failed transfers keep their buffers
         log.info("serving", address=listener.address, server=store.server_id)
         try:
             serve_forever(listener, key, service.handle, ServeLimits(drain_s=DRAIN_S), stop, gate=service.gate)

@@ -76,7 +76,6 @@ class Observation:
 
     masters: Sequence[MasterStatus] = ()  # those that responded, sorted by name
     unresponsive: Sequence[UnresponsiveMaster] = ()
-    relays: Mapping[str, str] = field(default_factory=dict)  # the relaying follower's address, by the leader's
     cluster: GetClusterStatusReply | None = None  # None if no leader responded
     error: DfsError | None = None  # why a request to the leader failed
     config: ClusterConfig | None = None  # cluster.ini, if the observer has one
@@ -95,6 +94,7 @@ class Observation:
     versioned: Sequence[VersioningStatus] = ()
     lock_coverage: Sequence[LockCoverage] = ()
     keys: Sequence[KeyRecord] = ()  # only of a cluster that supports object lock
+    relays: Mapping[str, str] = field(default_factory=dict)  # the relaying follower's address, by the leader's
 
     @property
     def leader(self) -> MasterStatus | None:

@@ -16,6 +16,7 @@ SYNCS_KEPT: Final = 16  # journal syncs by which a master's disk is judged
 SLOW_FACTOR: Final = 5  # the leader's usual sync against the slowest recent one of a follower
 SLOW_SYNC_S: Final = 0.2  # a faster sync is never a reason to yield
 HANGING_S: Final = 4.0  # a single write that waits this long is one
+HANGING_MAX_S: Final = 7.0  # or this long, if the followers have had long syncs too
 REPORT_AGE_MAX_S: Final = 1.5  # a follower reports four times a second
 CAMPAIGN_LAST_S: Final = 60.0  # for how long a master campaigns last after it was found to limp
 
@@ -75,7 +76,8 @@ class Fitness:
             return None
         rank = {peer: (peer in self.suspects, it.campaigns_last, it.worst_s) for peer, it in reports.items()}
         best_first = sorted(rank, key=rank.__getitem__)
-        ahead = [it for it in best_first if followers[it] and SLOW_FACTOR * reports[it].worst_s < disk.wait_s]
+        patience_s = {it: min(SLOW_FACTOR * reports[it].worst_s, HANGING_MAX_S) for it in reports}
+        ahead = [it for it in best_first if followers[it] and patience_s[it] < disk.wait_s]
         if disk.wait_s >= HANGING_S and len(ahead) >= quorum:
             return Handover(ahead[0], f"a journal write has waited for {disk.wait_s:.1f} s")
         # Slowness is no emergency. Sparing the masters that have just limped keeps the leadership from circling.

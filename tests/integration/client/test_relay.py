@@ -91,6 +91,7 @@ def close_port(cluster: MemoryCluster, name: str) -> None:
 
 @both_credentials
 @pytest.mark.parametrize("error", [ConnectionFailed, DeadlineExceeded])
+@pytest.mark.guarantee("A client that reaches any master can work")
 def test_a_client_that_reaches_only_followers_works(cluster, firewall, error):
     firewall.block(error)
     with cluster.client() as client:

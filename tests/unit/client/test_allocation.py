@@ -66,6 +66,7 @@ class IdleChannel:
     """A fake `Channel` that stays idle in a pool."""
 
     is_broken = False
+    via = ""
 
     def __init__(self) -> None:
         self.is_closed = False

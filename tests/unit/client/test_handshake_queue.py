@@ -27,10 +27,10 @@ NEVER = Deadline(math.inf)
 def test_a_client_limits_its_concurrent_handshakes(tmp_path):
     entered, released, connect = threading.Semaphore(0), threading.Event(), Channel.connect
 
-    def slow_connect(address, key, _deadline, *, bulk):
+    def slow_connect(address, key, _deadline, **options):
         entered.release()
         assert released.wait(WAIT_S)
-        return connect(address, key, Deadline.after(WAIT_S), bulk=bulk)
+        return connect(address, key, Deadline.after(WAIT_S), **options)
 
     with (
         MemoryCluster(tmp_path, chunk_servers=0) as cluster,

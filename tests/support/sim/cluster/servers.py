@@ -12,7 +12,17 @@ from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskF
 from dfs.feature_level import LEVEL_MACHINES
 from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.net import messages as m
-from dfs.net.parts import CopyFailure, CopyReplica, DiskReport, GroupMember, HeldTail, ReplicaReport, StartProgress
+from dfs.net.parts import (
+    ClientTraffic,
+    CopyFailure,
+    CopyReplica,
+    DiskReport,
+    GroupMember,
+    HeldTail,
+    LinkSample,
+    ReplicaReport,
+    StartProgress,
+)
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.deletions import SimDeletions
 from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy, Disk, Tail, report_of
@@ -50,7 +60,7 @@ class SimServer(Node):
         self.page_size = m.REPORT_PAGE_MAX
         self.disk_s = 0.001  # the time of one disk operation
         self.hangs_until_s = 0.0  # the disk does not respond, but heartbeats continue
-        self.slow_until_s = 0.0
+        self.slow_until_s = self.slow_link_until_s = 0.0
         self.evicting: tuple[ChunkHandle, ...] = ()
         self.lost: set[ChunkHandle] = set()  # replicas whose loss the leader cannot know of yet
         self.start()
@@ -64,6 +74,7 @@ class SimServer(Node):
         self._changed: dict[ChunkHandle, ReplicaReport | None] = {}
         self._damage: dict[ChunkHandle, bool] = {}
         self._failures: list[CopyFailure] = []
+        self._link_samples: tuple[LinkSample, ...] = ()
         self._copying: dict[ChunkHandle, CopyReplica] = {}
         self._drafts: dict[m.BackupFile, bytes] = {}
         self._deletions = SimDeletions(self)
@@ -221,8 +232,11 @@ class SimServer(Node):
             damaged_removed=tuple(handle for handle, is_damaged in damage.items() if not is_damaged),
             mark=self.disk.mark,
             evicting=self.evicting,
+            traffic=ClientTraffic(read_size=round(sent_s)),  # the leader checks the links only while clients are active
+            link_samples=self._link_samples,
         )
         reply = await self._ask_leader(heartbeat)
+        self._link_samples = tuple(map(self._check_link, reply.link_checks))
         if not reply.must_register:
             self._changed = {handle: it for handle, it in self._changed.items() if changed.get(handle, 0) is not it}
             self._damage = {handle: it for handle, it in self._damage.items() if damage.get(handle) != it}
@@ -230,6 +244,12 @@ class SimServer(Node):
         self.disk.mark = reply.mark or self.disk.mark
         self._deletions.receive(reply, sent_s)
         return reply
+
+    def _check_link(self, address: str) -> LinkSample:
+        other = self.cluster.nodes[address]
+        is_slow = self.cluster.now < max(self.slow_link_until_s, other.slow_link_until_s)
+        is_reached = other.is_up and not other.is_cut_off and self.cluster.links.can_call(self, other)
+        return LinkSample(address, is_reached * (10 if is_slow else 100), is_check=True)
 
     async def _register(self) -> None:
         self._deletions.clear()

@@ -79,7 +79,7 @@ def request_of(kind: type[m.Message]) -> m.Message:
 
 
 def test_every_request_with_a_token_has_a_rule() -> None:
-    assert {*WITH_TOKEN, m.Ping} == set(RULES)
+    assert {*WITH_TOKEN, m.Ping, m.CheckLink} == set(RULES)
 
 
 @pytest.mark.parametrize("caller", [NODE, ALICE], ids=["node", "key"])

@@ -149,7 +149,7 @@ def test_receive_buffers_for_large_records_are_reused(tmp_path: Path) -> None:
 def test_unexpected_exception_in_a_round_closes_the_tail(tmp_path: Path) -> None:
     """The round's records have offsets but are not in the file, so later records would get wrong offsets."""
 
-    def crashing(_message: ReplicateRecords, _data: Buffer, _deadline: Deadline) -> PendingAck:
+    def crashing(_message: ReplicateRecords, _data: Buffer) -> PendingAck:
         raise RuntimeError("a bug")
 
     tail = tail_in(tmp_path, crashing)

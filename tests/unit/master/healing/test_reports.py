@@ -67,7 +67,8 @@ async def stored(trio: MasterTrio, servers: list[FakeChunkServer], path: str, si
 
 def settled(trio: MasterTrio, *, must_report: bool = False) -> HeartbeatReply:
     """Return a heartbeat reply without orders."""
-    return HeartbeatReply(False, must_report, copy_rate_max=trio.config.repair_rate, clock_ms=trio.clock.wall_ms())
+    facts = {"clock_ms": trio.clock.wall_ms(), "is_new": trio.leader.state.is_new}
+    return HeartbeatReply(False, must_report, copy_rate_max=trio.config.repair_rate, **facts)
 
 
 def holders(trio: MasterTrio, handle: ChunkHandle) -> set[str]:
@@ -99,7 +100,9 @@ def test_a_heartbeat_of_an_unknown_server_asks_it_to_register() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         server = FakeChunkServer(trio, 1)
-        assert await server.beat() == HeartbeatReply(True, must_report=False, clock_ms=trio.clock.wall_ms())
+        assert await server.beat() == HeartbeatReply(
+            True, must_report=False, clock_ms=trio.clock.wall_ms(), is_new=True
+        )
         await server.register()
         assert await server.beat() == settled(trio, must_report=True)
         await server.report()
@@ -158,6 +161,7 @@ def test_copied_data_directory_is_rejected_while_the_original_is_alive() -> None
         assert known.address == server.address, "the registry still sends clients to the first one"
         assert not (await server.beat()).must_register, "the first one is left alone"
         trio.clock.advance(2.5)
+        duplicate.incarnation = b"restarted"
         await duplicate.register()
         assert (await server.beat()).must_register
         with pytest.raises(InvalidArgument, match="copied"):

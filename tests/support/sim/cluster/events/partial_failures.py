@@ -1,4 +1,4 @@
-"""Lasting faults of chunk servers that keep running: slow and hanging disks, and one-way links.
+"""Lasting faults of chunk servers that keep running: slow and hanging disks, and slow and one-way links.
 
 They have their own random numbers, so a history without them does not depend on this module.
 """
@@ -26,7 +26,9 @@ async def inject_partial_failures(cluster: SimCluster, seed: int) -> None:
         await asyncio.sleep(wait_s)
         server = rng.choice([it for it in cluster.servers if not it.is_destroyed])
         until_s = min(DURATION_S, cluster.now + rng.choice((5, 15, 40)) * rng.uniform(0.5, 1.5))
-        fault = rng.choice((slow_disk, hanging_disk, one_way_link_with_masters, one_way_link_between_servers))
+        fault = rng.choice(
+            (slow_disk, hanging_disk, slow_link, one_way_link_with_masters, one_way_link_between_servers)
+        )
         cluster.count(fault.__name__.replace("_", " "), server, round(until_s, 3))
         fault(rng, server, until_s)
 
@@ -39,6 +41,11 @@ def slow_disk(rng: Random, server: SimServer, until_s: float) -> None:
 
 def hanging_disk(_rng: Random, server: SimServer, until_s: float) -> None:
     server.hangs_until_s = until_s
+
+
+def slow_link(_rng: Random, server: SimServer, until_s: float) -> None:
+    """Slow down the checks of a server's links, so that the leader writes without it."""
+    server.slow_link_until_s = until_s
 
 
 def one_way_link_with_masters(rng: Random, server: SimServer, until_s: float) -> None:
