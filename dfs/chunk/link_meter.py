@@ -34,6 +34,7 @@ class LinkMeter:
     """Collects the samples for the next heartbeat. Thread-safe."""
 
     def __init__(self) -> None:
+        self.interface = ""  # that the last check has used
         self._lock = threading.Lock()
         self._sent: dict[str, Sent] = {}  # by address: transfers that are not in a sample yet
         self._samples: list[LinkSample] = []
@@ -61,10 +62,11 @@ class LinkMeter:
         return tuple(samples)
 
     def traffic(self) -> int:
-        """Return the bytes per second that the machine's busiest interface has recently moved, for any program."""
+        """Return the bytes per second that `interface` has recently moved for any program, in its busier direction."""
         now_s = time.monotonic()
         if now_s - self._totals_s >= TRAFFIC_PERIOD_MIN_S:
             totals = interface_totals()
-            moved = max((total - self._totals.get(key, total) for key, total in totals.items()), default=0)
+            keys = totals.keys() & self._totals.keys() & {(self.interface, "in"), (self.interface, "out")}
+            moved = max([0, *(totals[key] - self._totals[key] for key in keys)])
             self._totals, self._totals_s, self._traffic = totals, now_s, round(moved / (now_s - self._totals_s))
         return self._traffic

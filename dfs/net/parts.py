@@ -546,7 +546,7 @@ class ServerStatus(Part, frozen=True, array_like=True):
     scrub_overdue_s: float = 0.0  # as in ScrubStatus
     slow_cause: str = ""  # disk, link, loss or delay, if it limps; also while its state is late
     slow_reason: str = ""  # the evidence for that
-    is_left_out: bool = False  # new chunks are written without it, even with fewer copies
+    is_left_out: bool = False  # new chunks may get fewer copies rather than one on it
     twin: str = ""  # the name and address of a refused server that has its ID
     has_masked_boot_id: bool = False  # it runs in a container that hides which machine it is on
     is_avoided: bool = False  # clients keep excluding it from their allocations, because their writes to it fail

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import array
+import contextlib
+import fcntl
+import os
 import socket
 import struct
 from pathlib import Path
 from typing import Final, NamedTuple
 
 INTERFACES_FILE: Final = Path("/proc/net/dev")
+IPV6_ADDRESSES_FILE: Final = Path("/proc/net/if_inet6")
+ADDRESSES_MAX: Final = 1024
+_SIOCGIFCONF: Final = 0x8912  # lists the IPv4 addresses
+_IFCONF: Final = struct.Struct("@iP")
+_IFREQ: Final = struct.Struct("=16s4x4s16x")  # the name and the address, on a 64-bit system
 # The fields of struct tcp_info (Linux 4.10): total_retrans, bytes_acked, min_rtt, data_segs_out, busy_time and
 # rwnd_limited.
 _TCP_INFO: Final = struct.Struct("=100xI16xQ20xI4xI8xQQ")
@@ -46,8 +55,23 @@ def tcp_sent(fd: int) -> Sent:
     return Sent(size, (busy_us - unread_us) / 1e6, segments, resent, round_trip_us / 1e6)
 
 
+def interface_of(fd: int) -> str:
+    """Return the name of the interface that has a connection's local address, or "" if it is not found."""
+    with socket.socket(fileno=os.dup(fd)) as duplicate, contextlib.suppress(OSError):
+        wanted = socket.inet_pton(duplicate.family, duplicate.getsockname()[0].partition("%")[0])
+        if duplicate.family == socket.AF_INET6:
+            rows = [line.split() for line in IPV6_ADDRESSES_FILE.read_text(errors="replace").splitlines()]
+            return next((row[-1] for row in rows if row[0] == wanted.hex()), "")
+        requests = array.array("B", bytes(_IFREQ.size * ADDRESSES_MAX))
+        size, _ = _IFCONF.unpack(fcntl.ioctl(fd, _SIOCGIFCONF, _IFCONF.pack(len(requests), requests.buffer_info()[0])))
+        for name, address in _IFREQ.iter_unpack(requests[:size]):
+            if address == wanted:
+                return os.fsdecode(name.partition(b"\0")[0]).partition(":")[0]
+    return ""
+
+
 def interface_totals() -> dict[tuple[str, str], int]:
-    """Return the bytes that each interface but the loopback has moved, by its name and direction."""
+    """Return the bytes that each interface has moved, by its name and direction."""
     try:
         lines = INTERFACES_FILE.read_text(errors="replace").splitlines()[2:]
     except OSError:
@@ -55,6 +79,5 @@ def interface_totals() -> dict[tuple[str, str], int]:
     totals = {}
     for line in lines:
         name, _, counters = line.strip().rpartition(":")
-        if name != "lo":
-            totals[name, "in"], totals[name, "out"] = map(int, counters.split()[0:9:8])
+        totals[name, "in"], totals[name, "out"] = map(int, counters.split()[0:9:8])
     return totals

@@ -18,7 +18,7 @@ from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.net.parts import LinkSample
-from dfs.system.network_counters import Sent, tcp_sent
+from dfs.system.network_counters import Sent, interface_of, tcp_sent
 
 STEP_TIMEOUT_S: Final = 2.0  # for connecting, and for each message
 PACKET_SIZE: Final = 1000  # bytes; with its headers, less than any usual MTU
@@ -64,6 +64,7 @@ class LinkChecks:
             with self._peers.take(address, Deadline.after(STEP_TIMEOUT_S)) as channel:
                 if not tcp_sent(channel.fileno()).size:
                     return  # this system has no counters
+                self._peers.meter.interface = interface_of(channel.fileno())
                 packets = _send_packets(channel)
                 speed = speed_of(_send_sample(channel))
         except (ConnectionFailed, DeadlineExceeded) as error:

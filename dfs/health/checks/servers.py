@@ -81,7 +81,7 @@ def _check_heartbeats(server: ServerStatus, log_reason: str, *, has_groups: bool
         code, what, summary = Code.SERVER_SLOW, f"slow: {reason}", f"{summary}: {reason}"
         why = "writes wait for it, unless other servers can take its place"
         if server.is_left_out:
-            why = "new chunks are written without it, and repair adds any copy that they lack"
+            why = "new chunks do without it if the other servers can protect them, and repair adds any copy they lack"
         todo = _SLOW_HINTS.get(server.slow_cause, _SLOW_HINTS["disk"])
     elif is_intentionally_offline(server):
         code, what = Code.SERVER_OFFLINE, f"{server.state}, as expected in mode {server.mode}"

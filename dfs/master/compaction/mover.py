@@ -195,7 +195,7 @@ class Mover:
                 f"{len(servers)} have it"
             )
         servers.sort(key=lambda server: (server.server_id not in largest.servers, -self._room(server)))
-        servers.sort(key=lambda server: self._view.is_unreachable(server.server_id))
+        servers.sort(key=lambda server: self._view.is_failing(server.server_id))
         if self._losses(it.server_id for it in servers[:count]).domains < needed.domains:
             first = layout[servers[0].server_id].domain
             servers[count - 1] = next(it for it in servers if layout[it.server_id].domain != first)

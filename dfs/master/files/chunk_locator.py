@@ -371,10 +371,12 @@ class ChunkLocator:
         prompt = [it for it in working if not view.is_slow(it.server_id)]
         if len(prompt) == len(candidates):
             return candidates
-        if replica_losses(prompt).covers(promised_losses(replication, 0, len({it.domain for it in working}))):
+        domain_count = len({it.domain for it in working})
+        if replica_losses(prompt).covers(promised_losses(replication, 0, domain_count)):
             return fast_enough(working, view)
         kept = [it for it in working if not view.is_left_out(it.server_id)]
-        if len(kept) >= max(needed, REPLICAS_MIN_AUTOMATIC):  # speed is never worth the last spare copy
+        # Speed is worth neither the last spare copy nor the second failure domain.
+        if replica_losses(kept).covers(promised_losses(max(needed, REPLICAS_MIN_AUTOMATIC), 0, domain_count)):
             return kept
         return working if len(working) >= needed else candidates
 
@@ -382,9 +384,9 @@ class ChunkLocator:
         """Return whether an open tail should move, because a new one would do without a suspect in its chain."""
         if not (suspects := self._view.verdict.suspects.intersection(chain)):
             return False
-        other_count = sum(not self._view.is_left_out(it.server_id) for it in self._candidates(())[0])
-        needed = max(self._needed(len(chain)), REPLICAS_MIN_AUTOMATIC)
-        return other_count >= needed and all(map(self._view.is_left_out, suspects))
+        candidates, needed = self._candidates(())[0], self._needed(len(chain))
+        preferred = {it.server_id for it in self._preferred(candidates, len(chain), needed)}
+        return len(preferred) >= needed and all(self._view.is_left_out(it) and it not in preferred for it in suspects)
 
     def _uses_writer_id(self, message: m.Allocate) -> bool:
         """Return whether new chunk handles embed a writer ID, which identifies the upload that they belong to.

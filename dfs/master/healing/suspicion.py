@@ -21,7 +21,7 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.raft.fitness import Fitness
 
-IN_USE_S: Final = 30.0  # the links are checked for this long after clients have moved data
+IN_USE_S: Final = 30.0  # the links are checked for this long after clients have moved data, and while one is bad
 STRANDED_AFTER_S: Final = 3.0  # a server that a follower has redirected for this long cannot reach the leader
 REDIRECT_GAP_MAX_S: Final = 5.0  # between its attempts, each of which first waits for the leader
 
@@ -107,11 +107,13 @@ class SuspicionTask:
         view, servers = self._view, self._state.parts.servers
         if (moved_size := view.client_read_size + view.client_written_size) != self._moved_size:
             self._moved_size, self._moved_s = moved_size, now_s
+        has_bad_link = any(limp.cause in (LINK, LOSS) for limp in view.verdict.limping.values())
+        if now_s - self._moved_s > IN_USE_S and not has_bad_link:
+            return
         alive = [it for it in map(view.get, servers) if it and view.liveness(it.server_id, now_s) is Liveness.ALIVE]
         alive.sort(key=lambda it: not view.is_unreachable(it.server_id))
         chosen = {servers.layout[it.server_id].machine: it for it in alive}
-        due = view.links.due_checks(sorted(chosen), now_s, is_in_use=now_s - self._moved_s <= IN_USE_S)
-        for machine, others in due.items():
+        for machine, others in view.links.due_checks(sorted(chosen), now_s).items():
             chosen[machine].link_checks.update(chosen[other].address for other in others)
 
 

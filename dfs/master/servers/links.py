@@ -20,7 +20,7 @@ WITNESS_COUNT: Final = 2  # the other machines that check a machine's link
 CHECKS_KEPT: Final = 3  # a link is as good as the best of this many checks
 CHECK_AGE_MAX_S: Final = 60.0
 TRANSFER_AGE_MAX_S: Final = 5.0  # also of a machine's total traffic
-ROUTINE_CHECK_S: Final = 15.0  # between samples of a link that is not in doubt, while clients use the cluster
+ROUTINE_CHECK_S: Final = 15.0  # between samples of a link that is not in doubt
 DOUBT_CHECK_S: Final = 1.0  # between checks of a link in doubt
 KNOWN_CHECK_S: Final = 5.0  # between checks of a link that all kept checks have found bad
 DOUBT_FACTOR: Final = 3.0  # a link that is this much slower than the usual speed is in doubt
@@ -41,24 +41,25 @@ class _Direction:
 
     checks: deque[tuple[float, LinkSample]] = field(default_factory=lambda: deque(maxlen=CHECKS_KEPT))
     transfer: tuple[float, LinkSample] | None = None
+    is_transfer_recent: bool = False
     ordered_s: float = -math.inf  # when the last check was ordered
 
     @property
     def latest(self) -> tuple[float, LinkSample] | None:
         return max(filter(None, (self.transfer, *self.checks)), key=lambda it: it[0], default=None)
 
-    def speed(self, now_s: float) -> float:
+    def speed(self) -> float:
         samples = [it for _, it in self.checks]
-        if self.transfer is not None and now_s - self.transfer[0] <= TRANSFER_AGE_MAX_S:
+        if self.transfer is not None and self.is_transfer_recent:
             samples.append(self.transfer[1])
         return max((it.speed for it in samples), default=0)
 
-    def checked(self, now_s: float) -> Quality | None:
+    def checked(self) -> Quality | None:
         """Return the quality of this direction, or None if it has had too few checks."""
         if len(self.checks) < CHECKS_KEPT:
             return None
         checks = [it for _, it in self.checks]
-        return Quality(self.speed(now_s), _loss(checks), any(not it.speed for it in checks))
+        return Quality(self.speed(), _loss(checks), any(not it.speed for it in checks))
 
 
 def _loss(samples: Sequence[LinkSample]) -> float:
@@ -69,7 +70,9 @@ def _loss(samples: Sequence[LinkSample]) -> float:
 class Links:
     """The samples of one leadership. A machine is named as in dfs.protection."""
 
-    def __init__(self) -> None:
+    def __init__(self, heartbeat_interval_s: float) -> None:
+        scale = max(1.0, heartbeat_interval_s)  # orders and samples travel with the heartbeats
+        self._check_age_max_s, self._transfer_age_max_s = scale * CHECK_AGE_MAX_S, scale * TRANSFER_AGE_MAX_S
         self._directions = defaultdict[tuple[str, str], _Direction](_Direction)  # by sender and receiver
         self._traffic: dict[str, tuple[float, float]] = {}  # by machine: when its recent peak was, and that peak
 
@@ -86,7 +89,7 @@ class Links:
     def traffic(self, machine: str, now_s: float) -> float:
         """Return the bytes per second that a machine has recently moved in total. Its link is at least that fast."""
         at_s, speed = self._traffic.get(machine, (now_s, 0.0))
-        return speed if now_s - at_s <= TRANSFER_AGE_MAX_S else 0.0
+        return speed if now_s - at_s <= self._transfer_age_max_s else 0.0
 
     def forget(self, machine: str) -> None:
         """Drop the samples of a machine whose server has restarted, since it failed them while it was down."""
@@ -94,34 +97,37 @@ class Links:
             del self._directions[key]
 
     def expire(self, now_s: float) -> None:
+        """Drop the outdated samples. Call this before any query."""
         for key, direction in list(self._directions.items()):
-            while direction.checks and now_s - direction.checks[0][0] > CHECK_AGE_MAX_S:
+            transfer = direction.transfer
+            direction.is_transfer_recent = transfer is not None and now_s - transfer[0] <= self._transfer_age_max_s
+            while direction.checks and now_s - direction.checks[0][0] > self._check_age_max_s:
                 direction.checks.popleft()
-            if now_s - max(direction.ordered_s, (direction.latest or (-math.inf,))[0]) > CHECK_AGE_MAX_S:
+            if now_s - max(direction.ordered_s, (direction.latest or (-math.inf,))[0]) > self._check_age_max_s:
                 del self._directions[key]
 
-    def best_speeds(self, now_s: float) -> dict[str, float]:
+    def _best_speeds(self) -> dict[str, float]:
         """Return for each machine the highest speed that it has shown with any other."""
         best = defaultdict[str, float](float)
         for machines, direction in self._directions.items():
             for machine in machines:
-                best[machine] = max(best[machine], direction.speed(now_s))
+                best[machine] = max(best[machine], direction.speed())
         return best
 
-    def usual_speed(self, now_s: float) -> float:
-        return median_high(self.best_speeds(now_s).values() or [0.0])
+    def usual_speed(self) -> float:
+        return median_high(self._best_speeds().values() or [0.0])
 
-    def checked(self, now_s: float) -> dict[str, dict[str, Quality]]:
+    def checked(self) -> dict[str, dict[str, Quality]]:
         """Return the quality of each checked link in its worse direction, by the machines at either end."""
         found = defaultdict[str, dict[str, Quality]](dict)
         for (one, other), direction in self._directions.items():
-            if (quality := direction.checked(now_s)) is not None:
+            if (quality := direction.checked()) is not None:
                 back = found[one].get(other, quality)
                 speed, loss = min(quality.speed, back.speed), max(quality.loss, back.loss)
                 found[one][other] = found[other][one] = Quality(speed, loss, quality.has_failures or back.has_failures)
         return found
 
-    def due_checks(self, machines: Sequence[str], now_s: float, *, is_in_use: bool) -> Mapping[str, list[str]]:
+    def due_checks(self, machines: Sequence[str], now_s: float) -> Mapping[str, list[str]]:
         """Return the machines that each of the working `machines` should check now, and record that they were ordered.
 
         A machine checks its successors in a ring. If a link is in doubt, so are the ring's links at both of its ends,
@@ -129,13 +135,11 @@ class Links:
         """
         if len(machines) < MACHINES_MIN:
             return {}
-        usual, working = self.usual_speed(now_s), set(machines)
+        usual, working = self.usual_speed(), set(machines)
         doubted = {key for key, it in self._directions.items() if _is_in_doubt(it, usual) and working.issuperset(key)}
         ends = {machine for key in doubted for machine in key}
         due = defaultdict[str, list[str]](list)
         for key in sorted({*_ring(machines), *doubted}):
-            if ends.isdisjoint(key) and not is_in_use:
-                continue
             direction = self._directions[key]
             if ends.isdisjoint(key):
                 is_due = now_s - max(direction.ordered_s, (direction.latest or (-math.inf,))[0]) >= ROUTINE_CHECK_S

@@ -9,6 +9,7 @@ written without them, and their master does not lead. docs/internals/healing.md 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median, median_low
@@ -20,7 +21,7 @@ from dfs.master.servers.links import LOSS_MIN, WITNESS_COUNT, Links, Quality
 from dfs.protection import Location
 
 SERVERS_MIN: Final = 3  # with only two servers, the median cannot identify the slow one
-SHARE_MAX: Final = 3  # besides the suspects, at most one server in three limps, so that the others can absorb the load
+FAILING_WEIGHT: Final = 1e9  # stands for an infinite factor, which could not be doubled
 SLOW_FACTOR: Final = 5.0  # a delay counts above this multiple of the median
 RECOVERED_FACTOR: Final = 2.0  # and continues to count above this one
 WAIT_FLOOR_MS: Final = 100.0  # a synchronous write faster than this is never considered slow
@@ -73,27 +74,42 @@ def judge(servers: Sequence[Vitals], links: Links, now_s: float, before: Verdict
     causes = {locations[it].machine: limp.cause for it, limp in before.limping.items() if it in locations}
     slow = {machine for machine, cause in causes.items() if cause in (LINK, LOSS)}
     # Once a machine is avoided the others are busy, and their checks get only a part of their links.
-    usual_speed = max(links.usual_speed(now_s), before.usual_speed if slow else 0.0)
+    usual_speed = max(links.usual_speed(), before.usual_speed if slow else 0.0)
     by_machine = _link_limps(links, {it.machine for it in locations.values()}, usual_speed, slow, leading, now_s)
-    usual = Vitals(
-        servers[0].location,
-        median(it.wait_ms for it in servers),
-        median(it.lateness_ms for it in servers),
-        median_low(it.absence_count for it in servers),
-    )
+    usual = _usual(servers)
     limps = {}
     for server in servers:
         server_id, machine = server.location.server_id, server.location.machine
         found = [*_own_limps(server, usual, server_id in before.limping), *filter(None, [by_machine.get(machine)])]
         if found:  # a bad link explains delays and absences, so it is the better cause to name
             limps[server_id] = max(found, key=lambda it: (it.is_failing, it.is_severe, it.cause != DELAY, it.factor))
-    worst_first = sorted(
-        limps, key=lambda it: (not limps[it].is_failing, it not in before.suspects, -limps[it].factor, it)
+    severe = [
+        (-_weight(it, server_id in before.suspects), server_id) for server_id, it in limps.items() if it.is_severe
+    ]
+    domain = locations[min(severe)[1]].domain if severe else None
+    return Verdict(limps, frozenset(it for _, it in severe if locations[it].domain == domain), usual_speed)
+
+
+def _weight(limp: Limp, is_suspect: bool) -> float:
+    """Return how urgent it is to do without a server. The present suspect gives way only to a clearly worse one."""
+    return min(limp.factor, FAILING_WEIGHT) * (RECOVERED_FACTOR if is_suspect else 1)
+
+
+def _usual(servers: Sequence[Vitals]) -> Vitals:
+    """Return the median server. With enough machines each counts once, however many servers it has."""
+    machines = defaultdict[str, list[Vitals]](list)
+    for server in servers:
+        machines[server.location.machine].append(server)
+    return _median([*map(_median, machines.values())] if len(machines) >= SERVERS_MIN else servers)
+
+
+def _median(servers: Sequence[Vitals]) -> Vitals:
+    return Vitals(
+        servers[0].location,
+        median(it.wait_ms for it in servers),
+        median(it.lateness_ms for it in servers),
+        median_low(it.absence_count for it in servers),
     )
-    severe = [it for it in worst_first if limps[it].is_severe]
-    suspects = [it for it in severe if locations[it].domain == locations[severe[0]].domain][: len(servers) // 2]
-    kept = [*dict.fromkeys([*suspects, *worst_first])][: max(len(suspects), len(servers) // SHARE_MAX)]
-    return Verdict({it: limps[it] for it in kept}, frozenset(suspects), usual_speed)
 
 
 def _own_limps(server: Vitals, usual: Vitals, has_limped: bool) -> Iterator[Limp]:
@@ -115,7 +131,7 @@ def _link_limps(
     """Return the machines whose links limp. Unless they are a minority, the network as a whole is at fault."""
     checked = {
         machine: {peer: quality for peer, quality in peers.items() if peer in machines}
-        for machine, peers in links.checked(now_s).items()
+        for machine, peers in links.checked().items()
         if machine in machines
     }
     found = {}
@@ -175,9 +191,10 @@ class CatchUp:
         self._start: tuple[float, int, int] | None = None  # of this period: its time, the backlog and the copies done
 
     def update(self, now_s: float, waiting_count: int, copied_count: int, *, has_suspect: bool) -> None:
-        if not has_suspect:
-            self._start, self.is_behind = None, self.is_behind and waiting_count > 0
-        elif self._start is None or now_s - self._start[0] >= CATCH_UP_S:
-            if self._start is not None:
-                self.is_behind |= copied_count - self._start[2] < min(self._start[1], waiting_count)
+        if not (has_suspect or waiting_count):
+            self._start, self.is_behind = None, False
+        elif self._start is None:
+            self._start = (now_s, waiting_count, copied_count) if has_suspect else None
+        elif now_s - self._start[0] >= CATCH_UP_S:
+            self.is_behind |= copied_count - self._start[2] < min(self._start[1], waiting_count)
             self._start = now_s, waiting_count, copied_count

@@ -173,7 +173,7 @@ class ClusterView:
         self._servers: dict[ServerId, ServerView] = {}
         self._by_address: dict[str, ServerId] = {}  # the server that registered last at each address
         self._last_liveness: dict[ServerId, Liveness] = {}
-        self.links, self.verdict, self.catch_up, self.twins = Links(), Verdict(), CatchUp(), Twins()
+        self.links, self.verdict, self.catch_up, self.twins = Links(self._interval_s), Verdict(), CatchUp(), Twins()
 
     def reset(self, now_s: float) -> None:
         """Forget all heartbeat information about the chunk servers after a leadership change."""
@@ -184,7 +184,7 @@ class ClusterView:
         self._servers.clear()
         self._by_address.clear()
         self._last_liveness.clear()
-        self.links, self.verdict, self.catch_up, self.twins = Links(), Verdict(), CatchUp(), Twins()
+        self.links, self.verdict, self.catch_up, self.twins = Links(self._interval_s), Verdict(), CatchUp(), Twins()
 
     def is_new_leader(self, now_s: float) -> bool:
         """Return whether this leader is so new that healthy servers may not have sent it a heartbeat yet."""

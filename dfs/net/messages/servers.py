@@ -81,7 +81,7 @@ class Heartbeat(Message, frozen=True, array_like=True):
     traffic: p.ClientTraffic = p.ClientTraffic()  # since the daemon started
     codec_error: str = ""  # why the server cannot encode or decode; checked only if the cluster uses erasure coding
     link_samples: tuple[p.LinkSample, ...] = ()  # since the last heartbeat; not resent
-    link_traffic: int = 0  # bytes per second on its machine's busiest network interface
+    link_traffic: int = 0  # bytes per second on the network interface through which it reaches other servers
 
 
 @message(0x0303)

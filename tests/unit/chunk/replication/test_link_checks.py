@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from dfs.chunk import link_meter
 from dfs.chunk.link_meter import SAMPLE_S, SAMPLE_SIZE, LinkMeter
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.replication.link_checks import LinkChecks
 from dfs.net.parts import LinkSample
 from dfs.system import network_counters
-from dfs.system.network_counters import Sent, interface_totals
+from dfs.system.network_counters import Sent
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer
 
 
@@ -23,6 +25,7 @@ def test_check_measures_a_running_server_and_fails_for_a_stopped_one(tmp_path: P
             LinkChecks(peers).check(server.address)
         finally:
             server.close()
+        assert peers.meter.interface == "lo"
         (sample,) = peers.meter.take()
         assert (sample.is_check, sample.speed > 0, sample.segment_count > 0) == (True, True, True)
         LinkChecks(peers).check(server.address)
@@ -42,8 +45,15 @@ def test_transfers_become_a_sample_once_they_outlast_the_clock_tick_and_slow_sta
     )
 
 
-def test_interface_totals_omit_the_loopback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    counters = "1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16"
-    (tmp_path / "dev").write_text(f"Inter-|\n face |\n    lo: {counters}\neth0:1:{counters}\n")
+def test_traffic_is_that_of_the_interface_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network_counters, "INTERFACES_FILE", tmp_path / "dev")
-    assert interface_totals() == {("eth0:1", "in"): 1, ("eth0:1", "out"): 9}
+    monkeypatch.setattr(link_meter, "time", SimpleNamespace(monotonic=iter((10.0, 12.0)).__next__))
+    meter, speeds = LinkMeter(), []
+    meter.interface = "eth0"
+    for sent, other in (100, 0), (300, 9000):
+        rest = " 0" * 7
+        (tmp_path / "dev").write_text(
+            f"Inter-|\n face |\n  tap0: {other}{rest} 0{rest}\n  eth0: 5{rest} {sent}{rest}\n"
+        )
+        speeds.append(meter.traffic())
+    assert speeds == [0, 100]

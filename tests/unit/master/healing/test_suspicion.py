@@ -11,9 +11,11 @@ import pytest
 from dfs.client.plan import ServerHealth
 from dfs.errors import InvalidArgument
 from dfs.master.healing.placement import SCAN_MAX
-from dfs.master.servers.suspects import CATCH_UP_S
+from dfs.master.servers.links import Links
+from dfs.master.servers.suspects import CATCH_UP_S, CatchUp, Verdict, Vitals, judge
 from dfs.net import messages as m
 from dfs.net.parts import LinkSample
+from dfs.protection import Location
 from tests.support.in_process.healing import Scene, run
 from tests.support.in_process.masters import MIB
 
@@ -158,7 +160,9 @@ def test_no_client_can_make_a_machine_suspect() -> None:
 def test_idle_cluster_and_real_transfers_need_no_checks() -> None:
     async def test() -> None:
         scene = await Machines.of()
+        scene.speeds["c2"] = round(SPEED / 3.5)  # in doubt, but not slow
         await scene.pass_time(40)
+        scene.restore()
         before = scene.check_count
         await scene.pass_time(100)
         for _ in range(60):
@@ -195,6 +199,43 @@ def test_slow_link_gets_chunks_by_its_speed_where_others_can_take_its_place(coun
         assert 0 < counts["c2"] < counts["c1"] / 5
 
     run(test())
+
+
+@pytest.mark.parametrize("racks", ["aba", "abaa"])
+def test_slow_server_is_not_left_out_of_the_only_other_failure_domain(racks: str) -> None:
+    async def test() -> None:
+        scene = await Machines.of(len(racks), racks)
+        set_wait(scene, 600)
+        await scene.in_use(NAMED_WITHIN_S)
+        assert ([*await scene.slow()], (await scene.chains())["c2"]) == (["c2"], 20)
+
+    run(test())
+
+
+def test_much_worse_machine_replaces_the_suspect() -> None:
+    async def test() -> None:
+        scene = await Machines.of(5)
+        scene.speeds["c2"] = SPEED // 6
+        await scene.in_use(NAMED_WITHIN_S)
+        set_wait(scene, 3000, "c4")
+        await scene.in_use(NAMED_WITHIN_S)
+        assert [*await scene.slow()] == ["c2", "c4"]
+        assert [name for name, it in (await scene.status())[1].items() if it.is_left_out] == ["c4"]
+
+    run(test())
+
+
+def test_machine_with_half_of_the_servers_can_be_suspect() -> None:
+    places = [Location(bytes([number]), machine, machine) for number, machine in enumerate("xxyz")]
+    servers = [Vitals(it, 9000 if it.machine == "x" else 10, 0, 0) for it in places]
+    assert judge(servers, Links(1.0), 0.0, Verdict()).suspects == {b"\0", b"\1"}
+
+
+def test_pause_in_the_suspicion_does_not_excuse_the_backlog() -> None:
+    catch_up = CatchUp()
+    for second in range(round(2 * CATCH_UP_S) + 1):
+        catch_up.update(second, waiting_count=2 * second + 1, copied_count=second, has_suspect=second % 50 != 49)
+    assert catch_up.is_behind
 
 
 def test_suspect_is_used_if_too_few_others_remain() -> None:
