@@ -73,11 +73,10 @@ class Link:
             self.slow_until_s = now_s + SLOW_S
             self._streams_max = max(STREAMS_MIN, int(size / seconds * self._stream_count / STREAM_SPEED))
 
-    def record_finished(self, size: int, seconds: float) -> bool:
-        """Record a complete transfer, and return whether it shows a fast link."""
-        if is_fast := size >= FAST_SPEED * max(1.0, seconds):
+    def record_finished(self, size: int, seconds: float) -> None:
+        """Record a complete transfer, which may show that the link is fast."""
+        if size >= FAST_SPEED * max(1.0, seconds):
             self.slow_until_s = 0.0
-        return is_fast
 
     @contextmanager
     def stream(self, check: Callable[[], None]) -> Iterator[None]:

@@ -90,7 +90,7 @@ class ChunkWriter:
     def __init__(self, pool: ChannelPool, health: ServerHealth, timeout_s: float = math.inf) -> None:
         """Create a writer. `timeout_s` is the caller's limit on time without progress."""
         self.link = pool.link
-        self._fast_at_s = -math.inf  # when a large write last showed that the uplink is fast
+        self._fast_at_s = -math.inf  # when a write last showed that the uplink is fast
         self._pool = pool
         self._health = health
         self._timeout_s = timeout_s
@@ -131,10 +131,15 @@ class ChunkWriter:
                 self._pool.close_idle_to(server.address, bulk=True)
             log.warning("chunk_not_written", handle=target.handle, head=head, reason=failure.error.message)
             raise
-        if chunk.length >= FAST_SPEED and self.link.record_finished(chunk.length, time.monotonic() - began_s):
-            self._fast_at_s = time.monotonic()
+        if chunk.length > m.STORE_SIZE_MAX:
+            self._record_speed(chunk.length, time.monotonic() - began_s)
         reached(chunk.length)
         return chunk
+
+    def _record_speed(self, size: int, seconds: float) -> None:
+        self.link.record_finished(size, seconds)
+        if size >= FAST_SPEED * seconds:
+            self._fast_at_s = time.monotonic()
 
     def _write_along_chain(
         self,

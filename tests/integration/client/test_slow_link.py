@@ -187,7 +187,7 @@ def test_a_write_leaves_a_slow_server_only_after_a_fast_write(cluster, monkeypat
 
     with cluster.client() as near:
         wait_until(
-            lambda: near.put(DATA, "/fast", overwrite=True) and near._upload._writer._fast_at_s > 0,
+            lambda: near.put(DATA[: 300 * KIB], "/fast", overwrite=True) and near._upload._writer._fast_at_s > 0,
             WAIT_S,
             "a write is fast",
         )
