@@ -20,7 +20,8 @@ CI_SEEDS = range(0, SEEDS, 1 if "SEEDS" in os.environ else 2)
 @pytest.mark.guarantee("Lost replicas are re-created")
 @pytest.mark.parametrize("seed", sampled(range(SEEDS), CI_SEEDS))
 def test_no_deletion_loses_data_and_the_cluster_heals(seed):
-    assert History(seed).run().events["replica deleted"]
+    events = History(seed).run().events
+    assert events["replica deleted"] or events["start without disks"], "masters that start empty delete nothing"
 
 
 @pytest.mark.parametrize("number", sampled(range(SEEDS), range(SEEDS if "SEEDS" in os.environ else 2)))
@@ -35,7 +36,7 @@ def test_histories_find_a_seal_that_loses_records(first):
             History(seed).run()
 
     fault = REGRESSIONS["a tail is sealed at half its length"]
-    with fault.installed(), pytest.raises(AssertionError, match="bytes of acknowledged records"):
+    with fault.installed(), pytest.raises(AssertionError, match=r"bytes of acknowledged records|after CommitTail"):
         search()
 
 

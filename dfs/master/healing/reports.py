@@ -527,7 +527,7 @@ class Reports:
             due.append(
                 CopyReplica(plan.handle, plan.chunk.length, plan.chunk.crc, addresses, token, plan.is_urgent, group)
             )
-        return tuple(due), rate
+        return tuple(due), self._view.copy_rate(server_id, rate)
 
     # --- full reports ----------------------------------------------------------------------------------------
 

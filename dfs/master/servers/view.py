@@ -17,7 +17,7 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.master.servers.damage import DamagedReplicas
 from dfs.master.servers.links import Links
 from dfs.master.servers.starts import Starts
-from dfs.master.servers.suspects import WAIT_HANGING_MS, CatchUp, Verdict, Vitals
+from dfs.master.servers.suspects import LINK, WAIT_HANGING_MS, CatchUp, Verdict, Vitals
 from dfs.master.servers.twins import Twins
 from dfs.master.servers.unclaimed import Unclaimed
 from dfs.master.state.views import RegisteredServer
@@ -345,6 +345,14 @@ class ClusterView:
     def is_left_out(self, server_id: ServerId) -> bool:
         """Return whether a new chunk should rather have fewer copies than one on this server."""
         return self.is_failing(server_id) or (server_id in self.verdict.suspects and not self.catch_up.is_behind)
+
+    def copy_rate(self, server_id: ServerId, rate: int) -> int:
+        """Return the limit for copies to a server, where 0 is none. They leave half of a slow link to the writes."""
+        limp = self.verdict.limping.get(server_id)
+        if limp is None or limp.cause != LINK or self.is_left_out(server_id):
+            return rate
+        half = math.ceil(self.verdict.usual_speed / limp.factor / 2)
+        return min(rate or half, half)
 
     def is_unreachable(self, server_id: ServerId) -> bool:
         """Return whether the leader's probes of the server fail although it sends heartbeats.

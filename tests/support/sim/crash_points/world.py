@@ -196,6 +196,9 @@ def stepped_client(cluster: MemoryCluster, steps: Steps) -> Iterator[DfsClient]:
         def give(self, address: str, channel: Any, *, bulk: bool = False) -> None:
             super().give(address, channel.unwrapped, bulk=bulk)
 
+        def find_route(self, *_arguments: object) -> bool:
+            return False  # it runs in a thread, whose messages would be no deterministic steps
+
     module_globals = vars(core)
     before, module_globals["ChannelPool"] = module_globals["ChannelPool"], SteppedPool
     try:

@@ -264,6 +264,8 @@ def test_machine_that_is_always_slower_leaves_no_data_underprotected(copies_max:
             await scene.in_use(1)
             short_counts.append(sum(len(scene.holders(it)) < 3 for it in handles))
         assert ("c2" in await scene.chains()) == (copies_max == 1), "it is left out only while repair keeps up"
+        rate = (await scene.servers["c2"].beat()).copy_rate_max
+        assert rate == (SPEED // 20 if copies_max == 1 else scene.trio.config.repair_rate)
         assert 0 < max(short_counts) <= 3 * CATCH_UP_S
         assert short_counts[-1] <= (0 if copies_max == 1 else 10)
 
