@@ -99,18 +99,19 @@ class SuspicionTask:
         catch_up, verdict = self._view.catch_up, self._view.verdict
         was_behind, has_suspect = catch_up.is_behind, any(not verdict.limping[it].is_failing for it in verdict.suspects)
         catch_up.update(now_s, sum(survey.waiting), self._monitor.healing.repairs.count, has_suspect=has_suspect)
-        if catch_up.is_behind and not was_behind:
+        if catch_up.is_behind and has_suspect and not was_behind:
             log.warning("repair_behind", waiting=sum(survey.waiting), action="writes wait for the slow servers again")
 
     def _order_checks(self, now_s: float) -> None:
         """Have one server of each machine run the checks that are due, preferably one that the leader can reach."""
         view, servers = self._view, self._state.parts.servers
-        if (moved_size := view.client_read_size + view.client_written_size) != self._moved_size:
+        alive = [it for it in map(view.get, servers) if it and view.liveness(it.server_id, now_s) is Liveness.ALIVE]
+        moved_size = view.client_read_size + view.client_written_size
+        if moved_size != self._moved_size or any(it.active_streams for it in alive):  # a slow chunk takes minutes
             self._moved_size, self._moved_s = moved_size, now_s
         has_bad_link = any(limp.cause in (LINK, LOSS) for limp in view.verdict.limping.values())
         if now_s - self._moved_s > IN_USE_S and not has_bad_link:
             return
-        alive = [it for it in map(view.get, servers) if it and view.liveness(it.server_id, now_s) is Liveness.ALIVE]
         alive.sort(key=lambda it: not view.is_unreachable(it.server_id))
         chosen = {servers.layout[it.server_id].machine: it for it in alive}
         for machine, others in view.links.due_checks(sorted(chosen), now_s).items():

@@ -53,6 +53,7 @@ class Limp(NamedTuple):
     cause: str
     text: str
     is_severe: bool = True  # it may make the server a suspect
+    speed: float = 0.0  # of its link in bytes per second, if that is the cause
 
     @property
     def is_failing(self) -> bool:
@@ -176,7 +177,7 @@ def _link_limp(peers: Sequence[Quality], traffic: float, usual_speed: float, fac
     if is_slow and all(it.has_failures for it in peers):
         return Limp(math.inf, cause, text)
     times = max(SLOW_LINK_FACTOR, usual_speed / speed)
-    return Limp(times, cause, text)
+    return Limp(times, cause, text, speed=speed)
 
 
 class CatchUp:

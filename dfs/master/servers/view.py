@@ -17,7 +17,7 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.master.servers.damage import DamagedReplicas
 from dfs.master.servers.links import Links
 from dfs.master.servers.starts import Starts
-from dfs.master.servers.suspects import LINK, WAIT_HANGING_MS, CatchUp, Verdict, Vitals
+from dfs.master.servers.suspects import WAIT_HANGING_MS, CatchUp, Verdict, Vitals
 from dfs.master.servers.twins import Twins
 from dfs.master.servers.unclaimed import Unclaimed
 from dfs.master.state.views import RegisteredServer
@@ -27,6 +27,7 @@ from dfs.protection import Layout
 
 SMOOTHING = 0.2  # weight of a heartbeat after a full interval; the average spans about ten heartbeats
 ABSENCE_INTERVALS = 3  # a longer gap between heartbeats is an outage or restart, not slowness
+COPY_SHARE = 0.75  # of the speed of a bad link
 ABSENCE_MIN_S = 1.0  # a heartbeat that is later than this, and than one interval, counts as an absence
 SERIES_GAP_S = 15.0  # a series of absences or exclusions has ended after this long without another
 
@@ -347,12 +348,11 @@ class ClusterView:
         return self.is_failing(server_id) or (server_id in self.verdict.suspects and not self.catch_up.is_behind)
 
     def copy_rate(self, server_id: ServerId, rate: int) -> int:
-        """Return the limit for copies to a server, where 0 is none. They leave half of a slow link to the writes."""
+        """Return the limit for copies to a server, where 0 is none. They leave part of a bad link to the writes."""
         limp = self.verdict.limping.get(server_id)
-        if limp is None or limp.cause != LINK or self.is_left_out(server_id):
+        if limp is None or not limp.speed:
             return rate
-        half = math.ceil(self.verdict.usual_speed / limp.factor / 2)
-        return min(rate or half, half)
+        return math.ceil(min(rate or math.inf, COPY_SHARE * limp.speed))
 
     def is_unreachable(self, server_id: ServerId) -> bool:
         """Return whether the leader's probes of the server fail although it sends heartbeats.

@@ -173,7 +173,7 @@ class FakeChunkServer:
         self.disk_wait_ms = 0
         self.evicting: tuple[ChunkHandle, ...] = ()
         self.link_samples: list[LinkSample] = []  # for the next heartbeat
-        self.link_traffic = 0
+        self.link_traffic = self.active_streams = 0
         self.check_link: Callable[[str], LinkSample] | None = None  # answers the leader's orders
         self.copies_max = math.inf  # per heartbeat
         self.replicas: dict[ChunkHandle, ReplicaReport] = {}
@@ -217,7 +217,7 @@ class FakeChunkServer:
                 2 * self.free,
                 self.free,
                 len(self.replicas),
-                0,
+                self.active_streams,
                 (disk,),
                 tuple(added),
                 tuple(removed),

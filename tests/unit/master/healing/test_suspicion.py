@@ -13,6 +13,7 @@ from dfs.errors import InvalidArgument
 from dfs.master.healing.placement import SCAN_MAX
 from dfs.master.servers.links import Links
 from dfs.master.servers.suspects import CATCH_UP_S, CatchUp, Verdict, Vitals, judge
+from dfs.master.servers.view import COPY_SHARE
 from dfs.net import messages as m
 from dfs.net.parts import LinkSample
 from dfs.protection import Location
@@ -174,6 +175,17 @@ def test_idle_cluster_and_real_transfers_need_no_checks() -> None:
     run(test())
 
 
+def test_chunk_that_never_finishes_has_the_links_checked() -> None:
+    async def test() -> None:
+        scene = await Machines.of()
+        await scene.pass_time(40)
+        scene.speeds["c2"], scene.servers["c1"].active_streams = SPEED // 1000, 1
+        await scene.pass_time(NAMED_WITHIN_S)
+        assert [*await scene.slow()] == ["c2"]
+
+    run(test())
+
+
 def test_only_one_failure_domain_is_written_without() -> None:
     async def test() -> None:
         scene = await Machines.of(6, racks="aabbcc")
@@ -264,8 +276,7 @@ def test_machine_that_is_always_slower_leaves_no_data_underprotected(copies_max:
             await scene.in_use(1)
             short_counts.append(sum(len(scene.holders(it)) < 3 for it in handles))
         assert ("c2" in await scene.chains()) == (copies_max == 1), "it is left out only while repair keeps up"
-        rate = (await scene.servers["c2"].beat()).copy_rate_max
-        assert rate == (SPEED // 20 if copies_max == 1 else scene.trio.config.repair_rate)
+        assert (await scene.servers["c2"].beat()).copy_rate_max == COPY_SHARE * SPEED / 10
         assert 0 < max(short_counts) <= 3 * CATCH_UP_S
         assert short_counts[-1] <= (0 if copies_max == 1 else 10)
 
