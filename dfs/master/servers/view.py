@@ -324,14 +324,15 @@ class ClusterView:
         return max(0.0, now_s - (self.began_s if server is None else server.last_seen_s))
 
     def vitals(self, layout: Layout, now_s: float) -> list[Vitals]:
-        """Return the evidence about the registered servers that have sent a heartbeat and are not dead."""
+        """Return the evidence about the registered servers that have reported or restarted, and are not dead."""
         found = []
         for location in layout.of(self._servers):
             server = self._servers[location.server_id]
-            if server.has_heartbeat and self.liveness(server.server_id, now_s) is not Liveness.DEAD:
+            absence_count = server.absences.count(now_s)
+            if (server.has_heartbeat or absence_count) and self.liveness(server.server_id, now_s) is not Liveness.DEAD:
                 wait_ms = min(server.latency.wait_ms, server.disk_wait_ms)  # the average is slow to forget a hang
                 wait_ms = server.disk_wait_ms if server.disk_wait_ms >= WAIT_HANGING_MS else wait_ms
-                found.append(Vitals(location, wait_ms, server.latency.lateness_ms, server.absences.count(now_s)))
+                found.append(Vitals(location, wait_ms, server.latency.lateness_ms, absence_count))
         return found
 
     def is_slow(self, server_id: ServerId) -> bool:

@@ -298,6 +298,19 @@ def test_flapping_server_is_suspect_but_one_outage_is_not() -> None:
     run(test())
 
 
+def test_server_in_a_crash_loop_stays_suspect_right_after_a_start() -> None:
+    async def test() -> None:
+        scene = await Machines.of()
+        scene.away.add("c2")
+        for start in range(3):
+            scene.servers["c2"].incarnation = bytes([start])
+            await scene.servers["c2"].register()
+            await scene.in_use(1)
+        assert [*await scene.slow()] == ["c2"]
+
+    run(test())
+
+
 def test_server_whose_heartbeats_are_always_late_is_slow() -> None:
     async def test() -> None:
         scene = await Machines.of()
