@@ -4,7 +4,7 @@ setups, each with new clusters:
   library  write, read, hot-read and append through the client library
   mount    write, sequential-read and read through mounts of dfs and MooseFS, with half of --size
   three    write, read and append with three servers and three clients
-  slow     write, read and own-append of all clients, with an eighth of --size; one server has a tenth of --mbit
+  slow     write, read, own-append and later-write, with an eighth of --size; one server has a tenth of --mbit
   repair   re-replication after the fullest server is killed; above 839 Mbit/s, `repair_rate` limits it
 
 jobs:
@@ -14,6 +14,7 @@ jobs:
   hot-read         all clients read the same 24 MB of one chunk
   append           all clients append records of 1 MB to one file, each with one record in flight
   own-append       the same with one file per client, so that some chains include the slow server
+  later-write      write again, once the leader has found the slow server, or after a minute if it does not
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ SETUPS: Final = {
     "library": ("write", "read", "hot-read", "append"),
     "mount": ("write", "sequential-read", "read"),
     "three": ("write", "read", "append"),
-    "slow": ("write", "read", "own-append"),
+    "slow": ("write", "read", "own-append", "later-write"),
     "repair": ("repair",),
 }
 JOBS: Final = list(dict.fromkeys(itertools.chain(*SETUPS.values())))

@@ -38,7 +38,7 @@ def network_limit(job: str, clients: int, client_mbit: float, servers_mbit: Sequ
     enters one server, and `servers_mbit` has only the survivors.
     """
     links = sorted(servers_mbit, reverse=True)
-    if job in ("write", "own-append"):
+    if job in ("write", "later-write", "own-append"):
         # Each byte enters three different servers, so at least 3 - n of its replicas are not on the n fastest.
         servers = min(sum(links[n:]) / (REPLICAS - n) for n in range(REPLICAS))
     elif job == "append":  # one chain at a time, at the speed of its slowest server

@@ -28,6 +28,7 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 UNLIMITED_MBIT: Final = 10_000
 REPAIR_WAIT_S: Final = 1800.0
+DETECTION_WAIT_S: Final = 60.0
 SETTINGS: Final = {"repair_after": "10 s"}  # as soon as a server is dead; the wait is not part of the measured time
 
 
@@ -77,6 +78,11 @@ class Testbed:
         """Time a job from the simultaneous start of `count` new clients until the last one has finished."""
         if job.endswith("read"):
             self.fill(subject)
+        if job == "later-write":
+            if subject not in self.filled:  # the leader checks no link of an idle cluster
+                self.run("write", subject, len(self.clients))
+            self._await_slow_server()
+            job = "write"
         with ExitStack() as stack:
             processes = []
             for number, host in enumerate(self.clients[:count]):
@@ -117,6 +123,16 @@ class Testbed:
             wait_until(has_finished, REPAIR_WAIT_S, "all chunks are repaired")
             healing = status().healing
             return healing.copied_count, watch.timing(healing.copied_size)
+
+    def _await_slow_server(self) -> None:
+        """Return when the status shows a slow server, or after `DETECTION_WAIT_S`, since a release may find none."""
+        until_s = time.monotonic() + DETECTION_WAIT_S
+        with self.cluster.client() as admin:
+
+            def is_over() -> bool:
+                return time.monotonic() > until_s or any(it.state == "slow" for it in admin.cluster_status().servers)
+
+            wait_until(is_over, 2 * DETECTION_WAIT_S, "the leader reports its status")
 
     @contextmanager
     def _mounted(self, subject: str, host: Host) -> Iterator[str]:
