@@ -31,6 +31,10 @@ def test_rollback_is_detected_in_simulation_although_the_term_has_increased() ->
     assert not run(600349).failure
 
 
+def test_master_that_restarts_on_a_full_disk_rejoins() -> None:
+    assert not run(97404).failure
+
+
 @pytest.mark.timeout(600)
 def test_seeds_keep_all_invariants_and_replay_exactly() -> None:
     outcomes = [run(seed) for seed in SEEDS]

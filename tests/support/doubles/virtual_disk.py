@@ -428,6 +428,11 @@ class VirtualOs:
         path.disk.operate()
         inode.truncate(size)
 
+    def ftruncate(self, descriptor: int, size: int) -> None:
+        disk, inode = self._inode(descriptor)
+        disk.operate()
+        inode.truncate(size)
+
     def fstat(self, descriptor: int) -> _Status:
         return _Status(len(self._inode(descriptor)[1].live))
 
