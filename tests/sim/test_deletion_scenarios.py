@@ -758,7 +758,7 @@ async def test_a_loss_during_a_restart_is_found_if_its_tail_is_sealed_just_after
                 server.stop()
                 server.lose(handle)
                 server.start()
-            await cluster.step(0.1)
+            await cluster.step(0.25)  # a server registers within 0.2 s
             await cluster.master.reports.compare_next()
 
     cluster.after_request = restart_without_disk
