@@ -29,6 +29,7 @@ class FollowerReport(NamedTuple):
     usual_s: float
     stranded_count: int
     campaigns_last: bool
+    has_bad_link: bool = False  # that is why it has recently yielded
 
 
 class Disk(NamedTuple):

@@ -156,6 +156,7 @@ class AgeQuery(RaftMessage, frozen=True, tag=15):
     usual_sync_ms: int = 0
     stranded_count: int = 0
     campaigns_last: bool = False
+    has_bad_link: bool = False
 
 
 class AgeReply(RaftMessage, frozen=True, tag=16):

@@ -25,7 +25,7 @@ class Yielding:
     def __init__(self, node: RaftNode) -> None:
         self.fitness = Fitness()
         self._node = node
-        self._limps_until_s = self._check_at_s = -math.inf
+        self._limps_until_s = self._bad_link_until_s = self._check_at_s = -math.inf
         self._now_s = 0.0  # as of the latest timer
         self._task: asyncio.Task[None] | None = None
 
@@ -53,6 +53,8 @@ class Yielding:
     async def _hand_over(self, handover: Handover) -> None:
         log.warning("leader_yields", successor=handover.successor, reason=handover.reason)
         self.campaign_last()
+        if self.fitness.has_bad_link:
+            self._bad_link_until_s = self._limps_until_s
         try:
             await self._node.hand_over(handover.successor, HANDOVER_S)
         except DfsError as error:
@@ -74,11 +76,14 @@ class Yielding:
             usual_sync_ms=round(1000 * disk.usual_s),
             stranded_count=stranded_count if term == node.journal.term else 0,
             campaigns_last=self._now_s < self._limps_until_s,
+            has_bad_link=self._now_s < self._bad_link_until_s,
         )
 
     def record_query(self, peer: str, query: AgeQuery) -> bool:
         """Record a follower's report on the leader, and return whether that follower limps."""
         if query.worst_sync_ms >= 0:
-            report = query.worst_sync_ms / 1000, query.usual_sync_ms / 1000, query.stranded_count, query.campaigns_last
-            self.fitness.reports[peer] = FollowerReport(self._now_s, *report)
+            worst_s, usual_s = query.worst_sync_ms / 1000, query.usual_sync_ms / 1000
+            self.fitness.reports[peer] = FollowerReport(
+                self._now_s, worst_s, usual_s, query.stranded_count, query.campaigns_last, query.has_bad_link
+            )
         return self.fitness.is_limping(peer, self._disk)

@@ -14,12 +14,12 @@ from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.servers.suspects import DISK, LINK, LOSS, Verdict, judge
+from dfs.master.servers.suspects import DISK, LINK, LOSS, Leaders, Verdict, judge
 from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.tasks import run_periodically
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.raft.fitness import Fitness
+from dfs.raft.fitness import CAMPAIGN_LAST_S, Fitness
 
 IN_USE_S: Final = 30.0  # the links are checked for this long after clients have moved data, and while one is bad
 STRANDED_AFTER_S: Final = 3.0  # a server that a follower has redirected for this long cannot reach the leader
@@ -65,11 +65,17 @@ class SuspicionTask:
         masters = {it.name: machines.get(host_of(it.address), "") for it in self._leadership.masters}
         view.links.expire(now_s)
         before, vitals = view.verdict, view.vitals(servers.layout, now_s)
-        view.verdict = verdict = judge(vitals, view.links, now_s, before, masters.get(self._leadership.name, ""))
+        view.verdict = verdict = judge(vitals, view.links, now_s, before, self._leaders(masters, now_s))
         self._log_changes(before, verdict)
         self._update_catch_up(now_s)
         self._order_checks(now_s)
         self._update_fitness(masters, now_s)
+
+    def _leaders(self, masters: Mapping[str, str], now_s: float) -> Leaders:
+        """Return the machines of the leaders. A master's last report outlives it, so only a new leader heeds any."""
+        reports = self._fitness.reports if now_s - self._view.began_s < CAMPAIGN_LAST_S else {}
+        yielded = [masters.get(name, "") for name, report in reports.items() if report.has_bad_link]
+        return Leaders(masters.get(self._leadership.name, ""), yielded)
 
     def _update_fitness(self, masters: Mapping[str, str], now_s: float) -> None:
         """Tell Raft which masters are on a suspect machine, given the machine of each.

@@ -67,8 +67,15 @@ class Verdict:
     usual_speed: float = 0.0  # of a link, when the present slow links were found
 
 
-def judge(servers: Sequence[Vitals], links: Links, now_s: float, before: Verdict, leading: str = "") -> Verdict:
-    """Return the servers that limp. `leading` is the leader's machine, which is spared if another would do as well."""
+class Leaders(NamedTuple):
+    """The machines of the present leader and of its recent predecessors."""
+
+    present: str = ""  # it is spared if another would do as well
+    yielded: Collection[str] = ()  # for a bad link; that finding holds until the present leader has checked it
+
+
+def judge(servers: Sequence[Vitals], links: Links, now_s: float, before: Verdict, leaders: Leaders) -> Verdict:
+    """Return the servers that limp."""
     if len(servers) < SERVERS_MIN:
         return Verdict()
     locations = {it.location.server_id: it.location for it in servers}
@@ -76,7 +83,7 @@ def judge(servers: Sequence[Vitals], links: Links, now_s: float, before: Verdict
     slow = {machine for machine, cause in causes.items() if cause in (LINK, LOSS)}
     # Once a machine is avoided the others are busy, and their checks get only a part of their links.
     usual_speed = max(links.usual_speed(), before.usual_speed if slow else 0.0)
-    by_machine = _link_limps(links, {it.machine for it in locations.values()}, usual_speed, slow, leading, now_s)
+    by_machine = _link_limps(links, {it.machine for it in locations.values()}, usual_speed, slow, leaders, now_s)
     usual = _usual(servers)
     limps = {}
     for server in servers:
@@ -127,7 +134,7 @@ def _own_limps(server: Vitals, usual: Vitals, has_limped: bool) -> Iterator[Limp
 
 
 def _link_limps(
-    links: Links, machines: Collection[str], usual_speed: float, slow: Collection[str], leading: str, now_s: float
+    links: Links, machines: Collection[str], usual_speed: float, slow: Collection[str], leaders: Leaders, now_s: float
 ) -> dict[str, Limp]:
     """Return the machines whose links limp. Unless they are a minority, the network as a whole is at fault."""
     checked = {
@@ -135,12 +142,14 @@ def _link_limps(
         for machine, peers in links.checked().items()
         if machine in machines
     }
-    found = {}
+    unchecked = [it for it in leaders.yielded if it in machines and len(checked.get(it, ())) < WITNESS_COUNT]
+    found = dict.fromkeys(unchecked, Limp(SLOW_LINK_FACTOR, LINK, "the previous leader found its link bad"))
     for machine, peers in checked.items():
         factor = RECOVERED_LINK_FACTOR if machine in slow else SLOW_LINK_FACTOR
         if limp := _link_limp(list(peers.values()), links.traffic(machine, now_s), usual_speed, factor):
             found[machine] = limp
-    found |= _cut_link({machine: peers for machine, peers in checked.items() if machine not in found}, slow, leading)
+    others = {machine: peers for machine, peers in checked.items() if machine not in found}
+    found |= _cut_link(others, slow, leaders.present)
     return found if 2 * len(found) < len(machines) else {}
 
 

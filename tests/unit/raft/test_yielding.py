@@ -90,3 +90,17 @@ def test_changes_resume_while_the_former_leaders_disk_hangs(monkeypatch: pytest.
         assert b"during" in await group.agree()
 
     run_group(scenario)
+
+
+def test_successor_learns_that_the_leader_has_yielded_for_a_bad_link() -> None:
+    async def scenario(group: RaftGroup) -> None:
+        await group.start()
+        await group.until_members()
+        name, leader = await group.leader()
+        leader.fitness.has_bad_link = True
+        await until(lambda: not leader.is_leader, "the leader yields")
+        reports = (await group.leader())[1].fitness.reports
+        await until(lambda: len(reports) == 2, "both followers report")
+        assert [peer for peer, it in reports.items() if it.has_bad_link] == [name]
+
+    run_group(scenario)

@@ -12,11 +12,12 @@ from dfs.client.plan import ServerHealth
 from dfs.errors import InvalidArgument
 from dfs.master.healing.placement import SCAN_MAX
 from dfs.master.servers.links import Links
-from dfs.master.servers.suspects import CATCH_UP_S, CatchUp, Verdict, Vitals, judge
+from dfs.master.servers.suspects import CATCH_UP_S, CatchUp, Leaders, Verdict, Vitals, judge
 from dfs.master.servers.view import COPY_SHARE
 from dfs.net import messages as m
 from dfs.net.parts import LinkSample
 from dfs.protection import Location
+from dfs.raft.fitness import FollowerReport
 from tests.support.in_process.healing import Scene, run
 from tests.support.in_process.masters import MIB
 
@@ -143,6 +144,28 @@ def test_only_a_bad_link_makes_the_leader_leave_its_machine(fault) -> None:
     run(test())
 
 
+@pytest.mark.parametrize("is_still_bad", [True, False])
+def test_new_leader_avoids_the_bad_link_of_its_predecessor_until_its_own_checks_decide(is_still_bad: bool) -> None:
+    async def test() -> None:
+        scene = await Machines.of()
+        leader = scene.trio.leader
+        former = next(it.name for it in leader.config.masters if it.name != leader.name)
+        masters = [replace(it, address=f"10.0.1.{2 if it.name == former else 3}:1") for it in leader.config.masters]
+        leader.leadership.config = replace(leader.config, masters=tuple(masters))
+        scene.speeds["c2"] = SPEED // 10 if is_still_bad else SPEED
+        leader.view.links, leader.view.began_s = Links(1.0), scene.trio.clock.monotonic()
+        leader.log.fitness.reports[former] = FollowerReport(0.0, 0.01, 0.01, 0, True, has_bad_link=True)
+        await scene.in_use(2)
+        assert await scene.slow() == {"c2": "the previous leader found its link bad"}
+        assert await scene.chains() == {"c1": 20, "c3": 20}
+        await scene.in_use(50)
+        assert ["its link moves" in it for it in (await scene.slow()).values()] == [True] * is_still_bad
+        await scene.pass_time(200)
+        assert bool(await scene.slow()) == is_still_bad, "the report does not count again when the checks expire"
+
+    run(test())
+
+
 def test_no_client_can_make_a_machine_suspect() -> None:
     async def test() -> None:
         scene = await Machines.of()
@@ -240,7 +263,7 @@ def test_much_worse_machine_replaces_the_suspect() -> None:
 def test_machine_with_half_of_the_servers_can_be_suspect() -> None:
     places = [Location(bytes([number]), machine, machine) for number, machine in enumerate("xxyz")]
     servers = [Vitals(it, 9000 if it.machine == "x" else 10, 0, 0) for it in places]
-    assert judge(servers, Links(1.0), 0.0, Verdict()).suspects == {b"\0", b"\1"}
+    assert judge(servers, Links(1.0), 0.0, Verdict(), Leaders()).suspects == {b"\0", b"\1"}
 
 
 def test_pause_in_the_suspicion_does_not_excuse_the_backlog() -> None:
