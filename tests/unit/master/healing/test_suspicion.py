@@ -44,6 +44,12 @@ class Machines(Scene):
         speed = 0 if ends == self.cut else min(map(self.speeds.get, ends))
         return LinkSample(address, speed, 100, max(self.losses[it] for it in ends), is_check=True)
 
+    def put_master_beside_c2(self, name: str) -> None:
+        """Tell the leader that this master is on the machine of c2, and that the others are on that of c3."""
+        leader = self.trio.leader
+        masters = [replace(it, address=f"10.0.1.{2 if it.name == name else 3}:1") for it in leader.config.masters]
+        leader.leadership.config = replace(leader.config, masters=tuple(masters))
+
     async def in_use(self, seconds: int) -> None:
         for _ in range(seconds):
             self.trio.leader.view.client_read_size += 1
@@ -132,10 +138,7 @@ def test_only_a_bad_link_makes_the_leader_leave_its_machine(fault) -> None:
     async def test() -> None:
         scene = await Machines.of()
         leader = scene.trio.leader
-        masters = [
-            replace(it, address=f"10.0.1.{2 if it.name == leader.name else 3}:1") for it in leader.config.masters
-        ]
-        leader.leadership.config = replace(leader.config, masters=tuple(masters))
+        scene.put_master_beside_c2(leader.name)
         fault(scene)
         await scene.in_use(NAMED_WITHIN_S)
         is_link = bool(scene.losses)
@@ -150,8 +153,7 @@ def test_new_leader_avoids_the_bad_link_of_its_predecessor_until_its_own_checks_
         scene = await Machines.of()
         leader = scene.trio.leader
         former = next(it.name for it in leader.config.masters if it.name != leader.name)
-        masters = [replace(it, address=f"10.0.1.{2 if it.name == former else 3}:1") for it in leader.config.masters]
-        leader.leadership.config = replace(leader.config, masters=tuple(masters))
+        scene.put_master_beside_c2(former)
         scene.speeds["c2"] = SPEED // 10 if is_still_bad else SPEED
         leader.view.links, leader.view.began_s = Links(1.0), scene.trio.clock.monotonic()
         leader.log.fitness.reports[former] = FollowerReport(0.0, 0.01, 0.01, 0, True, has_bad_link=True)
