@@ -22,6 +22,7 @@ class Retry(enum.Enum):
 
 
 MISSING_ROOT = "missing_root"  # a key of the `details` of `NotFound`: the root of an object tree does not exist
+RESOLVED_PATH = "resolved_path"  # a key of the `details` of `NotFound` for `Stat`: the path without inode and links
 SERVERS_FULL = "servers_full"  # a key of `details`; "yes" if a write would succeed if the chunk servers had room
 SERVERS_DOWN = "servers_down"  # a key of `details`; "yes" if unreadable data may only be out of reach
 SPACE = "space"  # a key of `details`, with `SERVERS_FULL`, if the leader knows whether waiting will help

@@ -254,6 +254,8 @@ class ChangeFeed:
     def _changed(self, directory_inode: int, name: str, inode: int) -> Iterator[tuple[int, Notification]]:
         """Discard the daemon's caches for one change, and yield the kernel's invalidations with their queues."""
         for node in self._nodes.changed_remotely(inode) if inode else ():
+            if name:
+                node.unnamed_s = min(node.unnamed_s, time.monotonic())
             yield (node.parent or node).id, k.invalidate_inode(node.id, with_pages=False)
         for directory in self._nodes.changed_remotely(directory_inode) if directory_inode else ():
             yield directory.id, k.invalidate_inode(directory.id, with_pages=True)  # its cached listing

@@ -117,7 +117,16 @@ class Filesystem:
         if is_async and not info.is_append_only:
             self._enable_write_back(client, handover, info, memory_size)
         metadata, retries = ObjectMetadata(client, self._nodes, handover.calls), StaleRetries(handover)
-        names = Names(client, self._nodes, self._contents, self._feed.expire, retries, info.owners, metadata)
+        names = Names(
+            client,
+            self._nodes,
+            self._contents,
+            self._feed.expire,
+            retries,
+            info.owners,
+            metadata,
+            caches_absence=not has_close_to_open,
+        )
         self._directories = OpenDirectories(client, self._nodes, names, handover, notify)
         self._files = OpenFiles(
             client,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dfs.errors import InvalidArgument
+from dfs.errors import RESOLVED_PATH, InvalidArgument, NotFound
 from dfs.master.component import Component
 from dfs.master.files.sealing.reports import TailReports
 from dfs.master.raft_state import MasterState
@@ -79,7 +79,11 @@ class NamespaceQueries:
         is_counted=True,
     )
     def _stat(self, query: m.Stat) -> m.Message:
-        status = stat_path(self._state.parts, query.path, with_xattrs=query.with_xattrs)
+        try:
+            status = stat_path(self._state.parts, query.path, with_xattrs=query.with_xattrs)
+        except NotFound as error:
+            error.details[RESOLVED_PATH] = query.path
+            raise
         return m.StatReply(status, is_open=self._state.parts.tails.at(query.path) is not None)
 
     @read(

@@ -130,6 +130,7 @@ class Node:
         "seen",
         "slot",
         "touched_s",
+        "unnamed_s",
         "validated",
         "version",
         "watched_s",
@@ -150,7 +151,8 @@ class Node:
         self.parent = parent
         self.name = name
         self.aliases: tuple[tuple[Node, str], ...] = ()  # other cached names, oldest first
-        self.validated: str | tuple[int, int] = ""  # see `Names.is_still_named`
+        self.validated: str | tuple[int, int] = ""  # see `Names.is_still_named` and `StalePaths.check`
+        self.unnamed_s = math.inf  # when the invalidation of its dentry was queued, unless it was looked up since
         # Attributes
         self.attributes_s = NEVER  # when the status was requested from which the next two fields come
         self.inherited_gid: int | None = None  # the group of new entries, in a setgid directory
@@ -406,6 +408,7 @@ class Nodes:
                 node.references += 1
                 if node.slot is not None:
                     self._handover.records.set_extra(node.slot, node.references)
+            node.unnamed_s = math.inf
             return node
 
     def refer_by_inode(self, status: FileStatus, asked_s: float = math.inf) -> Node:
@@ -686,11 +689,11 @@ class Nodes:
                     self._nodes[oldest].listing = None
 
     def drop_listings(self, node: Node) -> None:
-        """Discard the cached listings that name a node, which may no longer be there."""
+        """Discard the cached listings that lead to a node, which may no longer be there."""
         with self._lock:
-            for parent, _ in node.names():
-                parent.changes += 1
-                parent.listing = None
+            for directory in {*(parent for parent, _ in node.names()), *node.lineage()[1:]}:
+                directory.changes += 1
+                directory.listing = None
 
     # --- remote changes -------------------------------------------------------------------------------------
 
@@ -746,12 +749,17 @@ class Nodes:
         node.listing = None
         self._cached.pop(node.id, None)
 
+    def drop_entry(self, directory: Node, name: str, asked_s: float) -> None:
+        """Forget a name that a request at `asked_s` has not found. The kernel drops its dentry."""
+        with self._lock:
+            if self.freshness.is_tracked(asked_s, directory):
+                directory.children.pop(name, None)
+
     def add_absent(self, directory: Node, name: str, asked_s: float) -> bool:
         """Record a negative lookup. Return whether the kernel may cache it until it is invalidated."""
         with self._lock:
             if not self.freshness.is_tracked(asked_s, directory):
                 return False
-            directory.children.pop(name, None)
             if len(directory.absent) >= ABSENT_MAX or directory.absent is _NO_NAMES:
                 return False
             if name not in directory.absent:

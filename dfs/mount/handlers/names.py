@@ -2,6 +2,9 @@
 
 The kernel caches dentries and attributes for `TRACKED_VALID_S` while the change feed can invalidate them, and otherwise
 for at most `VALID_S`. Two lookups in quick succession fetch the whole directory, because more usually follow.
+
+The feed is asynchronous, so no cache may answer that a name does not exist, except with `nocto`. The masters answer
+each such lookup, and dfs.mount.handlers.stale_paths checks that it was made in the right directory.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from dfs.mount.data.content import Content
 from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers import file_handles
+from dfs.mount.handlers.stale_paths import StalePaths, directory_in
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import DIRTY_VERSION, GrowingStatus, Version, attributes_of, version_of
 from dfs.net.parts import FileStatus, Kind, NewAttributes
@@ -64,11 +68,17 @@ class Names:
         retries: StaleRetries,
         owners: OwnerMap | None,
         metadata: ObjectMetadata,
+        *,
+        caches_absence: bool,
     ) -> None:
-        """`contents` holds the open files. `expire` invalidates a dentry after the current request."""
+        """`contents` holds the open files. `expire` invalidates a dentry after the current request.
+
+        `caches_absence`: a lookup or a listing may lack a name that the change feed has not reported yet.
+        """
         self._client, self._nodes, self._contents, self._expire = client, nodes, contents, expire
         self._freshness, self._barriers = nodes.freshness, nodes.barriers
         self.retries, self.metadata = retries, metadata
+        self.caches_absence, self.stale_paths = caches_absence, StalePaths(client, nodes, expire, retries)
         self._has_owner_map, self.owners = owners is not None, owners or OwnerMap()
         self.handlers: dict[type[k.Body], Handler] = {
             k.Lookup: self._lookup,
@@ -268,14 +278,16 @@ class Names:
         while True:
             known = parent.children.get(name)
             is_refreshing = known is not None and known.kernel_size.is_refreshing(time.monotonic())
-            status, asked_s = self.find(parent, name, is_fresh=is_refreshing or self.retries.is_retry(header))
+            is_fresh = is_refreshing or self.retries.is_retry(header)
+            status, asked_s = self.find(parent, name, is_fresh=is_fresh, resolver=header)
             if parent.children.get(name) is known:
                 break  # otherwise a local change has overtaken the reply
         if status is not None:
             return (self.entry(parent, name, status, asked_s),)
         self.retries.end(header)
-        is_recorded = self._nodes.add_absent(parent, name, asked_s)  # otherwise it could not be invalidated
-        return (k.entry(0, None, TRACKED_VALID_S if is_recorded else 0.0),)
+        self._nodes.drop_entry(parent, name, asked_s)
+        is_cached = self.caches_absence and self._nodes.add_absent(parent, name, asked_s)
+        return (k.entry(0, None, TRACKED_VALID_S if is_cached else 0.0),)
 
     def _lookup_handle(self, node_id: int, name: str) -> bytes:
         asked_s = time.monotonic()
@@ -286,12 +298,17 @@ class Names:
             raise errors.Conflict(f"inode {status.inode} has another file handle on this mount")
         return self._referenced(node, node, status, asked_s)
 
-    def find(self, parent: Node, name: str, *, is_fresh: bool = False) -> tuple[FileStatus | None, float]:
-        """Return the status of an entry, or None, and when it was requested. `is_fresh` bypasses the cache."""
+    def find(
+        self, parent: Node, name: str, *, is_fresh: bool = False, resolver: k.Header | None = None
+    ) -> tuple[FileStatus | None, float]:
+        """Return the status of an entry, or None, and when it was requested. `is_fresh` bypasses the cache.
+
+        `resolver` is the request of a path resolution, which may have reached `parent` through stale dentries.
+        """
         check_length(name)
         listing = None if is_fresh or name == paths.SNAPSHOTS else self._listing(parent, name)
         if listing is not None and listing.covers(name):
-            if name not in listing.entries:
+            if name not in listing.entries and self.caches_absence:
                 return None, listing.asked_s
             status = listing.entries.get(name)
             if status is not None and self._freshness.is_listed_current(listing.asked_s, status.inode):
@@ -299,7 +316,12 @@ class Names:
         asked_s = time.monotonic()
         try:
             return self._client.lookup(parent.entry_path(name)), asked_s
-        except ABSENT:
+        except (errors.Conflict, *ABSENT) as error:
+            if resolver is not None and not self.caches_absence:
+                parent.lookup_s = 0.0  # a listing would not have saved this request
+                self.stale_paths.check(resolver, parent, asked_s, directory_in(error), name)
+            if isinstance(error, errors.Conflict):
+                raise
             return None, asked_s
 
     def _listing(self, directory: Node, name: str) -> Listing | None:
@@ -323,7 +345,11 @@ class Names:
         return directory.listing
 
     def _read_link(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
-        return (self.status(self._nodes[header.node]).link,)
+        node, asked_s = self._nodes[header.node], time.monotonic()
+        status = self.status(node)
+        if not self.caches_absence:
+            self.stale_paths.check(header, node, asked_s, status.path if status.link_count else "")
+        return (status.link,)
 
     # --- opening through a stale dentry ---------------------------------------------------------------------
 
@@ -371,6 +397,13 @@ class Names:
 
     # --- creating -------------------------------------------------------------------------------------------
 
+    def check_new_name(self, caller: k.Header, directory: Node, name: str) -> None:
+        """Raise ENAMETOOLONG, EPERM for the reserved name `.snapshot`, or ESTALE if the directory was replaced."""
+        check_length(name)
+        if name == paths.SNAPSHOTS:
+            raise os_error(errno.EPERM)
+        self.stale_paths.check_new_entry(caller, directory, name)
+
     def new_attributes(self, header: k.Header, parent: Node, mode: int, umask: int) -> NewAttributes:
         """Return the owner, mode and ACLs of a new entry. A default ACL of the directory overrides the umask."""
         inheritance = Inheritance(parent.inherited_gid, parent.acls.get(acl.DEFAULT))
@@ -392,7 +425,7 @@ class Names:
 
     def _make_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         parent, (name, mode, umask) = self.with_attributes(header), body
-        check_new_name(name)
+        self.check_new_name(header, parent, name)
         mode = stat.S_IFDIR | mode & PERMISSIONS
         new, asked_s = self.new_attributes(header, parent, mode, umask), time.monotonic()
         status = self._client.make_directory(parent.entry_path(name), attributes=new)
@@ -400,14 +433,14 @@ class Names:
 
     def _make_symlink(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         parent, (name, target) = self.with_attributes(header), body
-        check_new_name(name)
+        self.check_new_name(header, parent, name)
         new, asked_s = self.new_attributes(header, parent, stat.S_IFLNK | 0o777, 0), time.monotonic()
         status = self._client.create_entry(parent.entry_path(name), new, paths.encode_name(target))
         return (self.created(parent, name, status, asked_s)[0],)
 
     def _link(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         parent, node, name = self._nodes[header.node], self._nodes[body[0]], body[1]
-        check_new_name(name)
+        self.check_new_name(header, parent, name)
         if node.is_in_snapshot:
             raise os_error(errno.EROFS if parent.is_in_snapshot else errno.EXDEV)
         self._commit(node)  # the new name publishes the content, above all that of an O_TMPFILE
@@ -453,7 +486,7 @@ class Names:
         new_parent, new_name, flags = self._nodes[body[1]], body[2], body[3]
         if flags & ~(RENAME_NOREPLACE | RENAME_WHITEOUT) and flags != RENAME_EXCHANGE:
             raise os_error(errno.EINVAL)
-        check_new_name(new_name)
+        self.check_new_name(header, new_parent, new_name)
         if flags == RENAME_EXCHANGE:
             self._exchange((parent, name), (new_parent, new_name))
             return ()
@@ -527,10 +560,3 @@ def check_length(name: str) -> None:
     """Raise ENAMETOOLONG for a name of more than 255 bytes."""
     if len(name) * 4 > paths.NAME_SIZE_MAX and len(paths.encode_name(name)) > paths.NAME_SIZE_MAX:
         raise os_error(errno.ENAMETOOLONG)
-
-
-def check_new_name(name: str) -> None:
-    """Raise ENAMETOOLONG, or EPERM for the reserved name `.snapshot`."""
-    check_length(name)
-    if name == paths.SNAPSHOTS:
-        raise os_error(errno.EPERM)

@@ -1,4 +1,7 @@
-"""Handlers for OPENDIR, READDIR, READDIRPLUS and RELEASEDIR. `dfs.mount.handover.positions` defines the offsets."""
+"""Handlers for OPENDIR, READDIR, READDIRPLUS and RELEASEDIR. `dfs.mount.handover.positions` defines the offsets.
+
+The kernel caches listings only with `nocto`. It would also answer from that cache after `rewinddir`, without a request.
+"""
 
 from __future__ import annotations
 
@@ -94,10 +97,12 @@ class OpenDirectories:
         return [directory.node for directory in tuple(self._directories.values())]
 
     def _open(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
-        handle, node, now_s = self._handover.new_handle(), self._nodes[header.node], time.monotonic()
-        note = HandleNote(node.id)
+        node, now_s = self._nodes[header.node], time.monotonic()
+        if not self._names.caches_absence:
+            self._names.stale_paths.check(header, node, now_s)
+        handle, note = self._handover.new_handle(), HandleNote(node.id)
         self._directories[handle] = _OpenDirectory(node, self._handover.save_handle(handle, header.unique, note), note)
-        if not self._nodes.freshness.is_tracked(now_s):
+        if not (self._names.caches_absence and self._nodes.freshness.is_tracked(now_s)):
             return (k.opened(handle, 0),)
         is_kept = self._nodes.freshness.is_tracked(node.listed_s, node) and now_s - node.listed_s < LISTED_S
         node.listed_s = node.listed_s if is_kept else now_s

@@ -33,7 +33,7 @@ from dfs.mount.data.prefetch import Prefetcher
 from dfs.mount.data.services import Services
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import CAP_FSETID, SET_IDS, has_capability, is_kernel_thread, without_privileges
-from dfs.mount.handlers.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Handler, Names, check_new_name, os_error
+from dfs.mount.handlers.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Handler, Names, os_error
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
@@ -262,7 +262,7 @@ class OpenFiles:
         self, header: k.Header, parent: Node, name: str, mode: int, umask: int, device: str = ""
     ) -> tuple[bytes, Node, FileStatus]:
         """Create a file; return the entry reply, the node and the status."""
-        check_new_name(name)
+        self._names.check_new_name(header, parent, name)
         new, asked_s = self._names.new_attributes(header, parent, mode, umask), time.monotonic()
         if device:  # only stored: the mount is nodev
             new = structs.replace(new, xattrs=(*new.xattrs, (DEVICE_XATTR, device.encode())))

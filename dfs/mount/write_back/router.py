@@ -351,7 +351,7 @@ def _read(delegate: Delegate, message: m.Stat | m.ListDirectory) -> m.Message:
     if isinstance(message, m.ListDirectory):
         return delegate.view.page(path, message.after, message.limit)
     if (status := delegate.view.get(path)) is None:
-        raise errors.NotFound(f"{paths.shown(path)} does not exist")
+        raise errors.NotFound(f"{paths.shown(path)} does not exist", **{errors.RESOLVED_PATH: path})
     return m.StatReply(status if message.with_xattrs else as_replied(status))
 
 

@@ -41,9 +41,9 @@ def there(cluster: MemoryCluster) -> Iterator[Machine]:
 
 
 @pytest.fixture
-def counted(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[CountedMachine]:
-    """A mount for a test that counts requests, or that depends on what is cached."""
-    machine = CountedMachine(cluster, monkeypatch)
+def counted(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, request) -> Iterator[CountedMachine]:
+    """A mount for a test that counts requests, or that depends on what is cached. The parameter has its options."""
+    machine = CountedMachine(cluster, monkeypatch, **getattr(request, "param", {}))
     yield machine
     machine.end()
 

@@ -33,6 +33,8 @@ from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import HEADER, MANUAL_FEED, Machine
 from tests.support.mount.requests import names
 
+NOCTO = {"has_close_to_open": False}
+
 
 def test_mounting_a_missing_directory_suggests_mkdir(here: Machine) -> None:
     with pytest.raises(
@@ -84,7 +86,8 @@ def test_a_late_lookup_reply_does_not_displace_an_open_file(here: Machine, monke
 
 
 def test_a_late_listing_does_not_resurrect_a_deleted_name(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    here.put("gone", b"")
+    for name in "gone", "one", "two":
+        here.put(name, b"")
     list_page = here.client.list_page
 
     def delayed(path: str, after: str, **options: Any) -> Any:
@@ -280,7 +283,8 @@ def test_lookups_in_sorted_order_are_batched(counted: CountedMachine, monkeypatc
     assert len(asked) < 20
 
 
-def test_creating_a_file_needs_no_read_request(counted: CountedMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("counted", [NOCTO], indirect=True)
+def test_creating_a_file_with_nocto_needs_no_read_request(counted, monkeypatch) -> None:
     directory_node = int.from_bytes(counted.ask(k.MakeDirectory("made", 0o755, 0))[:8], "little")
     counted.ask(k.GetAttributes(0, 0), directory_node)
     counted.ask(k.Lookup("one"), directory_node)
@@ -329,7 +333,7 @@ def test_getattr_of_a_dirty_file_shows_an_earlier_chmod(here: Machine) -> None:
 
 
 def test_remote_changes_invalidate_the_kernel_caches(cluster: MemoryCluster, there: Machine) -> None:
-    here, notifications = Machine(cluster, features=MANUAL_FEED), list[bytes]()
+    here, notifications = Machine(cluster, features=MANUAL_FEED, **NOCTO), list[bytes]()
     feed = ChangeFeed(here.client, here.filesystem._nodes, lambda parts: notifications.append(b"".join(parts)))
 
     def poll() -> None:
@@ -501,19 +505,22 @@ def test_an_oversized_xattr_gives_enospc(here: Machine) -> None:
         here.ask(k.SetXattr("user.novel", bytes(60_000), 0), node)
 
 
-def test_small_files_need_few_requests(counted: CountedMachine) -> None:
-    node = int.from_bytes(counted.ask(k.MakeDirectory("frugal", 0o755, 0))[:8], "little")
+@pytest.mark.parametrize(
+    ("counted", "reads"), [({}, {"Stat": 51}), (NOCTO, {"Stat": 2, "ListDirectory": 1})], indirect=["counted"]
+)
+def test_small_files_need_few_requests(counted: CountedMachine, reads) -> None:
+    node = int.from_bytes(counted.ask(k.MakeDirectory(f"frugal-{len(reads)}", 0o755, 0))[:8], "little")
     for number in range(50):
         counted.ask(k.Lookup(f"f{number}"), node)
         made = counted.ask(k.Create(f"f{number}", os.O_WRONLY, 0o100644, 0), node)
         handle = int.from_bytes(made[-16:-8], "little")
         counted.write(handle, b"little")
         counted.close(handle)
-    assert counted.calls == {"MakeDirectory": 1, "CreateFile": 50, "CommitFile": 50, "Stat": 2, "ListDirectory": 1}
+    assert counted.calls == {"MakeDirectory": 1, "CreateFile": 50, "CommitFile": 50, **reads}
     counted.calls.clear()
     for number in range(50):
         counted.ask(k.Lookup(f"f{number}"), node)
-    assert counted.calls == {}
+    assert counted.calls == ({} if "ListDirectory" in reads else {"Stat": 1, "ListDirectory": 1})
 
 
 def test_a_deleted_open_file_has_link_count_zero(here: Machine) -> None:
