@@ -158,17 +158,22 @@ def _show(found: list[Mount], *, as_json: bool) -> None:
 @command("umount")
 @click.argument("mount_point", type=_MountPoint(), metavar="MOUNTPOINT")
 @click.option("-l", "--lazy", is_flag=True, help="Detach the mount immediately; open files keep working until closed.")
+@click.option("-f", "--force", is_flag=True, help="Fail all calls on the mount, and save unsent changes locally.")
 @pass_cli
-def umount_command(_cli: Cli, mount_point: Path, lazy: bool) -> None:
+def umount_command(_cli: Cli, mount_point: Path, lazy: bool, force: bool) -> None:
     """Unmount the file system, after committing all data that was written to it."""
     from dfs.mount import earlier_mounts
-    from dfs.mount.device import mounted_at, unmount
+    from dfs.mount.device import force_unmount, mounted_at, unmount
 
     resolved = mounted_at(mount_point.absolute())
     os.chdir("/")  # this process must not keep the mount busy
-    unmount(resolved, is_lazy=lazy, warn=partial(_warn, name="umount"))
-    for warning in () if lazy else earlier_mounts.retry():
-        _warn(warning, "umount")
+    warn = partial(_warn, name="umount")
+    if force:
+        force_unmount(resolved, warn)
+    else:
+        unmount(resolved, is_lazy=lazy, warn=warn)
+    for warning in () if lazy and not force else earlier_mounts.retry():
+        warn(warning)
 
 
 def mount_helper() -> NoReturn:

@@ -153,10 +153,10 @@ def _supervise(
     task = task._replace(access=access, key_id=b"" if access.key is None else access.key.id)
     if not (status := new_supervisor(task, held, ready, prepare).run(leave)) or held.is_first:
         return status
-    os.close(held.device)  # programs that still use the mount get an error
     has_given_up = status != UNSENT_STATUS
     held.is_ending |= has_given_up  # as after a signal, so that a service manager can mount again
-    return unsent.keep_sending(task, held) or int(has_given_up)
+    # Programs that still use the mount get an error when the device is closed. `dfs umount --force` waits for that.
+    return unsent.keep_sending(task, held, on_saved=partial(os.close, held.device)) or int(has_given_up)
 
 
 def new_supervisor(
@@ -237,7 +237,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
                 features=features,
                 sizes=InodeSizes(fd, mount_point),
             )
-            server = Server(fd, filesystem, restart=restart if can_resend and not held.is_hosted else None)
+            server = Server(fd, filesystem, restart=restart if can_resend else None, is_hosted=held.is_hosted)
             gc.freeze()
             gc.enable()
             readahead.follow(reader.efficient_size)

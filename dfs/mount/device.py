@@ -31,11 +31,13 @@ FILE_SYSTEM_TYPE: Final = "fuse.dfs"  # the file system type in /proc/mounts
 HELPER: Final = "fusermount3"
 HELPER_TIMEOUT_S: Final = 20.0
 UNMOUNT_WAIT_S: Final = 10.0  # how long an unmount waits for processes that still use the mount
+ABORT_WAIT_S: Final = 30.0  # for the daemon to save its unsent changes
 LINKS_MAX: Final = 40  # the kernel's limit for following symbolic links
 RESTART: Final = "user.dfs.restart"  # reading this xattr restarts the daemon; the value is the new version and PID
 STORED: Final = "system.dfs.stored"  # reading this one commits all dirty data; system.* needs no permission
 UNSTORED: Final = "system.dfs.unstored"  # the paths of some files whose commits fail, as text
 ABANDONED: Final = "system.dfs.abandoned"  # the same for closed files whose changes were not applied
+ABORT: Final = "system.dfs.abort"  # reading this one fails all calls, and returns when unsent changes are saved
 UNMOUNTERS: Final = ("umount", HELPER)  # programs that examine a mount first, and unmount it even if that fails
 ASKING_THREAD: Final = "dfs-umount"  # the name of the thread that reads `STORED` and the like
 ROOT: Final = Path("/")
@@ -302,10 +304,35 @@ def unmount(
         if time.monotonic() >= deadline_s:
             raise LocalFileError(
                 f"{str(mount_point)!r} is in use by {_users(mount_point) or 'another process'}; "
-                "stop it, or detach the mount"
-                " with: dfs umount --lazy"
+                "stop it, or make its calls fail with: dfs umount --force"
             )
         time.sleep(0.1)
+
+
+def force_unmount(mount_point: Path, warn: Callable[[str], None]) -> None:
+    """Fail all calls on a mount, wait until its unsent changes are stored or saved, and unmount it.
+
+    Only root can abort a mount without its daemon. For other users the mount then stays, so that they can try again.
+    """
+    _require_mount(mount_point)
+    if reason := _abort(mount_point):
+        if os.geteuid():
+            raise LocalFileError(f"{str(mount_point)!r} is still mounted: {reason}; run this command as root")
+        warn(f"{reason}, so unsent changes may not be saved yet. Check the log of the mount")
+    if number := _unmount(mount_point, MNT_DETACH | MNT_FORCE):
+        raise call_error(number, "unmount", mount_point)
+
+
+def _abort(mount_point: Path) -> str:
+    """Ask the daemon to fail all calls. Return why it has not, or ""."""
+    try:
+        _read_attribute(mount_point, ABORT, ABORT_WAIT_S)
+    except OSError as error:
+        if error.errno is None:
+            return f"the daemon has not responded for {ABORT_WAIT_S:g} s"
+        if error.errno not in (errno.ENOTCONN, errno.ECONNABORTED):
+            return f"the daemon belongs to another user or an earlier release ({error.strerror})"
+    return ""
 
 
 def _wait_until_stored(mount_point: Path) -> None:
@@ -319,7 +346,7 @@ def _wait_until_stored(mount_point: Path) -> None:
             ) from None
 
 
-def _read_attribute(mount_point: Path, name: str) -> bytes:
+def _read_attribute(mount_point: Path, name: str, wait_s: float | None = None) -> bytes:
     """Ask the daemon in a thread that it recognizes. Ctrl-C could not interrupt the call in the main thread."""
     answer: Future[bytes] = Future()
 
@@ -332,7 +359,7 @@ def _read_attribute(mount_point: Path, name: str) -> bytes:
             answer.set_exception(error)
 
     threading.Thread(target=ask, daemon=True).start()
-    return answer.result()
+    return answer.result(wait_s)
 
 
 def _ask(mount_point: Path, name: str) -> str | None:
@@ -348,8 +375,8 @@ def _failure_text(mount_point: Path, error: OSError) -> str:
         return "some of its changes were rejected. Check the log of the mount and the trash, then try again"
     return (
         f"cannot commit its dirty data ({error.strerror}){f' of {unstored}' if unstored else ''}."
-        " Remove the cause and try again. If the local disk can hold the data, you can instead leave the daemon to"
-        " retry in the background with: dfs umount --lazy"
+        " Remove the cause and try again. If the local disk can hold the data, you can instead save it there and"
+        " have it sent in the background with: dfs umount --force"
     )
 
 

@@ -2,7 +2,8 @@
 
 Every request gets a reply, even after a bug, because a process that waits for one cannot be killed. Another thread
 reads from the kernel while a handler blocks, so slow requests delay neither other requests nor INTERRUPT. A process
-that is killed while it waits gets its reply immediately; its operation may still complete.
+that is killed while it waits gets its reply immediately; its operation may still complete. dfs.mount.interrupts has the
+rules for other signals.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -21,19 +23,19 @@ from typing import Final
 from dfs import __version__
 from dfs.errors import DfsError, ProtocolError, is_out_of_space
 from dfs.log import get_logger
-from dfs.mount.device import ASKING_THREAD, RESTART, UNMOUNTERS, is_connected
+from dfs.mount.device import ABORT, ASKING_THREAD, RESTART, UNMOUNTERS, is_connected
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.mount.fuse.threads import RequestThreads
+from dfs.mount.interrupts import Misled, changes_nothing, is_asked_to_stop, is_exiting, must_fail
 
 CRASHES_MAX: Final = 8  # a request fails with EIO after this many daemons have died while handling it
 BULK_SIZE: Final = 128 * 1024  # bytes of a request or reply from which copying it in parallel is worth a thread switch
 TICK_S: Final = 1.0  # between checks for old dirty data
 UNMOUNT_S: Final = 3.0  # how long a request of umount(8) may take
-WATCH_S: Final = 0.05  # between checks whether an interrupted process is being killed
-EXITING: Final = 0x4  # PF_EXITING, in the flags of /proc/PID/stat
-KILLED: Final = 1 << 8  # SIGKILL in the mask of pending signals; the kernel sets it for every fatal signal
+WATCH_S: Final = 0.05  # between checks of the signals of an interrupted process
+STOP_AFTER_S: Final = 1.0  # a request that has no reply this long after Ctrl-C is taken to wait for an outage
 FLUSH: Final = 25  # the opcode that releases a process's locks, so it is handled even for a killed one
 # RELEASE and RELEASEDIR, for which no process waits. Even a sequential program sends its next request while they are
 # handled, which is no reason to switch threads.
@@ -79,16 +81,22 @@ class Server:
     """Serves one mount until it is unmounted.
 
     `restart` asks the supervisor to replace this daemon; None if the kernel does not support a handover.
+    If `is_hosted`, other processes hold the device too, so users can neither restart nor abort the mount.
     """
 
-    def __init__(self, fd: int, filesystem: Filesystem, *, restart: Callable[[], None] | None = None) -> None:
+    def __init__(
+        self, fd: int, filesystem: Filesystem, *, restart: Callable[[], None] | None = None, is_hosted: bool = False
+    ) -> None:
         self._fd = fd
         self._filesystem = filesystem
-        self._restart = restart
+        self._restart = None if is_hosted else restart
+        self._is_hosted, self._is_aborted = is_hosted, False
         self._threads = RequestThreads(fd, self._serve)
         self._waits = filesystem.waits
         self._waiting, self._current = self._waits.callers, self._waits.current
         self._interrupted: dict[int, float] = {}  # by request ID: when its process received a signal
+        self._bodies: dict[int, k.Body] = {}  # of the requests in `_waiting`
+        self._misled = Misled()
         self._has_ended = threading.Event()
         self._tick = threading.Event()
         self._seen: dict[int, tuple[float, str]] = {}  # by request ID: its first tick, and its thread's name
@@ -106,7 +114,8 @@ class Server:
             self._tick.wait(WATCH_S if self._interrupted else TICK_S)
             self._tick.clear()
             try:
-                self._reply_to_killed()
+                self._reply_to_interrupted()
+                self._misled.expire()
                 self._reply_to_unmounting()
                 self._filesystem.commit_due()
             except Exception:  # background commits must continue after a bug
@@ -142,13 +151,21 @@ class Server:
     def _enqueue(self, data: memoryview) -> None:
         """Queue a request until a thread is free."""
         unique, thread = int.from_bytes(data[8:16], sys.byteorder), int.from_bytes(data[32:36], sys.byteorder)
+        copy = memoryview(bytes(data))
+        with suppress(ProtocolError):  # `_handle` reports it
+            body = k.parse(copy)[1]
+            if self._is_aborted or _is_abort(body):  # neither blocks
+                self._handle(copy)
+                return
+            self._bodies[unique] = body
         self._waiting[unique] = thread
-        self._threads.submit(partial(self._handle_queued, unique, bytes(data)))
+        self._threads.submit(partial(self._handle_queued, unique, copy))
 
-    def _handle_queued(self, unique: int, data: bytes) -> None:
+    def _handle_queued(self, unique: int, data: memoryview) -> None:
+        self._bodies.pop(unique, None)
         is_wanted = unique in self._waiting  # else its process was killed
         if is_wanted or int.from_bytes(data[4:8], sys.byteorder) == FLUSH:
-            self._handle(memoryview(data))
+            self._handle(data)
 
     # --- one request ----------------------------------------------------------------------------------------
 
@@ -164,6 +181,8 @@ class Server:
                 self._filesystem.interrupt(body.unique)
                 self._interrupted[body.unique] = time.monotonic()
                 self._tick.set()
+            elif _is_abort(body):
+                self._abort_for(header)
             elif header.unique & k.RESENT:
                 with self._filesystem.recording(header, body) as crash_count:
                     self._handle_resent(header, body, crash_count)
@@ -204,14 +223,37 @@ class Server:
             except OSError as error:
                 self._send(k.failure(header.unique, error.errno or errno.EIO))
 
+    def _abort_for(self, header: k.Header) -> None:
+        """Fail all requests, and end as after an unmount.
+
+        If there are unsent changes, this request gets no reply. It fails once they are stored or saved, when the
+        supervisor closes the device.
+        """
+        if header.uid not in (0, os.getuid()) or self._is_hosted:
+            self._send(k.failure(header.unique, errno.EPERM))
+            return
+        log.warning("mount_aborted", uid=header.uid, failed_calls=len(self._waiting))
+        self._is_aborted = True
+        for unique in tuple(self._waiting):
+            self._fail(unique, errno.ENOTCONN)
+        if not self._filesystem.unsent_paths():
+            self._send(k.reply(header.unique))
+        self._has_ended.set()
+        self._tick.set()
+
     def _dispatch(self, header: k.Header, body: k.Body) -> None:
         handler = self._filesystem.handlers.get(type(body))
         if handler is None:
             self._send(k.failure(header.unique, 0 if isinstance(body, k.Destroy) else errno.ENOSYS))
             return
-        self._waiting[header.unique] = header.pid
+        self._waiting[header.unique], self._bodies[header.unique] = header.pid, body
         self._current.request = 0 if header.opcode in _ASYNCHRONOUS else header.unique
+        is_misled = header.pid in self._misled.replied_s and self._misled.is_going_on(header.pid)
         try:
+            if self._is_aborted:  # only now, so that either this or `_abort_for` fails the request
+                raise OSError(errno.ENOTCONN, "the mount was aborted")
+            if is_misled and must_fail(body, header.pid):
+                raise OSError(errno.EIO, "the process has gone on after an interrupted call")
             answer = handler(header, body)
         except (DfsError, OSError) as error:
             number = error_number(error)
@@ -226,6 +268,9 @@ class Server:
             return
         finally:
             is_wanted = self._waiting.pop(header.unique, None) is not None
+            del self._bodies[header.unique]
+            if is_misled and is_wanted:
+                self._misled.add(header.pid)
         if answer is None:  # a blocked lock request; the lock thread replies
             return
         reply = k.reply(header.unique, *answer)
@@ -251,8 +296,8 @@ class Server:
 
     # --- requests that stop waiting --------------------------------------------------------------------------
 
-    def _reply_to_killed(self) -> None:
-        """Reply with EINTR to the requests of processes that are being killed. Other signals have no effect.
+    def _reply_to_interrupted(self) -> None:
+        """Reply with EINTR to the requests that a signal ends.
 
         A process outside the daemon's PID namespace cannot be inspected, so any signal ends its wait for an outage.
         """
@@ -264,6 +309,14 @@ class Server:
             elif is_exiting(thread) or (not thread and unique < k.RESENT and self._waits.is_waiting):
                 self._interrupted.pop(unique, None)
                 self._fail(unique, errno.EINTR)
+            elif time.monotonic() - since_s >= STOP_AFTER_S and self._is_reading(unique) and is_asked_to_stop(thread):
+                self._interrupted.pop(unique, None)
+                self._misled.add(thread)
+                self._fail(unique, errno.EINTR)
+
+    def _is_reading(self, unique: int) -> bool:
+        body = self._bodies.get(unique)
+        return body is not None and changes_nothing(body)
 
     def _reply_to_unmounting(self) -> None:
         """Keep an outage from blocking a process that is about to unmount, whatever its request waits behind."""
@@ -280,23 +333,12 @@ class Server:
             self._send(k.failure(unique, number))
 
 
+def _is_abort(body: k.Body) -> bool:
+    return isinstance(body, k.GetXattr) and body.name == ABORT
+
+
 def _name_of(thread: int) -> str:
     try:
         return Path(f"/proc/{thread}/comm").read_text(encoding="utf-8", errors="replace").strip()
     except OSError:
         return ""
-
-
-def is_exiting(thread: int) -> bool:
-    """Return whether a local thread is being killed or has exited."""
-    process = Path("/proc") / str(thread)
-    try:
-        flags = int((process / "stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[6])
-        if flags & EXITING:
-            return True
-        for line in (process / "status").read_text(encoding="utf-8", errors="replace").splitlines():
-            if line.startswith(("SigPnd:", "ShdPnd:")) and int(line.split()[1], 16) & KILLED:
-                return True
-    except (OSError, ValueError, IndexError):
-        return thread > 0
-    return False

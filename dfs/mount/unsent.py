@@ -52,10 +52,15 @@ _REPORTED: Final = frozenset(  # the log events for a change that is not applied
 log = get_logger(__name__)
 
 
-def keep_sending(task: Task, held: Held, saved: SavedState | None = None) -> int:
-    """Retry until all changes are stored, a signal arrives, or their directory is removed. Return the exit status."""
+def keep_sending(
+    task: Task, held: Held, saved: SavedState | None = None, *, on_saved: Callable[[], None] = lambda: None
+) -> int:
+    """Retry until all changes are stored, a signal arrives, or their directory is removed. Return the exit status.
+
+    `on_saved` is called after the first attempt to save the changes, even if that has failed.
+    """
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-    return _Retries(task, held, saved).run()
+    return _Retries(task, held, saved).run(on_saved)
 
 
 class _Retries:
@@ -65,8 +70,9 @@ class _Retries:
         self._was_saved = saved is not None and saved.has_state
         self._is_outdated = saved is not None and saved.is_outdated  # an earlier process was killed during an attempt
 
-    def run(self) -> int:
+    def run(self, on_saved: Callable[[], None]) -> int:
         is_saved, pause_s = self._save(), PAUSE_MIN_S
+        on_saved()
         if self._saved is not None and is_saved:
             log.warning("mount_changes_saved", directory=self._saved.directory, action="retrying until they are stored")
         while self._attempt() != 0:

@@ -140,7 +140,10 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
         "Mount the whole cluster": "dfs mount ~/files",
         "Mount one directory read-only": "dfs mount -o ro --path /photos ~/photos",
     },
-    "umount": {"Commit pending writes and unmount": "dfs umount ~/files"},
+    "umount": {
+        "Commit pending writes and unmount": "dfs umount ~/files",
+        "Unmount while the cluster is down": "dfs umount --force ~/files",
+    },
     "s3": {
         "Serve clients on this machine": "dfs s3",
         "Serve other machines over HTTPS": "dfs s3 --listen 0.0.0.0:9000 --certificate s3.crt --private-key s3.key",

@@ -6,7 +6,7 @@ that request has its reply. Background work therefore never waits, and neither d
 
 An infinite timeout would be simpler, but the calls of killed processes would occupy the threads and take effect hours
 later. A mutation in flight still fails with ETIMEDOUT once the masters may have forgotten its session, because its
-outcome is then unknown. As on NFS, no signal reaches a process that waits in the kernel behind another's request.
+outcome is then unknown. dfs.mount.interrupts decides which signals end a wait.
 """
 
 from __future__ import annotations

@@ -8,60 +8,26 @@ import pytest
 
 from dfs.client.rpc.masters import UNREACHABLE_GRACE_S
 from dfs.mount.device import mounts
-from dfs.testing.cluster import ClusterUnderTest, wait_until
-from tests.support.mount.fuse_mounts import cut, require_permission, servers, why_not_mountable
+from dfs.testing.cluster import wait_until
+from tests.support.mount.fuse_mounts import servers, why_not_mountable
+from tests.support.mount.hard_mounts import WRITE, logged, running_site, start
 
 pytestmark = [
     pytest.mark.guarantee("A hard mount waits"),
     pytest.mark.skipif(bool(why_not_mountable()), reason="needs FUSE"),
 ]
 APPEND = "[ -e results ] || echo header >results; echo row >>results"
-WRITE = (
-    "import os; f = os.open('unsent', os.O_CREAT | 1); os.write(f, b'data'); print(flush=True); input(); os.close(f)"
-)
 MAP = "import mmap; f = open('mapped'); m = mmap.mmap(f.fileno(), 0, prot=1); print(flush=True); input(); print(m[-1])"
 
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    require_permission(tmp_path / "try")
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    with ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, settings={"hard_mounts": "yes"}) as cluster:
-        try:
-            yield Site(cluster, tmp_path.resolve())
-        finally:
-            cut(tmp_path.resolve())
-
-
-class Site:
-    def __init__(self, cluster, base):
-        self.cluster, self.base = cluster, base
-
-    def dfs(self, *arguments):
-        done = self.cluster.run_cli(*map(str, arguments))
-        assert done.returncode == 0, done.stderr
-
-    def mount(self, name, options):
-        self.dfs("mount", "-o", f"{options},log={self.base / name}.log", self.base / name)
-        return self.base / name
-
-    def stop(self):
-        for name in self.cluster.names():
-            self.cluster.stop(name)
-
-
-def start(point, *command):
-    """Change the directory in the shell: `Popen` would wait for that itself."""
-    script = ["sh", "-c", 'cd "$0" && exec "$@"', point, *command]
-    return subprocess.Popen(script, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    with running_site(tmp_path, monkeypatch) as running:
+        yield running
 
 
 def unmount(point):
     subprocess.run(["fusermount3", "-u", point] if os.geteuid() else ["umount", point], check=True, timeout=60)
-
-
-def logged(point, text):
-    return text in point.with_suffix(".log").read_text()
 
 
 def test_the_cluster_sets_the_default_also_for_a_key(site):
@@ -96,7 +62,7 @@ def test_a_waiting_process_can_be_killed_and_the_mount_ends(site):
         print(file=writer.stdin, flush=True)
         wait_until(lambda: logged(point, "mount_waiting"), 60, "close waits")
         refusal = site.cluster.run_cli("umount", str(point))
-        assert (refusal.returncode, b"--lazy" in refusal.stderr, writer.poll()) == (1, True, None)
+        assert (refusal.returncode, b"--force" in refusal.stderr, writer.poll()) == (1, True, None)
         assert b"already mounted" in site.cluster.run_cli("mount", str(point)).stderr
         writer.terminate()
         writer.wait(60)

@@ -21,13 +21,15 @@ from typing import Any
 import pytest
 
 from dfs.errors import NotEnoughServers, NotFound
+from dfs.mount.device import ABORT
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.threads import THREADS_MAX
+from dfs.mount.interrupts import is_exiting
 from dfs.mount.remote.outages import OutageWaits
-from dfs.mount.server import Server, is_exiting
+from dfs.mount.server import Server
 from dfs.testing.cluster import wait_until
 
-LOOKUP, OPEN, FORGET, UNLINK, RELEASE, FLUSH, INTERRUPT, UNKNOWN = 1, 14, 2, 10, 18, 25, 36, 4000
+LOOKUP, OPEN, FORGET, UNLINK, RELEASE, GET_XATTR, FLUSH, INTERRUPT, UNKNOWN = 1, 14, 2, 10, 18, 22, 25, 36, 4000
 
 
 def request(kind: int, unique: int, body: bytes = b"", *, thread: int = 0) -> bytes:
@@ -281,3 +283,31 @@ def test_requests_are_answered_when_no_thread_can_start(kernel: Kernel, monkeypa
     for unique in (1, 2):
         kernel.send(request(LOOKUP, unique, b"name\0"))
         assert kernel.answer() == (unique, 0, b"name!")
+
+
+def abort(unique: int) -> bytes:
+    return request(GET_XATTR, unique, bytes(8) + ABORT.encode() + b"\0")
+
+
+@pytest.mark.parametrize("unsent", [[], ["/file"]])
+def test_an_abort_fails_all_requests_however_many_block(kernel: Kernel, unsent: list[str]) -> None:
+    kernel.filesystem.unsent_paths = lambda: unsent
+    count = THREADS_MAX + 5
+    for unique in range(1, count + 1):
+        kernel.send(request(OPEN, unique, bytes(8)))
+    kernel.send(abort(998))
+    kernel.send(request(LOOKUP, 999, b"name\0"))
+    answers = dict(kernel.answer()[:2] for _ in range(count + 1 + (not unsent)))
+    if not unsent:  # otherwise the request waits until they are saved
+        assert answers.pop(998) == 0
+    assert answers == dict.fromkeys([*range(1, count + 1), 999], errno.ENOTCONN)
+    kernel.thread.join()
+
+
+def test_another_user_cannot_abort(kernel: Kernel) -> None:
+    data = bytearray(abort(1))
+    struct.pack_into("<I", data, 24, os.getuid() + 1)
+    kernel.send(bytes(data))
+    assert kernel.answer() == (1, errno.EPERM, b"")
+    kernel.send(request(LOOKUP, 2, b"name\0"))
+    assert kernel.answer() == (2, 0, b"name!")
