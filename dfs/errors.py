@@ -33,6 +33,8 @@ IDLE_CLOSED = "idle_closed"  # a key of `details`; the server evicted the connec
 RESTORING = "restoring"  # a key of the `details` of `Overloaded`; "yes" if a restore or a sweep is in the way
 IN_PROGRESS = "in_progress"  # a key of the `details` of `Overloaded`; "started" or "joined" a task of the leader
 UNSEALED_FILE = "unsealed_file"  # a key of the `details` of `NotEnoughServers`: the file whose tail cannot be sealed
+RESERVES_QUOTA = "reserves_quota"  # a key of `details`, with `UNSEALED_FILE`; "yes" if its reservation is in the way
+RESERVED_MAX = "reserved_max"  # a key of the `details` of `TailOpen`: what the tails in `directory` may still reserve
 MAY_HAVE_HAPPENED = "may_have_happened"  # a key of `details`; "yes" if the change may have been applied
 
 

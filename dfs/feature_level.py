@@ -88,3 +88,4 @@ LEVEL_TIMELINES: Final = 7  # a history records its gaps, directories and links 
 LEVEL_VERSIONED_LINKS: Final = 7  # a versioned file can get hard links, and each name has its own stamp
 LEVEL_DRAFTS: Final = 7  # the commits of a file that a program is still writing are one version
 LEVEL_CONSENT: Final = 7  # a versioned directory records how long access keys may lock in compliance mode
+LEVEL_YIELDING_TAILS: Final = 7  # a tail is sealed when a command needs the quota that it reserves

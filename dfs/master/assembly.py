@@ -226,7 +226,7 @@ class Master:
             calls=disk_calls,
             status=self.cluster_status.current,
             backups=self.backups,
-            lost_tails=LostTails(state, view, leadership, self.tails.calls, self.tails.seal),
+            lost_tails=LostTails(state, view, leadership, self.tails.calls, self.tails.seal, self.tails.propose_sealed),
             newer=newer,
             trust=trust,
             facts=facts,

@@ -11,7 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dfs.config import host_of, is_loopback
-from dfs.errors import RESTORING, UNSEALED_FILE, InternalError, Overloaded, QuotaExceeded
+from dfs.errors import RESERVES_QUOTA, RESTORING, UNSEALED_FILE, InternalError, Overloaded, QuotaExceeded
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.lock_ranges import inode_for_key
@@ -154,7 +154,8 @@ def _error(key: m.KeyRecord, reply: m.ErrorReply) -> m.ErrorReply:
     if reply.code == QuotaExceeded.code and not is_below(details.get("directory", ROOT), key.root):
         return m.ErrorReply(reply.code, _QUOTA_TEXT.format(shown(key.root)), {"directory": key.root})
     if UNSEALED_FILE in details and not is_below(details[UNSEALED_FILE], key.root):
-        text = "cannot seal the records recently appended to this file, because its chunk servers are unavailable"
+        file = "another file that reserves the remaining quota" if RESERVES_QUOTA in details else "this file"
+        text = f"cannot seal the records recently appended to {file}, because its chunk servers are unavailable"
         return m.ErrorReply(reply.code, text)
     if RESTORING in details:
         return m.ErrorReply(reply.code, "a directory is being restored or versioned; try again in a moment", details)

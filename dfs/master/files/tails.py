@@ -57,6 +57,7 @@ from dfs.net.security.caller import NODE, Caller
 from dfs.paths import is_below, shown
 
 CREATE_TRIES_MAX = 4  # chains tried for one tail
+QUOTA_SHARES = 8  # a tail reserves one share of the remaining quota; each open tail under it adds a share
 IDLE_S = 60.0  # seal a tail after this long without appends, so that the masters know its length
 APPENDER_IDLE_MS = 24 * 60 * 60 * 1000  # an appender that was never closed expires after this idle time
 FORGET_BATCH = 1000  # appenders expired per command
@@ -209,21 +210,59 @@ class TailCoordinator:
     ) -> m.Message:
         """Seal the record-append chunks that block a mutation and propose it, retrying until it is not blocked.
 
-        `entry` is what to log for the command of an access key.
+        `entry` is what to log for the command of an access key. Raise `NotEnoughServers` if the mutation is blocked by
+        a chunk that cannot be sealed.
         """
+        limits: dict[str, int] = {}  # by directory: how much of its quota the mutation can leave to tails
+        failures: dict[ChunkHandle, errors.NotEnoughServers] = {}
         while True:
             # The paths are resolved in each round, because a symbolic link may have changed.
             found = authorize_caller(self._state.parts, command, caller)
             paths = appended_paths(self._state.parts, found) if type(found) is m.WriteBack else [*named_paths(found)]
-            self._held.update(paths)
+            held = Counter([*paths, *limits])
+            self._held += held
             try:
                 for tail in [tail for path in paths for tail in self._state.parts.tails.below(path)]:
                     await self.seal(tail.path, tail.handle)
+                for directory, reserved_max in limits.items():
+                    await self._release_quota(directory, reserved_max, failures)
                 reply = await self._leadership.propose(entry or as_caller(caller, command), deadline)
             finally:
-                self._held -= Counter(paths)
-            if not is_tail_open(reply) or deadline.has_passed:
+                self._held -= held
+            if not isinstance(reply, m.ErrorReply) or not is_tail_open(reply):
                 return reply
+            if deadline.has_passed:
+                return m.ErrorReply(reply.code, reply.text)  # the details can name a directory that a key cannot see
+            if errors.RESERVED_MAX in reply.details:
+                directory, reserved_max = reply.details["directory"], int(reply.details[errors.RESERVED_MAX])
+                # Seal before holding the directory, so that waiting for an unreachable tail stops no appender.
+                if not limits:
+                    await self._release_quota(directory, reserved_max, failures)
+                limits[directory] = reserved_max
+
+    async def _release_quota(
+        self, directory: str, reserved_max: int, failures: dict[ChunkHandle, errors.NotEnoughServers]
+    ) -> None:
+        """Seal the tails below a directory, largest reservation first, until they reserve at most `reserved_max`.
+
+        `failures` collects the tails that cannot be sealed. Raise `NotEnoughServers` if these alone reserve more.
+        """
+        tails, stuck_size = self._state.parts.tails, 0
+        found = [tail for _, tail in tails.names_below(directory)]  # a tail reserves once for each hard link
+        for tail in sorted(found, key=lambda it: (it.handle not in failures, -it.reserved)):
+            if tails.reserved(directory) <= reserved_max:
+                return
+            if tails.of_handle(tail.handle) is None:
+                continue
+            if tail.handle not in failures:
+                try:
+                    await self._sealer.seal(tail)
+                    continue
+                except errors.NotEnoughServers as error:
+                    failures[tail.handle] = error
+            stuck_size += tail.reserved
+            if stuck_size > reserved_max:
+                raise _reserved_by_unsealed(failures[tail.handle])
 
     async def _wait_free(self, path: str, deadline: Deadline) -> None:
         """Wait while a pending mutation needs the file's last chunk sealed; opening another chunk would starve it."""
@@ -287,8 +326,8 @@ class TailCoordinator:
             creator = message.creator if self._state.level >= LEVEL_ATTRIBUTES else None
             begin = BeginTail(message.path, inode, version, handle, made.servers, size_max, True, creator)
             await self._leadership.propose_or_raise(as_caller(caller, begin))
-        except errors.Conflict:
-            return None  # the file changed in the meantime
+        except (errors.Conflict, errors.TailOpen):
+            return None  # the file changed in the meantime, or another tail has reserved the room
         except errors.QuotaExceeded:
             left, where = self._state.parts.room_at(message.path)
             if not where or left >= size_max * allocation.replication:
@@ -300,14 +339,19 @@ class TailCoordinator:
     async def _allowed_size(self, message: m.OpenTail, replication: int, chunk_size: int) -> int:
         """Return the maximum size that quotas allow for a new record-append chunk; raise `QuotaExceeded`.
 
-        An open chunk reserves its maximum size. If too little quota is left, other open chunks under the same quota are
-        sealed to release their unused reservations.
+        An open chunk reserves its maximum size, so it gets only a share of the remaining quota, or the requested room
+        if that is more. If too little is left, other open chunks under the same quota are sealed to release their
+        unused reservations. Raise `NotEnoughServers` if that fails for a chunk that has the room.
         """
-        wanted, tried = max(1, message.room) * replication, set[ChunkHandle]()
+        tails, wanted, tried = self._state.parts.tails, max(1, message.room) * replication, set[ChunkHandle]()
+        failure: errors.NotEnoughServers | None = None
         left, where = self._state.parts.room_at(message.path)
         while where and left < wanted:
-            tail = next((tail for tail in self._state.parts.tails.below(where) if tail.handle not in tried), None)
+            untried = (tail for tail in tails.below(where) if tail.handle not in tried)
+            tail = max(untried, key=lambda it: it.reserved, default=None)
             if tail is None:
+                if failure is not None and left + tails.reserved(where) >= wanted:
+                    raise _reserved_by_unsealed(failure)
                 raise errors.QuotaExceeded(
                     f"the quota on {shown(where)} has {size_text(left)} left, but appending to {shown(message.path)} "
                     f"needs {size_text(wanted)} (including replicas). Remove files (the trash does not count), or "
@@ -315,10 +359,15 @@ class TailCoordinator:
                     directory=where,
                 )
             tried.add(tail.handle)
-            with contextlib.suppress(errors.NotEnoughServers):  # an unreachable tail just keeps its reservation
+            try:
                 await self._sealer.seal(tail)
+            except errors.NotEnoughServers as error:  # the other tails may have enough room
+                failure = error
             left, where = self._state.parts.room_at(message.path)
-        return min(chunk_size, left // replication) if where else chunk_size
+        if not where:
+            return chunk_size
+        share = left // (QUOTA_SHARES + len(tails.below(where)))
+        return min(chunk_size, max(wanted, share) // replication)
 
     def _check_identity(self, message: m.OpenTail) -> None:
         """Raise `Conflict` or `NotFound` if the file that the caller was appending to is no longer at this path."""
@@ -375,6 +424,14 @@ class TailCoordinator:
             if self._view.replica_liveness(server, now_s) is Liveness.DEAD:
                 return False
         return True
+
+
+def _reserved_by_unsealed(failure: errors.NotEnoughServers) -> errors.NotEnoughServers:
+    """Return the error for a write that may fit: the tail's servers alone know how much of its reservation is used."""
+    return errors.NotEnoughServers(
+        f"the remaining quota is reserved for record append: {failure.message}",
+        **{**failure.details, errors.RESERVES_QUOTA: "yes"},
+    )
 
 
 def is_tail_open(reply: m.Message) -> bool:

@@ -21,6 +21,7 @@ from dfs.feature_level import (
     LEVEL_VERSIONED_LINKS,
     LEVEL_VERSIONS,
     LEVEL_WRITERS,
+    LEVEL_YIELDING_TAILS,
 )
 from dfs.ids import ChunkHandle
 from dfs.master.state import error_texts
@@ -307,6 +308,7 @@ class StateParts:
         self.namespace.has_inheritance = self.level >= LEVEL_INHERITANCE
         self.namespace.has_versions = self.level >= LEVEL_VERSIONS
         self.namespace.has_timelines = self.level >= LEVEL_TIMELINES
+        self.quotas.tails_yield = self.level >= LEVEL_YIELDING_TAILS
         self.sharing.stamps_names = self.level >= LEVEL_VERSIONED_LINKS
         if self.level >= LEVEL_EDITS and not self.edits.first_version:
             self.edits.first_version = self.namespace.next_id
@@ -393,6 +395,9 @@ class StateParts:
         """Raise `QuotaExceeded` if a deleted, open file would outgrow the quotas above its former path."""
         left, where = self._former_room(resolved)
         if where and stored_size > left:
+            assert resolved.node is not None, "only a file has a former path"
+            former = self.namespace.look_former(resolved.path)
+            self.quotas.require_unreserved(growths(former, 0, stored_size_of(resolved.node) + stored_size))
             raise QuotaExceeded(
                 f"a deleted, open file needs {stored_size} more bytes, but only {left} are left in the quota of "
                 f"{shown(where)}",

@@ -15,11 +15,12 @@ from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 
 from dfs import errors
+from dfs.clock import Deadline
 from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.log import get_logger
 from dfs.master.files.sealing.calls import FENCE_TIMEOUT_S, TailCalls
 from dfs.master.files.sealing.plan import plan_seal
-from dfs.master.leadership import Leadership
+from dfs.master.leadership import TASK_TIMEOUT_S, Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView
 from dfs.master.state.commands import ReopenTail
@@ -41,8 +42,9 @@ class LostTails:
         leadership: Leadership,
         calls: TailCalls,
         seal: Callable[[str, ChunkHandle], Awaitable[None]],
+        propose_sealed: Callable[[m.Message, Deadline], Awaitable[m.Message]],
     ) -> None:
-        self._state, self._leadership, self._seal = state, leadership, seal
+        self._state, self._seal, self._propose_sealed = state, seal, propose_sealed
         self._view, self._calls, self._clock = view, calls, leadership.clock
 
     async def save(self, server_id: ServerId, handle: ChunkHandle, *, is_plan: bool) -> m.LostTail | None:
@@ -51,7 +53,11 @@ class LostTails:
         try:
             length, servers = await self._fence_everywhere(path, handle, server_id)
             if length and not is_plan:
-                await self._leadership.propose_or_raise(ReopenTail(path, handle, servers, length))
+                reopen = ReopenTail(path, handle, servers, length)
+                if isinstance(
+                    reply := await self._propose_sealed(reopen, Deadline.after(TASK_TIMEOUT_S)), m.ErrorReply
+                ):
+                    raise reply.error()
         except errors.DfsError as error:
             return m.LostTail(path, failure=error.message)
         if length and not is_plan:

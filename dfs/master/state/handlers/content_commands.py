@@ -6,7 +6,7 @@ Each handler validates first and then modifies the state, so a handler that rais
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from functools import partial
 
@@ -29,7 +29,13 @@ from dfs.master.state.content.edits import Edit, EditKind
 from dfs.master.state.content.extent_tree import PAGE_MAX, Piece
 from dfs.master.state.content.extents import Packable
 from dfs.master.state.content.spans import Spans
-from dfs.master.state.handlers.new_content import add_chunks, add_unreferenced, check_content, pack_new
+from dfs.master.state.handlers.new_content import (
+    add_chunks,
+    add_unreferenced,
+    check_content,
+    pack_new,
+    require_unreserved,
+)
 from dfs.master.state.handlers.preconditions import require_version
 from dfs.master.state.handlers.tree_commands import check_subtree, existing, modification_us, rest_ns, stat_reply
 from dfs.master.state.implicit_directories import mark_implicit, require_root
@@ -167,6 +173,8 @@ def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> 
     costly = costly_files(parts, command)
     _unshare_parents(parts, command, costly)
     _reclaim_quotas(parts, command, content.size * replication)
+    if not isinstance(command, m.CommitTogether):
+        require_unreserved(parts, _stored_sizes(parts, command, replication), costly)
     # Hold a reference to each chunk until the end, because a later file may replace an earlier one of this call.
     for chunk in command.chunks:
         parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, replication, 1, chunk.content)
@@ -210,6 +218,14 @@ def _is_repack(parts: StateParts, command: m.CommitMany | m.CommitTogether, file
     """Whether the commit only moves the file's data to another chunk, so the file keeps its mtime and replication."""
     is_move = isinstance(command, m.CommitMany) and file.version and file.attributes is None
     return bool(is_move) and parts.level >= LEVEL_ATTRIBUTES
+
+
+def _stored_sizes(parts: StateParts, command: m.CommitMany, replication: int) -> Iterator[tuple[str, int]]:
+    """Yield the path and the new stored size of each file."""
+    for file in command.files:
+        old = live_node(parts, file.path)
+        goal = old.replication if isinstance(old, File) and _is_repack(parts, command, file) else replication
+        yield file.path, sum(extent.length for extent in file.extents) * goal
 
 
 def beyond_link_budget(files: Iterable[tuple[Node | None, int]]) -> set[int]:

@@ -14,7 +14,7 @@ from dfs.master.state.content.extents import Packable
 from dfs.master.state.handlers.content_commands import check_replication
 from dfs.master.state.handlers.mirror_editor import Editor
 from dfs.master.state.handlers.mirror_histories import owns_roots, roots_to_mirror
-from dfs.master.state.handlers.new_content import check_content
+from dfs.master.state.handlers.new_content import check_content, require_unreserved
 from dfs.master.state.handlers.snapshot_commands import add_snapshot, check_new_snapshot, drop_snapshot, live_directory
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
@@ -88,6 +88,8 @@ def apply_pull(parts: StateParts, command: m.ApplyPull) -> m.PullReply:
     as_holes = [_as_hole(extent, len(command.donors)) if extent.chunk == KEPT_NUMBER else extent for extent in given]
     unused = [NewExtent(number, 0, 1) for number in range(len(command.chunks))] if command.goes_on else []
     stored = iter(check_content(parts, command.chunks, as_holes + unused).extents)
+    # A mirror has no tails, so only the quotas above it matter.
+    require_unreserved(parts, [(command.path, extent.length * command.replication) for extent in as_holes])
     for chunk in command.chunks:  # held until the end, so that it becomes garbage if no change uses it
         parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, command.replication, 1, chunk.content)
     failures = _apply_changes(parts, command, stored)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
-from dfs.errors import ChunkExists, Conflict, InvalidArgument, LimitExceeded
+from dfs.errors import ChunkExists, Conflict, DfsError, InvalidArgument, LimitExceeded
 from dfs.feature_level import LEVEL_HOLES, LEVEL_ID_SKIPS
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.master.state import error_texts
@@ -14,8 +15,11 @@ from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.content.extents import Packable
 from dfs.master.state.content.inline import MEMORY_MAX
 from dfs.master.state.parts import StateParts
+from dfs.master.state.tree.nodes import stored_size_of
+from dfs.master.state.tree.quotas import Growth, growths
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, SIZE_TOTAL_MAX, NewChunk, NewExtent
+from dfs.paths import ROOT
 from dfs.small_data import INLINE_ACCEPTED_SIZE_MAX
 
 CRC_MAX = 0xFFFFFFFF
@@ -156,3 +160,22 @@ def add_unreferenced(parts: StateParts, chunks: Sequence[NewChunk]) -> None:
     """Add validated chunks to the chunk map. The same command must go on to reference each of them."""
     for chunk in chunks:
         parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, content=chunk.content)
+
+
+def require_unreserved(parts: StateParts, writes: Iterable[tuple[str, int]], costly: Container[int] = ()) -> None:
+    """Raise `TailOpen` if a batch may need quota that tails reserve. Call this before its chunks are added.
+
+    A batch that is partly applied cannot be proposed again, so this check comes first and errs on the side of sealing.
+    Each write is a path and the most stored bytes that it adds there. The hard links of the `costly` ones are ignored.
+    """
+    if not (parts.quotas and parts.quotas.tails_yield and parts.tails.reserved(ROOT)):
+        return
+    found: list[Growth] = []
+    freed_size = 0
+    for index, (path, stored_size) in enumerate(writes):
+        with suppress(DfsError):  # reported later as the failure of this write
+            resolved = parts.namespace.look(path, parents=True, with_aliases=index not in costly)
+            found += growths(resolved, 0, stored_size)
+            if resolved.node is not None:
+                freed_size += stored_size_of(resolved.node) * (1 + len(resolved.aliases))
+    parts.quotas.require_unreserved(found, freed_size)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dfs.errors import AlreadyExists, InvalidArgument, IsADirectory
+from contextlib import suppress
+
+from dfs.errors import AlreadyExists, InvalidArgument, IsADirectory, TailOpen
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.content_commands import check_replication
 from dfs.master.state.handlers.tree_commands import require_expected
@@ -33,6 +35,7 @@ def check_put(parts: StateParts, query: m.CheckPut) -> m.Done:
         if not (query.overwrite or query.version):
             raise AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(path)))
     growth = query.size * replication - (0 if old is None else stored_size_of(old))
-    with parts.quotas.keeping(kept_usage(parts, {path: Effect.PUT})):
+    # Tails that reserve the room are sealed only for the commit.
+    with suppress(TailOpen), parts.quotas.keeping(kept_usage(parts, {path: Effect.PUT})):
         parts.require_file_room(len(resolved.missing) + (old is None), growth, resolved)
     return m.Done()

@@ -307,5 +307,7 @@ def set_quota(parts: StateParts, command: m.SetQuota) -> m.QuotaReply:
         known.names if command.names < 0 else command.names,
         known.stored_size if command.stored_size < 0 else command.stored_size,
     )
+    if command.stored_size > 0:  # appenders must not exceed the new limit with what they have already reserved
+        parts.quotas.limit_reservations(command.path, quota.stored_size - node.stored_size)
     parts.quotas.set(command.path, quota)
     return m.QuotaReply(status(command.path, quota, node))

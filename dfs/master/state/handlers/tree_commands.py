@@ -47,7 +47,7 @@ from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, SUBTREE_MAX, TIME_MAX_MS
 from dfs.master.state.queries import symlinks
 from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.tree.copies import Copier, is_linked, without_histories
-from dfs.master.state.tree.detached import is_detached
+from dfs.master.state.tree.detached import is_detached, trash_path
 from dfs.master.state.tree.namespace import ResolvedPath, files_below
 from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.tree.path_bounds import check_names
@@ -398,6 +398,8 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     missing = len(resolved.missing)
     parts.quotas.check((Growth(resolved, missing + count_nodes(node), stored_size_of(node)),))
     parts.require_total(missing, stored_size_of(node))  # nodes in the trash already count towards the limit
+    if parts.quotas.paths_above(resolved.path) or parts.quotas.removed:
+        parts.quotas.limit_reservations(trash_path(trash_id), 0)  # no quota has counted the tails of deleted files
     source = parts.namespace.locate_trash(trash_id)
     parts.namespace.attach(source, resolved, parts.now_us)
     parts.quotas.reinstate(resolved.path, node, missing, trash_id)

@@ -10,14 +10,15 @@ delegate is *fenced*: all of its later changes are rejected.
 from __future__ import annotations
 
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.errors import Conflict, DfsError, Fenced, InvalidArgument, LimitExceeded, Overloaded, TailOpen
+from dfs.errors import RESERVED_MAX, Conflict, DfsError, Fenced, InvalidArgument, LimitExceeded, Overloaded, TailOpen
 from dfs.feature_level import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
 from dfs.ids import ID_SIZE
 from dfs.master.state.clients.delegates import Delegate
@@ -26,16 +27,16 @@ from dfs.master.state.clients.working_sets import WorkingSet
 from dfs.master.state.content import extents as packing
 from dfs.master.state.content.extents import Packable
 from dfs.master.state.handlers import late_changes
-from dfs.master.state.handlers.content_commands import check_replication, resolve_file, write_stored
+from dfs.master.state.handlers.content_commands import check_replication, live_node, resolve_file, write_stored
 from dfs.master.state.handlers.directory_delegations import replenish
-from dfs.master.state.handlers.new_content import check_content
+from dfs.master.state.handlers.new_content import check_content, require_unreserved
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import COMMANDS, Handler, Since, mutation, select
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights
 from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import Subtree
-from dfs.master.state.tree.nodes import File
+from dfs.master.state.tree.nodes import File, stored_size_of
 from dfs.net import messages as m
 from dfs.net.attributes import ID_MAX, make_attributes
 from dfs.net.parts import CallId, NewAttributes
@@ -73,6 +74,9 @@ def write_back(parts: StateParts, command: m.WriteBack, execute: Execute | None 
     if any(map(parts.tails.at, late_changes.appended_paths(parts, command))):
         raise TailOpen("records are being appended to a file of this batch; the tail must be sealed first")
     delegate = parts.delegates.get(command.delegate) or Delegate(command.delegate, command.replication, 0)
+    if not delegate.directories:  # otherwise its allowance has the room
+        require_unreserved(parts, _late_writes(parts, command, contents, delegate))
+    execute = partial(_stopping_at_reservations, execute)
     if command.delegate not in parts.delegates or command.start > delegate.count:  # the masters were restored
         delegate.count = command.start
         _fence(parts, delegate, Fenced.code)
@@ -98,6 +102,34 @@ def write_back(parts: StateParts, command: m.WriteBack, execute: Execute | None 
     return m.WriteBackReply(
         delegate.count, delegate.allowance, delegate.must_return, delegate.rejected_from, delegate.reason, rejected
     )
+
+
+def _late_writes(
+    parts: StateParts, command: m.WriteBack, contents: list[list[Packable]], delegate: Delegate
+) -> Iterator[tuple[str, int]]:
+    """Yield the paths of the unapplied changes, each with the most stored bytes that its change adds there."""
+    applied_count = max(0, delegate.count - command.start)
+    for sent, extents in zip(command.changes[applied_count:], contents[applied_count:], strict=True):
+        change = late_changes.relocated(parts, sent) if command.sessions else sent
+        node = live_node(parts, change.paths[0])
+        old_size = 0 if node is None else stored_size_of(node)
+        replication = node.replication if isinstance(node, File) else delegate.replication
+        stored_size = sum(length for _, _, length in extents) * replication
+        if change.action is m.Action.APPEND and parts.versioned.governing(change.paths[0]):
+            stored_size += old_size  # the old content may be kept as a version
+        yield change.paths[0], stored_size
+        if change.action is m.Action.RENAME:
+            yield change.paths[1], old_size
+
+
+def _stopping_at_reservations(execute: Execute, command: m.Mutation, handler: Handler) -> m.Message:
+    """Do not reject a change that needs the quota of a tail. It starts the next batch, for which the tail is sealed."""
+    try:
+        return execute(command, handler)
+    except TailOpen as error:
+        if RESERVED_MAX in error.details:
+            raise Overloaded(error.message) from None
+        raise
 
 
 def _contents(parts: StateParts, command: m.WriteBack) -> list[list[Packable]]:

@@ -3,7 +3,8 @@
 The name quota counts the files and directories below a directory, excluding the directory itself. The space quota
 counts size times replication factor, as in HDFS. Data in the trash or in snapshots does not count. The maximum size of
 an open tail chunk is reserved in advance, because sealing the chunk must not fail and must not exceed a quota.
-The allowances of write-back mounts are reserved too, but a command that needs their room recalls them.
+The allowances of write-back mounts are reserved too. A command that needs reserved room recalls the allowances and,
+from feature level 7 on, has the leader seal the tails.
 
 From feature level 4 on, the quota of a removed directory is set aside, and returns when an undelete brings the
 directory back. If an access key removed the directory, the quota returns with any directory that takes its path.
@@ -12,13 +13,13 @@ directory back. If an access key removed the directory, the quota returns with a
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 import msgspec
 
-from dfs.errors import QuotaExceeded
+from dfs.errors import RESERVED_MAX, QuotaExceeded, TailOpen
 from dfs.formatting import shell_quote
 from dfs.master.state import error_texts
 from dfs.master.state.clients.delegates import DelegateTable
@@ -88,6 +89,7 @@ class QuotaTable(dict[str, Quota]):
         self._kept: dict[str, tuple[int, int]] = {}  # by versioned directory, for the changes that `check` has passed
         self.removed: dict[str, RemovedQuota] = {}  # by path, oldest first
         self.is_protected = False
+        self.tails_yield = False  # see `LEVEL_YIELDING_TAILS`
 
     def __bool__(self) -> bool:
         """Whether any command can be affected, by the quota of an existing or a removed directory."""
@@ -120,7 +122,10 @@ class QuotaTable(dict[str, Quota]):
         return sorted(known for known in self if is_below(path, known))
 
     def check(self, growths: Sequence[Growth]) -> None:
-        """Raise `QuotaExceeded` if the net growth of one command exceeds any quota that it affects."""
+        """Raise `QuotaExceeded` if the net growth of one command exceeds any quota that it affects.
+
+        Raise `TailOpen` if it fits only without the reservations of tails.
+        """
         if not self:
             return
         sums: dict[str, tuple[Directory, int, int]] = {}
@@ -135,17 +140,29 @@ class QuotaTable(dict[str, Quota]):
         for root, names, stored_size in map(self._to_keep.__getitem__, changed):
             earlier = kept.get(root, (0, 0))
             kept[root] = earlier[0] + names, earlier[1] + stored_size
+        sizes = []
         for path, (directory, *own) in sums.items():
             added = [own, *(usage for root, usage in kept.items() if is_below(root, path))]
-            self.check_directory(path, directory, sum(it[0] for it in added), sum(it[1] for it in added))
+            stored_size = sum(it[1] for it in added)
+            self._check_limits(path, directory, sum(it[0] for it in added), stored_size)
+            sizes.append((path, directory, stored_size))
+        for path, directory, stored_size in sizes:  # last, so that no tail is sealed for a command that cannot fit
+            self._require_unreserved(path, directory, stored_size)
         self._kept = kept
         for path in changed:
             del self._to_keep[path]
 
     def check_directory(self, path: str, directory: Directory, names: int, stored_size: int) -> None:
-        """Raise `QuotaExceeded` if this growth exceeds the quota of `directory`. Ancestors are not checked."""
+        """Do the same for the quota of `directory` alone. Ancestors are not checked."""
+        self._check_limits(path, directory, names, stored_size)
+        self._require_unreserved(path, directory, stored_size)
+
+    def _quota_of(self, path: str) -> Quota:
+        return self.get(path) or self.removed[path].quota
+
+    def _check_limits(self, path: str, directory: Directory, names: int, stored_size: int) -> None:
         self.reclaim(path, directory, names, stored_size)
-        quota = self.get(path) or self.removed[path].quota
+        quota = self._quota_of(path)
         used = directory.file_count + directory.directory_count
         if names > 0 and 0 < quota.names < used + names:
             raise QuotaExceeded(
@@ -160,7 +177,8 @@ class QuotaTable(dict[str, Quota]):
                 directory=path,
             )
         used, reserved = directory.stored_size, self._reserved(path)
-        if stored_size > 0 and 0 < quota.stored_size < used + reserved + stored_size:
+        taken = used if self.tails_yield else used + reserved
+        if stored_size > 0 and 0 < quota.stored_size < taken + stored_size:
             raise QuotaExceeded(
                 error_texts.SPACE_QUOTA_EXCEEDED(
                     path=shown(path),
@@ -173,6 +191,35 @@ class QuotaTable(dict[str, Quota]):
                 ),
                 directory=path,
             )
+
+    def _require_unreserved(self, path: str, directory: Directory, stored_size: int) -> None:
+        if stored_size > 0 and (limit := self._quota_of(path).stored_size):
+            self.limit_reservations(path, limit - directory.stored_size - stored_size)
+
+    def limit_reservations(self, path: str, reserved_max: int) -> None:
+        """Raise `TailOpen` if the tails at or below a path reserve more than `reserved_max` stored bytes.
+
+        The leader then seals some of them, and proposes the command again.
+        """
+        reserved_max = max(0, reserved_max)
+        if self.tails_yield and self._reserved(path) > reserved_max:
+            raise TailOpen(
+                "records that are being appended have reserved the quota; their tails must be sealed first",
+                **{"directory": path, RESERVED_MAX: str(reserved_max)},
+            )
+
+    def require_unreserved(self, growths: Iterable[Growth], freed_size: int = 0) -> None:
+        """Raise `TailOpen` if a reservation could refuse any of several writes, which may each fail alone.
+
+        No tail is sealed for a write that cannot fit even after the others have freed `freed_size` stored bytes.
+        """
+        sums: Counter[tuple[str, Directory]] = Counter()
+        for growth in growths:
+            for path, directory in self._limited(growth):
+                if growth.stored_size <= self[path].stored_size - directory.stored_size + freed_size:
+                    sums[path, directory] += growth.stored_size
+        for (path, directory), stored_size in sums.items():
+            self._require_unreserved(path, directory, stored_size)
 
     def unreserved(self, path: str, directory: Directory) -> tuple[int | None, int | None]:
         """Return the names and the stored bytes of a quota that are neither used nor reserved; None if unlimited."""

@@ -98,7 +98,8 @@ class Clients:
         self._appending.add(path)
         try:
             if path not in self._tails:
-                reply = await self._cluster.ask(m.OpenTail(path, True, self._broken.get(path, ChunkHandle(b""))))
+                broken = self._broken.get(path, ChunkHandle(b""))
+                reply = await self._cluster.ask(m.OpenTail(path, True, broken, room=size))
                 self._tails[path] = reply.tail.handle, [reply.servers[index] for index in reply.tail.chain]
             handle, chain = self._tails.pop(path)
             self._broken[path], tails, offset = handle, [], size_of(self._files.written[handle])
@@ -110,6 +111,8 @@ class Clients:
                     for tail in filter(None, tails):
                         tail.is_open = False
                     raise ChunkNotFound("the tail is closed")
+                if 0 < tails[-1].size_max < offset + size:
+                    raise ChunkNotFound("the tail is full")
                 tails[-1].length += size
                 if info is chain[0]:
                     self._files.written[handle] += self._files.new_write("record", size)

@@ -39,6 +39,7 @@ class Tail:
     is_fresh: bool = True  # its server has not restarted
     is_open: bool = True
     is_sealed: bool = False
+    size_max: int = 0  # on the head, if a quota allows less than a chunk
 
     @property
     def has_data(self) -> bool:

@@ -412,7 +412,8 @@ class SimServer(Node):
     # --- tails
 
     async def _create_tail(self, request: m.CreateTail, timeout_s: float) -> m.Message:
-        self.disk.tails[request.handle], others = Tail(), ()
+        size_max = request.size_max if request.size_max < self.cluster.config.chunk_size else 0
+        self.disk.tails[request.handle], others = Tail(size_max=size_max), ()
         if request.chain:
             forwarded = m.CreateTail(request.handle, b"", request.chain[1:], 0, 0, 0, (), is_head=False)
             try:
