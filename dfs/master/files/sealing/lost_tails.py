@@ -54,9 +54,8 @@ class LostTails:
             length, servers = await self._fence_everywhere(path, handle, server_id)
             if length and not is_plan:
                 reopen = ReopenTail(path, handle, servers, length)
-                if isinstance(
-                    reply := await self._propose_sealed(reopen, Deadline.after(TASK_TIMEOUT_S)), m.ErrorReply
-                ):
+                reply = await self._propose_sealed(reopen, Deadline.after(TASK_TIMEOUT_S))
+                if isinstance(reply, m.ErrorReply):
                     raise reply.error()
         except errors.DfsError as error:
             return m.LostTail(path, failure=error.message)
