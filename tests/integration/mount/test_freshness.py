@@ -201,7 +201,7 @@ def test_a_successor_does_not_truncate_a_base_that_has_grown_under_dirty_data(cl
 
 
 def test_a_lock_makes_the_names_of_its_last_holder_visible(cluster, there, monkeypatch):
-    here, is_late, go_on = Machine(cluster), threading.Event(), threading.Event()
+    here, is_late, go_on = Machine(cluster, has_close_to_open=False), threading.Event(), threading.Event()
     feed = here.filesystem._feed
     monkeypatch.setattr("dfs.mount.feed.CATCH_UP_S", 30.0)
     try:

@@ -2,8 +2,8 @@
 
 A reader must see at least the last version that was committed before it began, or that was written through its own
 mount. It may see any later version whose operation had begun. A failed operation is never required, and is permitted
-from its start on unless it is known to have had no effect. A mount may show old names for a while; the actors and the
-final comparison wait for it to catch up, which bounds that delay.
+from its start on unless it is known to have had no effect. A mount may find removed names for a while, and with `nocto`
+miss new ones. The actors and the final comparison wait for it to catch up, which bounds that delay.
 """
 
 from __future__ import annotations
@@ -237,6 +237,11 @@ class _Checker:
 
     # --- names
 
+    def _names_fresh_s(self, one: Operation) -> float:
+        """Return the time before which a new name cannot be missing from a lookup or a listing."""
+        is_cached = one.is_on_mount and "nocto" in self._configuration.mounts[one.via].options
+        return 0.0 if is_cached else one.begun_s
+
     def listings(self) -> Iterator[Violation]:
         directories = defaultdict(list)
         for path in self._names:
@@ -245,7 +250,7 @@ class _Checker:
             if one.entries is None or one.error:
                 continue
             listed = Counter(f"{one.path}/{name}" for name in one.entries if not name.startswith(".s3-uploads"))
-            fresh_s = 0.0 if one.is_on_mount else one.begun_s
+            fresh_s = self._names_fresh_s(one)
             files = {path: self._files_at(path, one, fresh_s) for path in {*directories[one.path], *listed}}
             for problem, paths in (
                 ("lacks", [path for path, ids in files.items() if ABSENT not in ids and path not in listed]),
@@ -322,7 +327,7 @@ class _Checker:
             case Error.MISSING if one.name == "undelete":  # a key's oldest entries expire at its limit of trash
                 return self._configuration.has_tight_quota
             case Error.MISSING:
-                fresh_s = 0.0 if one.is_on_mount else one.begun_s
+                fresh_s = self._names_fresh_s(one)
                 return one.name in ("read", "untag") and ABSENT in self._files_at(one.path, one, fresh_s)
             case Error.CONFLICT:
                 return one.name == "read" and self._is_changing(one)

@@ -28,6 +28,7 @@ from tests.support.swarm.configuration import (
     SERVER_FAULTS,
     VERSIONING,
     Configuration,
+    MountSetup,
     draw,
 )
 from tests.support.swarm.history import ABSENT, ANONYMOUS, EVENT, Error, Grant, Operation, log_record
@@ -51,6 +52,7 @@ CREATED = put(1, b"first draft", names={PATH: 1})
 
 
 def broken(*operations, faults=(), **configuration):
+    configuration.setdefault("mounts", {"mount1": MountSetup(), "mount2": MountSetup(("nocto",))})
     found = checks.check_history(operations, Configuration(**configuration), RunLog(0.0, list(faults)))
     return [violation.check for violation in found]
 
@@ -149,10 +151,11 @@ def test_listing_has_exactly_the_permanent_entries(via, entries, expected):
     assert broken(populated, at(3, "list", via, "home0", entries=tuple(entries))) == expected
 
 
-def test_listing_may_omit_an_entry_that_changes_meanwhile_or_that_a_mount_has_not_seen():
+def test_listing_may_omit_an_entry_that_changes_meanwhile_or_that_a_nocto_mount_has_not_seen():
     assert not broken(CREATED, at(2, "list", path="home0", entries=()), at(2.2, "delete", names={PATH: ABSENT}))
-    assert not broken(CREATED, at(2, "list", "mount1", "home0", entries=()))
-    assert broken(put(1, b"", "mount1", names={PATH: 1}), at(2, "list", "mount1", "home0", entries=())) == [LISTINGS]
+    assert broken(CREATED, at(2, "list", "mount1", "home0", entries=())) == [LISTINGS]
+    assert not broken(CREATED, at(2, "list", "mount2", "home0", entries=()))
+    assert broken(put(1, b"", "mount2", names={PATH: 1}), at(2, "list", "mount2", "home0", entries=())) == [LISTINGS]
 
 
 def test_lock_holders_take_turns_and_see_each_other():
