@@ -43,6 +43,7 @@ COMMANDS: Final[dict[str, Entry]] = {
         ("test", "files.stat", "Test a condition on a path and set the exit code."),
         ("checksum", "files.stat", "Print checksums of files."),
         ("getfattr", "files.xattrs", "List extended attributes."),
+        ("watch", "files.watch", "Print the files that change in a directory."),
     ),
     **_section(
         "Read and write",
@@ -116,7 +117,7 @@ COMMANDS: Final[dict[str, Entry]] = {
 
 # The finer sections of `dfs help --all`.
 GROUPS: Final = {
-    "Browse": ["pwd", "cd", "ls", "tree", "find", "stat", "test", "checksum"],
+    "Browse": ["pwd", "cd", "ls", "tree", "find", "stat", "test", "checksum", "watch"],
     "Read and write": ["put", "get", "sync", "append", "cat", "head", "tail", "lock"],
     "Manage files": ["mkdir", "rmdir", "rm", "cp", "mv", "ln", "truncate", "concat"],
     "Attributes": ["touch", "chmod", "chown", "chgrp", "getfattr", "setfattr"],

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from dfs.client.rpc.connections import ClusterAccess, ReadRules
     from dfs.client.versioning.locks import LockReport
     from dfs.client.versioning.report import VersionsReport
+    from dfs.client.watch.table import WatchEvent
     from dfs.client.writer import DfsWriter
     from dfs.net.messages import DefaultRetention, DeletedVersion, VersioningSettings, VersioningState, VersioningStatus
     from dfs.net.parts import FileStatus, Kind, NewAttributes
@@ -46,12 +47,14 @@ __all__ = [
     "VersioningState",
     "VersioningStatus",
     "VersionsReport",
+    "WatchEvent",
 ]
 _MODULES = {  # of the names that dfs.client.filesystem does not have
     "DeletedVersion": "dfs.net.messages",
     "LockReport": "dfs.client.versioning.locks",
     "Version": "dfs.client.calls.versions",
     "VersionsReport": "dfs.client.versioning.report",
+    "WatchEvent": "dfs.client.watch.table",
     **dict.fromkeys(
         ("DefaultRetention", "VersioningSettings", "VersioningState", "VersioningStatus"), "dfs.net.messages"
     ),

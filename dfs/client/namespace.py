@@ -16,7 +16,18 @@ from dfs.client.calls.trees import TreeCalls
 from dfs.client.calls.undelete import undelete
 from dfs.client.calls.versions import Version, find_versions
 from dfs.client.core import Core
-from dfs.errors import AccessDenied, AlreadyExists, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
+from dfs.client.watch.polling import Watcher
+from dfs.client.watch.table import WatchEvent
+from dfs.errors import (
+    AccessDenied,
+    AlreadyExists,
+    DfsError,
+    InvalidName,
+    LinkLoop,
+    NotADirectory,
+    NotFound,
+    Unsupported,
+)
 from dfs.feature_level import LEVEL_INODES
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, NewAttributes, TrashEntry
@@ -141,6 +152,21 @@ class NamespaceCalls(LockCalls, TreeCalls):
             yield full, msgspec.structs.replace(entry, path=full)
             if entry.kind is Kind.DIRECTORY:
                 stack.append((full, self.list(full)))
+
+    def watch(
+        self,
+        path: AnyPath,
+        *,
+        initial: bool = False,
+        settle_s: float = 0.0,
+        on_outage: Callable[[DfsError], None] | None = None,
+    ) -> Iterator[WatchEvent]:
+        """Return an endless iterator of the files below a directory that change after this call, like `dfs watch`.
+
+        Each outage calls `on_outage` once. If the directory disappears, its files are reported as removed, and then
+        `NotFound` is raised.
+        """
+        return Watcher(self._core, paths.normalise(path), initial=initial, settle_s=settle_s).events(on_outage)
 
     # --- namespace changes ----------------------------------------------------------------------------
 

@@ -313,6 +313,18 @@ def test_interrupted_upload_stores_nothing(pc, remote):
     assert not remote.exists("/home/t/half")
 
 
+def test_watch_prints_each_event_at_once(pc, remote):
+    remote.put(b"", "/home/t/old")
+    with pc.start(*pc.command, "watch", "--initial", ".") as process:
+        try:
+            assert process.stdout.readline() == b"changed /home/t/old\n"
+            remote.rename("/home/t/old", "/home/t/日本語")
+            assert process.stdout.readline() == b"removed /home/t/old\n"
+            assert process.stdout.readline() == "changed /home/t/日本語\n".encode()
+        finally:
+            process.kill()
+
+
 @pytest.mark.full
 def test_upload_survives_a_killed_leader(pc, tmp_path):
     with ClusterUnderTest(tmp_path, chunk_servers=3, settings={"encrypt": "yes"}) as cluster:

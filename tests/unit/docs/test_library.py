@@ -21,6 +21,7 @@ from dfs.client import (
     VersioningStatus,
     VersionLock,
     VersionsReport,
+    WatchEvent,
     filesystem,
 )
 from dfs.client.admin import ClusterAdmin, HandOver, MasterAnswer
@@ -60,7 +61,7 @@ CLASSES = {
     "Argument and result types": (
         *(FileStatus, FileChecksum, TrashEntry, SnapshotStatus, Change, QuotaStatus, ReadCounts, RepackReport),
         *(ChangedRange, ScheduleStatus, Version, SnapshotSpace, SnapshotUsage, KeyPage, FileRange),
-        *(PackItem, PackEvents, UnpackItem, UnpackEvents),
+        *(PackItem, PackEvents, UnpackItem, UnpackEvents, WatchEvent),
     ),
     "File versions": (
         *(Versioning, VersionsReport, RestoreStep, LockReport, VersioningStatus, VersioningSettings, DefaultRetention),
