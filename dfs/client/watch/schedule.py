@@ -10,7 +10,7 @@ is sealed. If the opening is missed, as with a hard link outside the tree, the r
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Final
 
@@ -44,9 +44,9 @@ class _Burst:
 
     def __init__(self, now_s: float) -> None:
         self.began_s = self.active_s = now_s
-        self.directories: set[str] = set()
-        self.inodes: set[int] = set()  # those directories, and the entries that were added below them
-        self.stale: dict[str, None] = {}  # the postponed paths
+        self.directories: set[str] = set()  # in which lookups wait
+        self.inodes: set[int] = set()  # the delegated directories, and the entries that were added below them
+        self.stale: dict[str, None] = {}  # the waiting paths
 
     def is_over(self, now_s: float) -> bool:
         return now_s >= min(self.active_s + BURST_QUIET_S, self.began_s + BURST_MAX_S)
@@ -64,9 +64,9 @@ class Schedule:
         self._table = table
         self.ancestors: Collection[int] = ()  # the inodes of the root and of the directories above it
         self.growing: set[str] = set()  # the files that have an open tail
+        self.has_gap = False  # the whole tree must be listed
         self._stale: dict[str, None] = {}  # oldest first
         self._burst: _Burst | None = None
-        self.has_gap = False  # the whole tree must be listed
         self._rescan_s, self._tail_scan_s, self._tail_poll_s = -math.inf, math.inf, -math.inf  # the earliest times
 
     @property
@@ -75,42 +75,38 @@ class Schedule:
 
     def record(self, reply: m.FollowChangesReply, now_s: float) -> None:
         """Note the changes in a reply of the feed."""
-        self.has_gap |= reply.is_gap
-        for directory, name, inode in reversed(reply.inodes):  # oldest first
-            self._record_burst(directory, name, inode, now_s)
-            if not directory:
-                self._mark_files(self._table.paths_of(inode), now_s)
-            elif inode in self.ancestors:
+        self.has_gap |= reply.is_gap or any(directory and it in self.ancestors for directory, _, it in reply.inodes)
+        self._record_burst(reply, now_s)
+        for path in self._changed_paths(reply):
+            self._table.unsettle(path, now_s)
+            queue = self._burst.stale if self._burst is not None and self._burst.covers(path) else self._stale
+            queue[path] = None
+            if len(queue) > STALE_PATHS_MAX:
+                queue.clear()
                 self.has_gap = True
-            elif name:
-                for parent in self._table.paths_of(directory):
-                    self._mark(paths.join(parent, name), now_s)
+
+    def _changed_paths(self, reply: m.FollowChangesReply) -> Iterator[str]:
+        table, modified = self._table, list[str]()
+        for directory, name, inode in reversed(reply.inodes):  # oldest first
+            if not directory:
+                modified += table.paths_of(inode)
+            elif (parents := table.paths_of(directory)) and name and not is_ignored(name):
+                yield from (paths.join(parent, name) for parent in parents)
         for path in reply.paths:
-            self._mark_files(self._table.links_of(path), now_s)
+            modified += table.links_of(path)
+        yield from (path for path in modified if not table.is_directory(path))
 
-    def _mark_files(self, names: Iterable[str], now_s: float) -> None:
-        for path in names:
-            if not self._table.is_directory(path):
-                self._mark(path, now_s)
-
-    def _mark(self, path: str, now_s: float) -> None:
-        if is_ignored(paths.basename(path)):
-            return
-        self._table.unsettle(path, now_s)
-        queue = self._burst.stale if self._burst is not None and self._burst.covers(path) else self._stale
-        queue[path] = None
-        if len(queue) > STALE_PATHS_MAX:
-            queue.clear()
-            self.has_gap = True
-
-    def _record_burst(self, directory: int, name: str, inode: int, now_s: float) -> None:
-        if directory and not name and (delegated := self._table.paths_of(directory)):
-            self._burst = self._burst or _Burst(now_s)
-            self._burst.directories.update(delegated)
-            self._burst.inodes.add(directory)
-        if self._burst is not None and (directory or inode) in self._burst.inodes:
-            self._burst.active_s = now_s
-            self._burst.inodes.add(inode)
+    def _record_burst(self, reply: m.FollowChangesReply, now_s: float) -> None:
+        """A mount that has acquired a new directory will probably acquire its next sibling, so their parent counts."""
+        parents = {inode: directory for directory, name, inode in reply.inodes if name}
+        for directory, name, inode in reversed(reply.inodes):
+            if directory and not name and (known := self._table.paths_of(parents.get(directory, directory))):
+                self._burst = self._burst or _Burst(now_s)
+                self._burst.directories.update(known)
+                self._burst.inodes.update((directory, parents.get(directory, directory)))
+            if self._burst is not None and (directory or inode) in self._burst.inodes:
+                self._burst.active_s = now_s
+                self._burst.inodes.add(inode)
 
     def due(self, now_s: float) -> list[str]:
         """Return the paths to look up now. Each stays due until `finish`."""

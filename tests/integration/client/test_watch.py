@@ -168,18 +168,22 @@ def test_a_key_that_may_only_list_gets_events_beside_an_open_tail(admin):
 
 
 @both_credentials
-def test_changes_of_a_write_back_mount_are_reported(cluster, admin, copy, monkeypatch):
+def test_a_write_back_mount_keeps_its_delegation_until_it_pauses(cluster, admin, copy, monkeypatch):
     monkeypatch.setattr("dfs.mount.write_back.activity.ACQUIRE_AFTER_CHANGES", 0)
     monkeypatch.setattr("dfs.mount.write_back.sender.RETURN_AFTER_S", NEVER)
-    mount = Machine(cluster, is_async=True, path="/up/w")
+    mount = Machine(cluster, is_async=True, path="/up/w/d")
+    parts = cluster.master("m1").state.parts
     try:
         with monkeypatch.context() as patch:
             patch.setattr("dfs.client.watch.schedule.BURST_QUIET_S", NEVER)
             patch.setattr("dfs.client.watch.schedule.BURST_MAX_S", NEVER)
             for number in range(20):
                 mount.put(f"file{number}", b"deferred")
-            assert cluster.master("m1").state.parts.delegates.holders
-        copy.wait_for("changed", "/up/w/file19")
+            wait_until(lambda: parts.find("/up/w/d").file_count == 21, WAIT_S, "the changes are written back")
+            admin.put(b"", "/up/w/other")
+            copy.wait_for("changed", "/up/w/other")
+            assert (list(parts.delegates.holders), len(copy.events)) == (["/up/w/d"], 1)
+        copy.wait_for("changed", "/up/w/d/file19")
         copy.wait_equal(admin)
     finally:
         mount.end()

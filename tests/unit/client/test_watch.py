@@ -189,12 +189,13 @@ def test_files_with_open_tails_are_polled_at_a_limited_rate(schedule):
     assert [bool(work(schedule, now_s)) for now_s in (10, 11, 12)] == [True, False, True]
 
 
-def test_a_delegated_directory_is_not_looked_up_until_its_mount_pauses(schedule):
-    schedule.record(feed((SUB, "", 0), (SUB, "new", 20), (TOP, "upload", 30)), 0.0)
+def test_a_delegated_directory_and_its_new_siblings_are_not_looked_up_until_the_mount_pauses(schedule):
+    schedule.record(feed((SUB, "new", 20), (20, "", 0), (20, "deeper", 21), (TOP, "upload", 30)), 0.0)
+    schedule.record(feed((SUB, "sibling", 23)), 0.0)
     assert work(schedule, 0.0) == ["/w/upload"]
-    schedule.record(feed((20, "deeper", 21)), 0.9 * s.BURST_QUIET_S)
-    schedule.record(feed((OUTSIDE, "f", 40)), 1.5 * s.BURST_QUIET_S)
-    assert [work(schedule, share * s.BURST_QUIET_S) for share in (1.5, 2)] == [[], ["/w/d/new"]]
+    schedule.record(feed((21, "f", 22)), 0.9 * s.BURST_QUIET_S)
+    schedule.record(feed((OUTSIDE, "", 0), (OUTSIDE, "f", 40)), 1.5 * s.BURST_QUIET_S)
+    assert [work(schedule, share * s.BURST_QUIET_S) for share in (1.5, 2)] == [[], ["/w/d/new", "/w/d/sibling"]]
 
 
 def test_a_mount_that_never_pauses_delays_lookups_for_a_limited_time(schedule):
