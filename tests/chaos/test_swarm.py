@@ -9,12 +9,23 @@ from msgspec.structs import replace
 
 from tests.support.chaos import mounts
 from tests.support.swarm import seeds
-from tests.support.swarm.configuration import INTERFACES, MEMBERSHIP, ROTATION, S3_FEATURES, draw
+from tests.support.swarm.configuration import (
+    ACTORS,
+    INTERFACES,
+    MEMBERSHIP,
+    MOUNTS,
+    ROTATION,
+    S3_FEATURES,
+    Credential,
+    MountSetup,
+    draw,
+)
 from tests.support.swarm.history import EVENT
 from tests.support.swarm.patches import EAGER_WRITE_BACK
 
 WRITE_BACK_SEED = 9
 VERSIONED_SEED = 205
+WATCH_SEED = 1
 SEEDS = (4, WRITE_BACK_SEED, 126, VERSIONED_SEED)
 
 pytestmark = pytest.mark.timeout(900)
@@ -32,10 +43,36 @@ def test_features_work_together(seed: int, tmp_path: Path) -> None:
     assert {f"{EVENT} {event}" for event in configuration.events} <= set(result.done)
     assert ("admin await expiry" in result.done) == ("expiry" in configuration.features)
     assert ("mirror pull" in result.done) == ("mirror" in configuration.features)
+    assert ("watch compare copy" in result.done) == ("watch" in configuration.features)
     assert ("admin read version" in result.done) == (seed == VERSIONED_SEED)
     assert bool(result.trimmed_groups) == ("erasure" in configuration.features)
     if seed == WRITE_BACK_SEED and configuration.mounts:
         assert all(result.write_back[name] for name in ("changes written back", "recalls", "revocations"))
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not mounts.is_permitted(), reason=f"requires {mounts.REQUIREMENTS}")
+@pytest.mark.parametrize("is_key", [False, True])
+def test_a_watch_follows_mounts_and_s3_while_leaders_are_killed(is_key: bool, tmp_path: Path) -> None:
+    configuration = replace(
+        draw(WATCH_SEED, can_mount=True),
+        interfaces=("s3", *MOUNTS),
+        mounts=dict(zip(MOUNTS, (MountSetup(), MountSetup(("close=async",))), strict=True)),
+        actors=(Credential(is_key),) * ACTORS,
+        features=("watch", "trash", "snapshots", "hard links", "appends", "descriptors"),
+        masters=3,
+        faults=("kill-leader",),
+        quota_size=0,
+        versioning=None,
+        revocations=(),
+        rounds=(),
+        events=(),
+    )
+    result = seeds.run(configuration, tmp_path / "kept")
+    if result.failures:
+        pytest.fail(seeds.describe_failure(configuration, result, tmp_path / "kept"), pytrace=False)
+    assert {kind.split()[0] for kind in result.done} >= {"watch", *configuration.interfaces}
+    assert result.faults
 
 
 def test_write_back_seed_defers_under_faults_and_revokes() -> None:
@@ -55,6 +92,6 @@ def test_seeds_cover_all_interfaces() -> None:
     assert {name for seed in SEEDS for name in draw(seed, can_mount=True).interfaces} == set(INTERFACES)
 
 
-def test_seeds_cover_the_s3_features_the_mirror_and_erasure_coding() -> None:
+def test_seeds_cover_the_s3_features_the_mirror_erasure_coding_and_the_watch() -> None:
     features = {name for seed in SEEDS for name in draw(seed, can_mount=False).features}
-    assert features >= {*S3_FEATURES, "mirror", "erasure"}
+    assert features >= {*S3_FEATURES, "mirror", "erasure", "watch"}

@@ -41,6 +41,7 @@ FEATURES = (
     "descriptors",
     "mirror",
     "erasure",
+    "watch",
 )
 S3_FEATURES = ("public reads", "expiry", "chosen credentials")
 VERSIONING = "versioning"  # this feature is rarer, because it excludes write-back

@@ -43,7 +43,17 @@ from tests.support.chaos.run import UnrestrictedRun
 from tests.support.erasure import workload
 from tests.support.frontends.s3 import running_gateway
 from tests.support.frontends.web import running_dashboard
-from tests.support.swarm import checks, coordination, expiry, history, mirror, revocations, server_faults, versions
+from tests.support.swarm import (
+    checks,
+    coordination,
+    expiry,
+    history,
+    mirror,
+    revocations,
+    server_faults,
+    versions,
+    watch,
+)
 from tests.support.swarm import configuration as c
 from tests.support.swarm.checks import DAEMONS, Violation
 from tests.support.swarm.erasure import Erasure
@@ -100,6 +110,7 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
         events = Events(cluster, admin, configuration, directory)
         puller = mirror.Mirror(cluster, admin, configuration, directory)
         with contextlib.ExitStack() as clients:
+            clients.enter_context(watch.watching(admin, configuration, directory))
             mounts, setup = _start_interfaces(clients, cluster, configuration, directory)
             with _worker(setup) as worker:
                 with puller.pulling(), erasure.running():
@@ -151,8 +162,7 @@ def _populate(admin: DfsClient, configuration: c.Configuration, directory: Path)
     if configuration.quota_size:
         admin.quotas.set(c.ROOT, stored_size=configuration.quota_size)
     credentials = {"all": c.Credential(True), **dict(enumerate(configuration.actors))}
-    if mirror.FEATURE in configuration.features:
-        credentials[mirror.FEATURE] = mirror.CREDENTIAL
+    credentials |= {one.FEATURE: one.CREDENTIAL for one in (mirror, watch) if one.FEATURE in configuration.features}
     for holder, credential in (
         credentials | {name: one.credential for name, one in configuration.mounts.items()}
     ).items():
