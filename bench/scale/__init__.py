@@ -31,6 +31,7 @@ BENCHMARKS: Final = {
     "slow_downloads": "the latency and memory of a gateway with a thousand slow downloads",
     "state_scale": "a master's memory, checkpoints and restart with a million files",
     "versions": "the speed and master memory of a versioned bucket",
+    "watch": "the memory, CPU time and event delay of `dfs watch` on a large tree",
 }
 
 

@@ -266,6 +266,11 @@ def test_versions_benchmark_runs() -> None:
     assert subprocess.check_output([*command, "--sweeps=300"], cwd=ROOT, text=True).count("; longest ") == 6
 
 
+def test_watch_benchmark_runs() -> None:
+    command = [sys.executable, "-m", "bench", "scale", "watch", "--files=5", "--seconds=0.1", "--events=1"]
+    assert subprocess.check_output(command, cwd=ROOT, text=True).count("delay of ") == 2
+
+
 def test_a_version_takes_at_most_1400_bytes_of_master_memory() -> None:
     assert max(versions.measure_memory(5000)) <= 1400
 
