@@ -53,6 +53,7 @@ def test_features_work_together(seed: int, tmp_path: Path) -> None:
 @pytest.mark.full
 @pytest.mark.skipif(not mounts.is_permitted(), reason=f"requires {mounts.REQUIREMENTS}")
 @pytest.mark.parametrize("is_key", [False, True])
+@pytest.mark.guarantee("A watch converges")
 def test_a_watch_follows_mounts_and_s3_while_leaders_are_killed(is_key: bool, tmp_path: Path) -> None:
     configuration = replace(
         draw(WATCH_SEED, can_mount=True),

@@ -190,6 +190,7 @@ def test_a_write_back_mount_keeps_its_delegation_until_it_pauses(cluster, admin,
 
 
 @both_credentials
+@pytest.mark.guarantee("A watch converges")
 def test_a_slow_consumer_that_loses_the_feed_gets_only_the_differences(admin, copy, lookups, monkeypatch):
     stall(copy, admin)
     with monkeypatch.context() as patch:
@@ -215,6 +216,7 @@ def test_other_directories_that_overflow_the_feed_cause_no_listing(admin, copy, 
 
 
 @both_credentials
+@pytest.mark.guarantee("A watch converges")
 def test_an_outage_is_announced_once_and_removes_nothing(cluster, admin):
     with copying(cluster.client(timeout_s=1), "/up/w") as copy:
         copy.wait_equal(admin)
