@@ -80,6 +80,9 @@ class Download:
         """Return a copy that asks `locator` for the extents of files, instead of the masters."""
         return replace(self, _masters=locator)
 
+    def with_timeout(self, timeout_s: float) -> Download:
+        return replace(self, _timeout_s=timeout_s)
+
     def get(
         self,
         path: str,

@@ -28,6 +28,9 @@ WAIT_MS: Final = 400  # of an idle poll; after a longer silence, the client woul
 POLL_INTERVAL_S: Final = 0.1  # the least time between two polls, so that the changes of a busy cluster share them
 RENEW_S: Final = 2.0  # between two polls during other work; the leader stops recording after 10 s without one
 RETRY_S: Final = 0.5  # between two attempts during an outage
+TAIL_TIMEOUT_S: Final = 2.0  # for the length of an open tail; all other events wait meanwhile
+TAILS_PAUSE_S: Final = 4.0  # after a failure, before the length of any tail is requested again
+FAILED_TAIL_PAUSE_S: Final = 60.0  # the same for the tail that has failed, so that the others get their turn
 # A key is denied a path that has come to lead through a symbolic link out of its directory.
 _ABSENT: Final = (errors.NotFound, errors.NotADirectory, errors.LinkLoop, errors.AccessDenied)
 
@@ -55,6 +58,7 @@ class Watcher:
         self._schedule = Schedule(self._table)
         self._feed, self._last, self._polled_s = 0, 0, -math.inf
         self._has_backlog = True
+        self._failed_tails: dict[str, float] = {}  # when the length of each timed out
         self._run_once()  # the first reply of the feed is a gap
         while self._schedule.has_gap:
             self._run_once()
@@ -167,8 +171,22 @@ class Watcher:
         self._schedule.growing.discard(path)
         if reply is None or reply.status.path != path:  # a symbolic link has replaced a directory above it
             return None
-        if reply.is_open:
-            self._schedule.growing.add(path)
-            with contextlib.suppress(DfsError):  # without the read right or the chunk servers, the records count later
-                return self._core.download.status(path)
-        return reply.status
+        if not reply.is_open:
+            return reply.status
+        self._schedule.growing.add(path)
+        return self._with_tail(path) or reply.status
+
+    def _with_tail(self, path: str) -> FileStatus | None:
+        """Return the status of a file with its open tail. If that is not possible now, the records count later."""
+        now_s = time.monotonic()
+        failed = self._failed_tails = {
+            one: failed_s for one, failed_s in self._failed_tails.items() if now_s - failed_s < FAILED_TAIL_PAUSE_S
+        }
+        if path in failed or now_s - max(failed.values(), default=-math.inf) < TAILS_PAUSE_S:
+            return None
+        try:
+            return self._core.download.with_timeout(TAIL_TIMEOUT_S).status(path)
+        except DfsError:  # the key lacks the read right, the file is gone, or a server is down
+            if time.monotonic() - now_s >= TAIL_TIMEOUT_S / 2:
+                failed[path] = time.monotonic()
+            return None

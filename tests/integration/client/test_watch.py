@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Iterator
 
@@ -9,6 +10,7 @@ import pytest
 
 from dfs import errors, paths
 from dfs.client import ClusterAccess, DfsClient, VersioningState
+from dfs.client.read.download import Download
 from dfs.client.watch.polling import Watcher
 from dfs.testing.cluster import wait_until
 from tests.support.credentials import both_credentials, client_with_key
@@ -157,6 +159,26 @@ def test_a_tail_that_was_open_at_the_start_is_found_once_the_leader_knows_its_le
             appender.append(b"second").result()
             copy.wait_equal(admin)
             assert copy.files["/up/w/a"].content == b"afirstsecond"
+
+
+def test_a_hanging_chunk_server_delays_other_events_only_once(cluster, admin, monkeypatch):
+    monkeypatch.setattr("dfs.client.watch.polling.TAIL_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("dfs.client.watch.polling.TAILS_PAUSE_S", NEVER)
+    monkeypatch.setattr("dfs.client.watch.polling.FAILED_TAIL_PAUSE_S", NEVER)
+    asked, has_ended, status = [], threading.Event(), Download.status
+    with cluster.client(timeout_s=NEVER) as client:
+        events = client.watch("/up/w")
+        for number in range(6):
+            admin.append_record(f"/up/w/log{number}", b"record")
+        for server in cluster.chunk_servers:
+            server.intercept = lambda _channel: has_ended.wait()
+        monkeypatch.setattr(Download, "status", lambda self, path: asked.append(path) or status(self, path))
+        try:
+            admin.rename("/up/w/d/b", "/up/w/d/c")
+            assert "/up/w/d/c" in (event.path for event in events)
+            assert len(asked) == 1
+        finally:
+            has_ended.set()
 
 
 def test_a_key_that_may_only_list_gets_events_beside_an_open_tail(admin):
