@@ -176,9 +176,8 @@ class QuotaTable(dict[str, Quota]):
                 ),
                 directory=path,
             )
-        used, reserved = directory.stored_size, self._reserved(path)
-        taken = used if self.tails_yield else used + reserved
-        if stored_size > 0 and 0 < quota.stored_size < taken + stored_size:
+        used, reserved = directory.stored_size, 0 if self.tails_yield else self._reserved(path)
+        if stored_size > 0 and 0 < quota.stored_size < used + reserved + stored_size:
             raise QuotaExceeded(
                 error_texts.SPACE_QUOTA_EXCEEDED(
                     path=shown(path),
