@@ -7,9 +7,11 @@ dentries.
 
 The same request can come from a process whose working directory is the old one. Its retry arrives there again, and
 passes. The kernel does not retry the lookup that precedes mkdir, mknod, symlink and link. So a lookup is refused only
-if the replacement has the name, and otherwise the request that creates it is.
+if the replacement has the name, and otherwise the request that creates it is. Those four calls can therefore fail
+with ESTALE in a working directory that has just been replaced by one with the same new name.
 
-A file that was replaced by a directory gives ENOTDIR until its dentry is invalidated: the kernel sends no request.
+Two errors remain until the dentry is invalidated. A file that was replaced by a directory gives ENOTDIR, because the
+kernel sends no request. An open gives ESTALE if it needs a retry of its own, as for a file that was just renamed.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import is_kernel_thread
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE
-from dfs.net.parts import FileStatus
+from dfs.net.parts import FileStatus, Kind
 
 INVALIDATED_WITHIN_S: Final = 2.0  # how long after its invalidation was queued a dentry may still lead to a request
 THREADS_MAX: Final = 1000  # whose last use of a stale path is remembered
@@ -64,6 +66,8 @@ class StalePaths:
         if stale is None or stale.unnamed_s < asked_s - INVALIDATED_WITHIN_S:
             node.validated = path
             return
+        if stale is not node and node.kind is not Kind.DIRECTORY:
+            return  # the request that follows the symbolic link may need the kernel's only retry
         way = node.lineage()[::-1]
         replacement = "/".join([way[0].path, *(one.name for one in way[1:])])
         if self._status(replacement) is None or self._retries.is_retry(caller) or is_kernel_thread(caller):

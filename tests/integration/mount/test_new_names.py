@@ -183,6 +183,33 @@ def test_an_open_directory_that_was_replaced_keeps_its_own_entries(world):
     assert [entry.path for entry in world.client.list(f"/{BUCKET}/{top}/old/b")] == ["ours", "theirs"]
 
 
+@pytest.mark.parametrize("mount", ["default", "hearing"])
+def test_a_file_that_replaces_a_dangling_symbolic_link_is_found(world, mount):
+    top = world.new_tree()
+    for number in range(10):
+        path = f"{top}/name-{number}"
+        world.client.symlink("missing", f"/{BUCKET}/{path}")
+        assert world.open(mount, path) == "ENOENT"
+        assert world.open("other", f"{top}/source", "O_WRONLY|O_CREAT", "fd1") is None
+        world.worker.call("write", "fd1", 10, 0)
+        world.worker.call("close", "fd1")
+        assert world.on("other", "rename", f"{top}/source", path) is None
+        assert world.open(mount, path) is None
+
+
+def test_symbolic_links_work_in_an_open_directory_that_was_replaced(world):
+    top, call = world.new_tree(), world.worker.call
+    world.client.put(b"x", f"/{BUCKET}/{top}/a/file")
+    assert world.open("default", top, descriptor="fddir") is None
+    assert call("open", "fd0", "fddir/current/file", "O_RDONLY") is None
+    world.client.rename(f"/{BUCKET}/{top}", f"/{BUCKET}/{top}.old")
+    world.client.copy(f"/{BUCKET}/{top}.old", f"/{BUCKET}/{top}", recursive=True)
+    assert call("open", "fd0", "fddir/current/file", "O_RDONLY") is None
+    assert call("open", "fd0", "fddir/current", "O_RDONLY") is None
+    assert call("open", "fd0", "fddir/current/new", "O_WRONLY|O_CREAT") is None
+    assert world.client.exists(f"/{BUCKET}/{top}.old/a/new")
+
+
 def test_a_lookup_that_revalidates_a_dentry_does_not_use_up_the_retry(counted, other):
     other.make_directory("/outer/inner", parents=True)
     outer = counted.look("outer")
