@@ -155,8 +155,7 @@ def _supervise(
         return status
     has_given_up = status != UNSENT_STATUS
     held.is_ending |= has_given_up  # as after a signal, so that a service manager can mount again
-    # Programs that still use the mount get an error when the device is closed. `dfs umount --force` waits for that.
-    return unsent.keep_sending(task, held, on_saved=partial(os.close, held.device)) or int(has_given_up)
+    return unsent.keep_sending(task, held, on_saved=held.close_device) or int(has_given_up)
 
 
 def new_supervisor(
@@ -237,7 +236,11 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
                 features=features,
                 sizes=InodeSizes(fd, mount_point),
             )
-            server = Server(fd, filesystem, restart=restart if can_resend else None, is_hosted=held.is_hosted)
+            server = (
+                Server(fd, filesystem)  # other processes hold its device too
+                if held.is_hosted
+                else Server(fd, filesystem, restart=restart if can_resend else None, defer_abort=held.defer_abort)
+            )
             gc.freeze()
             gc.enable()
             readahead.follow(reader.efficient_size)

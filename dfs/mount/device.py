@@ -32,6 +32,7 @@ HELPER: Final = "fusermount3"
 HELPER_TIMEOUT_S: Final = 20.0
 UNMOUNT_WAIT_S: Final = 10.0  # how long an unmount waits for processes that still use the mount
 ABORT_WAIT_S: Final = 30.0  # for the daemon to save its unsent changes
+ABORTED_S: Final = 2.0  # for which an aborted mount stays, so that released scripts fail and do not use the directory
 LINKS_MAX: Final = 40  # the kernel's limit for following symbolic links
 RESTART: Final = "user.dfs.restart"  # reading this xattr restarts the daemon; the value is the new version and PID
 STORED: Final = "system.dfs.stored"  # reading this one commits all dirty data; system.* needs no permission
@@ -315,24 +316,32 @@ def force_unmount(mount_point: Path, warn: Callable[[str], None]) -> None:
     Only root can abort a mount without its daemon. For other users the mount then stays, so that they can try again.
     """
     _require_mount(mount_point)
-    if reason := _abort(mount_point):
+    outcome = _abort(mount_point)
+    if outcome not in (0, errno.ENOSPC):
+        reason = f"the daemon has refused, or is of an earlier release ({os.strerror(outcome)})"
+        if outcome == errno.ETIMEDOUT:
+            reason = f"the daemon has not responded for {ABORT_WAIT_S:g} s"
         if os.geteuid():
             raise LocalFileError(f"{str(mount_point)!r} is still mounted: {reason}; run this command as root")
         warn(f"{reason}, so unsent changes may not be saved yet. Check the log of the mount")
+    else:
+        time.sleep(ABORTED_S)
     if number := _unmount(mount_point, MNT_DETACH | MNT_FORCE):
         raise call_error(number, "unmount", mount_point)
+    if outcome == errno.ENOSPC:
+        raise LocalFileError(
+            f"{str(mount_point)!r} is unmounted, but its unsent changes could not be saved, and are only in memory. "
+            "Keep this machine running until the cluster is back, or remove the cause that the log of the mount names"
+        )
 
 
-def _abort(mount_point: Path) -> str:
-    """Ask the daemon to fail all calls. Return why it has not, or ""."""
+def _abort(mount_point: Path) -> int:
+    """Ask the daemon to fail all calls. Return the error number, or 0 if it has done so or has exited."""
     try:
         _read_attribute(mount_point, ABORT, ABORT_WAIT_S)
     except OSError as error:
-        if error.errno is None:
-            return f"the daemon has not responded for {ABORT_WAIT_S:g} s"
-        if error.errno not in (errno.ENOTCONN, errno.ECONNABORTED):
-            return f"the daemon belongs to another user or an earlier release ({error.strerror})"
-    return ""
+        return 0 if error.errno in (errno.ENOTCONN, errno.ECONNABORTED) else error.errno or errno.ETIMEDOUT
+    return 0
 
 
 def _wait_until_stored(mount_point: Path) -> None:

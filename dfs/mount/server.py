@@ -28,7 +28,7 @@ from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.mount.fuse.threads import RequestThreads
-from dfs.mount.interrupts import Misled, changes_nothing, is_asked_to_stop, is_exiting, must_fail
+from dfs.mount.interrupts import changes_nothing, is_exiting, is_interactive_shell, is_stopping
 
 CRASHES_MAX: Final = 8  # a request fails with EIO after this many daemons have died while handling it
 BULK_SIZE: Final = 128 * 1024  # bytes of a request or reply from which copying it in parallel is worth a thread switch
@@ -36,6 +36,7 @@ TICK_S: Final = 1.0  # between checks for old dirty data
 UNMOUNT_S: Final = 3.0  # how long a request of umount(8) may take
 WATCH_S: Final = 0.05  # between checks of the signals of an interrupted process
 STOP_AFTER_S: Final = 1.0  # a request that has no reply this long after Ctrl-C is taken to wait for an outage
+SHELL_STOP_S: Final = 1.0  # for which the further reads of an interrupted shell fail; it acts on the signal after them
 FLUSH: Final = 25  # the opcode that releases a process's locks, so it is handled even for a killed one
 # RELEASE and RELEASEDIR, for which no process waits. Even a sequential program sends its next request while they are
 # handled, which is no reason to switch threads.
@@ -81,22 +82,26 @@ class Server:
     """Serves one mount until it is unmounted.
 
     `restart` asks the supervisor to replace this daemon; None if the kernel does not support a handover.
-    If `is_hosted`, other processes hold the device too, so users can neither restart nor abort the mount.
+    `defer_abort` leaves the reply to `dfs umount --force` to the supervisor; None if the mount cannot be aborted.
     """
 
     def __init__(
-        self, fd: int, filesystem: Filesystem, *, restart: Callable[[], None] | None = None, is_hosted: bool = False
+        self,
+        fd: int,
+        filesystem: Filesystem,
+        *,
+        restart: Callable[[], None] | None = None,
+        defer_abort: Callable[[int], None] | None = None,
     ) -> None:
         self._fd = fd
         self._filesystem = filesystem
-        self._restart = None if is_hosted else restart
-        self._is_hosted, self._is_aborted = is_hosted, False
+        self._restart, self._defer_abort, self._is_aborted = restart, defer_abort, False
         self._threads = RequestThreads(fd, self._serve)
         self._waits = filesystem.waits
         self._waiting, self._current = self._waits.callers, self._waits.current
         self._interrupted: dict[int, float] = {}  # by request ID: when its process received a signal
         self._bodies: dict[int, k.Body] = {}  # of the requests in `_waiting`
-        self._misled = Misled()
+        self._stopping_shells: dict[int, float] = {}  # by thread: until when its reads fail
         self._has_ended = threading.Event()
         self._tick = threading.Event()
         self._seen: dict[int, tuple[float, str]] = {}  # by request ID: its first tick, and its thread's name
@@ -115,7 +120,6 @@ class Server:
             self._tick.clear()
             try:
                 self._reply_to_interrupted()
-                self._misled.expire()
                 self._reply_to_unmounting()
                 self._filesystem.commit_due()
             except Exception:  # background commits must continue after a bug
@@ -226,17 +230,19 @@ class Server:
     def _abort_for(self, header: k.Header) -> None:
         """Fail all requests, and end as after an unmount.
 
-        If there are unsent changes, this request gets no reply. It fails once they are stored or saved, when the
-        supervisor closes the device.
+        If there are unsent changes, the supervisor replies after saving them. If this daemon stores them instead, the
+        request fails with ECONNABORTED when both exit.
         """
-        if header.uid not in (0, os.getuid()) or self._is_hosted:
+        if header.uid not in (0, os.getuid()) or self._defer_abort is None:
             self._send(k.failure(header.unique, errno.EPERM))
             return
         log.warning("mount_aborted", uid=header.uid, failed_calls=len(self._waiting))
         self._is_aborted = True
         for unique in tuple(self._waiting):
             self._fail(unique, errno.ENOTCONN)
-        if not self._filesystem.unsent_paths():
+        if self._filesystem.unsent_paths():
+            self._defer_abort(header.unique)
+        else:
             self._send(k.reply(header.unique))
         self._has_ended.set()
         self._tick.set()
@@ -248,12 +254,15 @@ class Server:
             return
         self._waiting[header.unique], self._bodies[header.unique] = header.pid, body
         self._current.request = 0 if header.opcode in _ASYNCHRONOUS else header.unique
-        is_misled = header.pid in self._misled.replied_s and self._misled.is_going_on(header.pid)
         try:
             if self._is_aborted:  # only now, so that either this or `_abort_for` fails the request
                 raise OSError(errno.ENOTCONN, "the mount was aborted")
-            if is_misled and must_fail(body, header.pid):
-                raise OSError(errno.EIO, "the process has gone on after an interrupted call")
+            if (
+                (until_s := self._stopping_shells.get(header.pid))
+                and time.monotonic() < until_s
+                and changes_nothing(body)
+            ):
+                raise OSError(errno.EIO, "the shell was interrupted")  # it could repeat the call after EINTR
             answer = handler(header, body)
         except (DfsError, OSError) as error:
             number = error_number(error)
@@ -269,8 +278,6 @@ class Server:
         finally:
             is_wanted = self._waiting.pop(header.unique, None) is not None
             del self._bodies[header.unique]
-            if is_misled and is_wanted:
-                self._misled.add(header.pid)
         if answer is None:  # a blocked lock request; the lock thread replies
             return
         reply = k.reply(header.unique, *answer)
@@ -301,6 +308,7 @@ class Server:
 
         A process outside the daemon's PID namespace cannot be inspected, so any signal ends its wait for an outage.
         """
+        self._stopping_shells = {one: end_s for one, end_s in self._stopping_shells.items() if end_s > time.monotonic()}
         for unique, since_s in tuple(self._interrupted.items()):
             thread = self._waiting.get(unique)
             if thread is None:  # already answered, or not registered yet
@@ -309,9 +317,10 @@ class Server:
             elif is_exiting(thread) or (not thread and unique < k.RESENT and self._waits.is_waiting):
                 self._interrupted.pop(unique, None)
                 self._fail(unique, errno.EINTR)
-            elif time.monotonic() - since_s >= STOP_AFTER_S and self._is_reading(unique) and is_asked_to_stop(thread):
+            elif time.monotonic() - since_s >= STOP_AFTER_S and self._is_reading(unique) and is_stopping(thread):
                 self._interrupted.pop(unique, None)
-                self._misled.add(thread)
+                if is_interactive_shell(thread):
+                    self._stopping_shells[thread] = time.monotonic() + SHELL_STOP_S
                 self._fail(unique, errno.EINTR)
 
     def _is_reading(self, unique: int) -> bool:

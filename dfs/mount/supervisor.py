@@ -6,6 +6,8 @@ upgrade it executes the installed version of dfs, keeping its PID and its descri
 
 from __future__ import annotations
 
+import errno
+import mmap
 import os
 import select
 import signal
@@ -14,11 +16,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from dfs.log import get_logger
+from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.records import make_memory
 from dfs.system.syscalls import pidfd_open
 
@@ -49,11 +53,23 @@ class Held:
     is_ending: bool = False  # the next daemon only commits dirty data and unmounts
     is_hosted: bool = False  # other processes hold the descriptors too, so a stop does not unmount (dfs.mount.hosted)
     channel: socket.socket | None = None  # from the first daemon to the supervisor
+    abort_request: mmap.mmap = field(default_factory=lambda: mmap.mmap(-1, 8))  # its ID; shared with the daemons
 
     @property
     def is_first(self) -> bool:
         """Whether this is the first daemon, which has to mount."""
         return self.device < 0
+
+    def defer_abort(self, unique: int) -> None:
+        """Leave the reply to the request of `dfs umount --force` to the supervisor."""
+        self.abort_request[:] = unique.to_bytes(8)
+
+    def close_device(self, is_saved: bool) -> None:
+        """Fail the calls of the programs that still use the mount, and tell `dfs umount --force` the result."""
+        if unique := int.from_bytes(self.abort_request):
+            with suppress(OSError):  # the command has ended
+                os.writev(self.device, k.reply(unique) if is_saved else k.failure(unique, errno.ENOSPC))
+        os.close(self.device)
 
     def hand_over(self, device: int, *, can_resend: bool) -> None:
         """Send the device descriptor of the new mount to the supervisor."""

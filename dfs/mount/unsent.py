@@ -53,11 +53,11 @@ log = get_logger(__name__)
 
 
 def keep_sending(
-    task: Task, held: Held, saved: SavedState | None = None, *, on_saved: Callable[[], None] = lambda: None
+    task: Task, held: Held, saved: SavedState | None = None, *, on_saved: Callable[[bool], None] = lambda _: None
 ) -> int:
     """Retry until all changes are stored, a signal arrives, or their directory is removed. Return the exit status.
 
-    `on_saved` is called after the first attempt to save the changes, even if that has failed.
+    `on_saved` is called after the first attempt to save the changes, with whether it has succeeded.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     return _Retries(task, held, saved).run(on_saved)
@@ -70,9 +70,9 @@ class _Retries:
         self._was_saved = saved is not None and saved.has_state
         self._is_outdated = saved is not None and saved.is_outdated  # an earlier process was killed during an attempt
 
-    def run(self, on_saved: Callable[[], None]) -> int:
+    def run(self, on_saved: Callable[[bool], None]) -> int:
         is_saved, pause_s = self._save(), PAUSE_MIN_S
-        on_saved()
+        on_saved(is_saved)
         if self._saved is not None and is_saved:
             log.warning("mount_changes_saved", directory=self._saved.directory, action="retrying until they are stored")
         while self._attempt() != 0:

@@ -3,6 +3,7 @@
 import fcntl
 import os
 import select
+import shutil
 import signal
 import subprocess
 import sys
@@ -10,16 +11,25 @@ import termios
 from contextlib import ExitStack, contextmanager
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from dfs.mount.device import is_mounted
+from dfs.mount.device import force_unmount, is_mounted
 from dfs.testing.cluster import wait_until
 from tests.support.mount.fuse_mounts import servers, why_not_mountable
 from tests.support.mount.hard_mounts import WRITE, logged, running_site, start
 
 pytestmark = pytest.mark.skipif(bool(why_not_mountable()), reason="needs FUSE")
-CAREFUL = "import os, signal, sys; signal.signal(signal.{}, lambda *_: None); print(os.path.exists(sys.argv[1]))"
+CATCH = "import os, signal, sys; signal.signal(signal.{}, lambda *_: None); {}(sys.argv[1])"
+SAVE = """
+import pathlib, sys
+try:
+    open(sys.argv[1])
+except KeyboardInterrupt:
+    print("interrupted")
+    pathlib.Path(sys.argv[2]).write_text("new")
+"""
 _numbers = count()
 
 
@@ -62,7 +72,7 @@ def waiting(*command, **options):
 
 
 def python_ends_by_ctrl_c(point):
-    with waiting(sys.executable, "-c", "import os, sys; print(os.path.exists(sys.argv[1]))", point / "ctrl-c") as one:
+    with waiting(sys.executable, "-c", "import sys; print(open(sys.argv[1]))", point / "ctrl-c") as one:
         one.send_signal(signal.SIGINT)
         output, errors = one.communicate(timeout=60)
     return not output and "KeyboardInterrupt" in errors
@@ -125,8 +135,16 @@ def test_closing_the_terminal_ends_its_shell(dead, tmp_path):
 @pytest.mark.guarantee("An outage never looks like missing data")
 def test_programs_that_would_go_on_keep_waiting(dead):
     programs = [
-        (signal.SIGALRM, sys.executable, "-c", CAREFUL.format("SIGALRM")),
-        (signal.SIGHUP, sys.executable, "-c", CAREFUL.format("SIGHUP")),  # a daemon reloads its settings
+        (signal.SIGALRM, sys.executable, "-c", CATCH.format("SIGALRM", "os.path.exists")),
+        (
+            signal.SIGHUP,
+            sys.executable,
+            "-c",
+            CATCH.format("SIGHUP", "os.path.exists"),
+        ),  # a daemon reloads its settings
+        (signal.SIGINT, sys.executable, "-c", CATCH.format("SIGINT", "os.path.exists")),  # as under `asyncio.run`
+        (signal.SIGINT, sys.executable, "-c", CATCH.format("SIGINT", "os.listdir")),
+        (signal.SIGINT, sys.executable, "-c", CATCH.format("SIGINT", "open")),
         (signal.SIGINT, "bash", "-c", 'trap : INT; [ -e "$0" ] || echo absent'),
         (signal.SIGINT, "sh", "-c", 'trap : INT; [ -e "$0" ] || echo absent'),
     ]
@@ -139,19 +157,25 @@ def test_programs_that_would_go_on_keep_waiting(dead):
         assert [process.poll() for process in processes] == [None] * len(programs)
 
 
-@pytest.mark.guarantee("An outage never looks like missing data")
-def test_a_program_that_catches_ctrl_c_does_not_overwrite_the_file(site):
-    point, script = site.mount("hard", "hard"), CAREFUL.format("SIGINT") + "; open(sys.argv[1], 'w').close()"
-    with site.cluster.client() as client:
-        client.put(b"old", "/results")
-    site.stop()
-    with waiting(sys.executable, "-u", "-c", script, point / "results") as program:
+@pytest.mark.skipif(shutil.which("rsync") is None, reason="rsync is not installed")
+def test_ctrl_c_ends_rsync(dead, tmp_path):
+    with waiting("rsync", "-a", f"{dead}/rsync/", tmp_path) as program:
         program.send_signal(signal.SIGINT)
-        assert program.stdout.readline() == "False\n"
-        site.cluster.up()
-        assert "Input/output error" in program.communicate(timeout=60)[1]
+        assert program.wait(60) != 0
+
+
+def test_a_program_can_save_its_work_after_ctrl_c(site):
+    point = site.mount("hard", "hard")
     with site.cluster.client() as client:
-        assert client.read_file("/results")[1] == b"old"
+        client.put(b"old", "/checkpoint")
+    site.stop()
+    with waiting(sys.executable, "-u", "-c", SAVE, point / "input", point / "checkpoint") as program:
+        program.send_signal(signal.SIGINT)
+        assert program.stdout.readline() == "interrupted\n"
+        site.cluster.up()
+        assert program.wait(60) == 0
+    with site.cluster.client() as client:
+        assert client.read_file("/checkpoint")[1] == b"new"
 
 
 @pytest.mark.parametrize("options", ["close=sync", "close=async"])
@@ -173,6 +197,20 @@ def test_a_forced_unmount_saves_the_changes_and_fails_the_calls(site, options):
         assert client.read_file("/unsent")[1] == b"data"
 
 
+def test_a_forced_unmount_fails_if_the_changes_cannot_be_saved(site):
+    point = site.mount("hard", "hard")
+    (site.base / "state").write_text("not a directory")
+    with start(point, sys.executable, "-c", WRITE) as writer:
+        writer.stdout.readline()
+        site.stop()
+        done = site.cluster.run_cli("umount", "--force", str(point))
+        assert (done.returncode, b"only in memory" in done.stderr, is_mounted(point)) == (1, True, False), done.stderr
+    site.cluster.up()
+    wait_until(lambda: logged(point, "unmounted"), 90, "the data is sent")
+    with site.cluster.client() as client:
+        assert client.read_file("/unsent")[1] == b"data"
+
+
 def test_a_forced_unmount_without_changes_leaves_nothing_behind(site):
     point = site.mount("hard", "hard")
     site.stop()
@@ -181,6 +219,16 @@ def test_a_forced_unmount_without_changes_leaves_nothing_behind(site):
         assert (done.returncode, done.stderr, reader.wait(60), is_mounted(point)) == (0, b"", 1, False)
     wait_until(lambda: logged(point, "unmounted"), 90, "the daemon has ended")
     assert not logged(point, "mount_changes_saved")
+
+
+def test_a_script_that_is_released_does_not_use_the_bare_mount_point(site, monkeypatch):
+    point = site.mount("hard", "hard")
+    site.stop()
+    with waiting("bash", "-c", '[ -d "$0" ] || mkdir "$0"', point / "data") as script:
+        monkeypatch.setattr("dfs.mount.device.time", SimpleNamespace(sleep=lambda _: script.wait(60)))
+        force_unmount(point, pytest.fail)
+        assert script.poll() == 1
+    assert not list(point.iterdir())
 
 
 def test_a_forced_unmount_removes_a_mount_whose_processes_were_killed(site):

@@ -60,7 +60,8 @@ class Kernel:
             close=lambda: None,
             waits=OutageWaits(30),
         )
-        self.server = Server(theirs.fileno(), self.filesystem)
+        self.deferred: list[int] = []
+        self.server = Server(theirs.fileno(), self.filesystem, defer_abort=self.deferred.append)
         self.server.start()
         self.thread = threading.Thread(target=self.server.run)
         self.thread.start()
@@ -302,6 +303,7 @@ def test_an_abort_fails_all_requests_however_many_block(kernel: Kernel, unsent: 
         assert answers.pop(998) == 0
     assert answers == dict.fromkeys([*range(1, count + 1), 999], errno.ENOTCONN)
     kernel.thread.join()
+    assert kernel.deferred == ([998] if unsent else [])
 
 
 def test_another_user_cannot_abort(kernel: Kernel) -> None:
