@@ -319,7 +319,7 @@ class Names:
         except (errors.Conflict, *ABSENT) as error:
             if resolver is not None and not self.caches_absence:
                 parent.lookup_s = 0.0  # a listing would not have saved this request
-                self.stale_paths.check(resolver, parent, asked_s, directory_in(error), name)
+                self.stale_paths.check(resolver, parent, asked_s, directory_in(error), name=name)
             if isinstance(error, errors.Conflict):
                 raise
             return None, asked_s
@@ -348,7 +348,7 @@ class Names:
         node, asked_s = self._nodes[header.node], time.monotonic()
         status = self.status(node)
         if not self.caches_absence:
-            self.stale_paths.check(header, node, asked_s, status.path if status.link_count else "")
+            self.stale_paths.check(header, node, asked_s, status.path if status.link_count else "", link=status.link)
         return (status.link,)
 
     # --- opening through a stale dentry ---------------------------------------------------------------------

@@ -11,7 +11,7 @@ if the replacement has the name, and otherwise the request that creates it is. T
 with ESTALE in a working directory that has just been replaced by one with the same new name.
 
 Two errors remain until the dentry is invalidated. A file that was replaced by a directory gives ENOTDIR, because the
-kernel sends no request. An open gives ESTALE if it needs a retry of its own, as for a file that was just renamed.
+kernel sends no request. An open gives ESTALE if it needs a retry of its own, as for a file that has moved.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import is_kernel_thread
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE
-from dfs.net.parts import FileStatus, Kind
+from dfs.net.parts import FileStatus
 
 INVALIDATED_WITHIN_S: Final = 2.0  # how long after its invalidation was queued a dentry may still lead to a request
 THREADS_MAX: Final = 1000  # whose last use of a stale path is remembered
@@ -52,10 +52,20 @@ class StalePaths:
         self._client, self._nodes, self._expire, self._retries = client, nodes, expire, retries
         self._uses: dict[int, _Use] = {}  # by thread
 
-    def check(self, caller: k.Header, node: Node, asked_s: float, path: str | None = None, name: str = "") -> None:
+    def check(
+        self,
+        caller: k.Header,
+        node: Node,
+        asked_s: float,
+        path: str | None = None,
+        *,
+        name: str = "",
+        link: bytes = b"",
+    ) -> None:
         """Check a request that began at `asked_s`, and uses a node or has not found `name` in it.
 
-        `path` is where the masters had the node after that time, if the caller knows it.
+        `path` is where the masters had the node after that time, if the caller knows it. `link` is the target of a symbolic
+        link. If the replacement has the same one, the kernel keeps its only retry for the rest of the path.
         """
         if node.parent is None:  # the root, or a node that was reached by a file handle
             return
@@ -66,11 +76,12 @@ class StalePaths:
         if stale is None or stale.unnamed_s < asked_s - INVALIDATED_WITHIN_S:
             node.validated = path
             return
-        if stale is not node and node.kind is not Kind.DIRECTORY:
-            return  # the request that follows the symbolic link may need the kernel's only retry
         way = node.lineage()[::-1]
         replacement = "/".join([way[0].path, *(one.name for one in way[1:])])
-        if self._status(replacement) is None or self._retries.is_retry(caller) or is_kernel_thread(caller):
+        found = self._status(replacement)
+        if found is None or (link and found.link == link):
+            return
+        if self._retries.is_retry(caller) or is_kernel_thread(caller):
             return
         refusal = _Use(node.id, name, stale.unnamed_s, is_refused=True)
         if self._uses.pop(caller.pid, None) == refusal:

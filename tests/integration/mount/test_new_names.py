@@ -197,6 +197,16 @@ def test_a_file_that_replaces_a_dangling_symbolic_link_is_found(world, mount):
         assert world.open(mount, path) is None
 
 
+def test_a_symbolic_link_in_a_replaced_tree_leads_to_its_new_target(world):
+    top = world.new_tree()
+    look_for(world, "default", f"{top}/current/file")
+    world.client.rename(f"/{BUCKET}/{top}", f"/{BUCKET}/{top}.old")
+    world.client.make_directory(f"/{BUCKET}/{top}/next", parents=True)
+    world.client.symlink("next", f"/{BUCKET}/{top}/current")
+    world.client.put(b"x", f"/{BUCKET}/{top}/next/file")
+    assert is_found(world, "default", "open", f"{top}/current/file")
+
+
 def test_symbolic_links_work_in_an_open_directory_that_was_replaced(world):
     top, call = world.new_tree(), world.worker.call
     world.client.put(b"x", f"/{BUCKET}/{top}/a/file")
