@@ -169,7 +169,7 @@ def umount_command(_cli: Cli, mount_point: Path, lazy: bool, force: bool) -> Non
     os.chdir("/")  # this process must not keep the mount busy
     warn = partial(_warn, name="umount")
     if force:
-        force_unmount(resolved, warn)
+        force_unmount(resolved)
     else:
         unmount(resolved, is_lazy=lazy, warn=warn)
     for warning in () if lazy and not force else earlier_mounts.retry():

@@ -310,28 +310,31 @@ def unmount(
         time.sleep(0.1)
 
 
-def force_unmount(mount_point: Path, warn: Callable[[str], None]) -> None:
-    """Fail all calls on a mount, wait until its unsent changes are stored or saved, and unmount it.
+def force_unmount(mount_point: Path) -> None:
+    """Fail all calls on a mount, and unmount it. Raise `LocalFileError` unless its changes are stored or saved.
 
     Only root can abort a mount without its daemon. For other users the mount then stays, so that they can try again.
     """
     _require_mount(mount_point)
     outcome = _abort(mount_point)
-    if outcome not in (0, errno.ENOSPC):
-        reason = f"the daemon has refused, or is of an earlier release ({os.strerror(outcome)})"
-        if outcome == errno.ETIMEDOUT:
-            reason = f"the daemon has not responded for {ABORT_WAIT_S:g} s"
-        if os.geteuid():
-            raise LocalFileError(f"{str(mount_point)!r} is still mounted: {reason}; run this command as root")
-        warn(f"{reason}, so unsent changes may not be saved yet. Check the log of the mount")
-    else:
+    reason = f"the daemon has refused, or is of an earlier release ({os.strerror(outcome)})"
+    if outcome == errno.ETIMEDOUT:
+        reason = f"the daemon has not responded for {ABORT_WAIT_S:g} s"
+    if outcome in (0, errno.ENOSPC):
         time.sleep(ABORTED_S)
+    elif os.geteuid():
+        raise LocalFileError(f"{str(mount_point)!r} is still mounted: {reason}; run this command as root")
     if number := _unmount(mount_point, MNT_DETACH | MNT_FORCE):
         raise call_error(number, "unmount", mount_point)
     if outcome == errno.ENOSPC:
         raise LocalFileError(
             f"{str(mount_point)!r} is unmounted, but its unsent changes could not be saved, and are only in memory. "
             "Keep this machine running until the cluster is back, or remove the cause that the log of the mount names"
+        )
+    if outcome:
+        raise LocalFileError(
+            f"{str(mount_point)!r} is unmounted, but {reason}. Check in the log of the mount that its unsent changes "
+            "are saved"
         )
 
 

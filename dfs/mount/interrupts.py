@@ -7,7 +7,8 @@ nothing, and only for these callers:
 - An interactive shell, which abandons its command line or exits. A script would go on after its trap.
 - rsync, which exits.
 - Python while it opens a file, because it repeats the call unless the handler raises an exception (PEP 475). It does
-  not repeat `stat` or `opendir`, whose errors `os.path.exists` and `glob` hide.
+  not repeat `stat` or `opendir`, whose errors `os.path.exists` and `glob` hide. Only a daemon that may trace the
+  process can tell these calls apart.
 
 No signal reaches a process that waits in the kernel, for the page cache or behind another process's request.
 """
@@ -25,6 +26,8 @@ from dfs.mount.fuse import protocol as k
 EXITING: Final = 0x4  # PF_EXITING, in the flags of /proc/PID/stat
 SHELLS: Final = frozenset({"ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "tcsh", "zsh"})
 OPENAT: Final = {"x86_64": 257, "aarch64": 56}  # the number of that system call
+# The kernel turns a fatal signal into SIGKILL, unless it dumps core or another signal is pending.
+_FATAL: Final = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGQUIT, signal.SIGINT, signal.SIGHUP})
 _READING: Final = frozenset(
     {k.Lookup, k.GetAttributes, k.ReadLink, k.OpenDirectory, k.ReadDirectory}
     | {k.Read, k.Seek, k.StatFs, k.GetXattr, k.ListXattr}
@@ -42,7 +45,9 @@ def is_exiting(thread: int) -> bool:
     """Return whether a local thread is being killed or has exited."""
     try:
         flags = int(_read(thread, "stat").rpartition(")")[2].split()[6])
-        return bool(flags & EXITING) or signal.SIGKILL in _pending(_status(thread))  # set for every fatal signal
+        status = _status(thread)
+        unhandled = _pending(status) - _signals(status["SigCgt"]) - _signals(status["SigIgn"])
+        return bool(flags & EXITING or unhandled & _FATAL)
     except (OSError, ValueError, IndexError, KeyError):
         return thread > 0
 

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from dfs.errors import LocalFileError
 from dfs.mount.device import force_unmount, is_mounted
 from dfs.testing.cluster import wait_until
 from tests.support.mount.fuse_mounts import servers, why_not_mountable
@@ -55,7 +56,7 @@ def await_call(pid):
 
 def restore_signals():
     """A test that runs in the background inherits ignored signals."""
-    for number in signal.SIGINT, signal.SIGHUP:
+    for number in signal.SIGINT, signal.SIGHUP, signal.SIGQUIT:
         signal.signal(number, signal.SIG_DFL)
 
 
@@ -157,6 +158,15 @@ def test_programs_that_would_go_on_keep_waiting(dead):
         assert [process.poll() for process in processes] == [None] * len(programs)
 
 
+@pytest.mark.parametrize("number", [signal.SIGQUIT, signal.SIGTERM])
+def test_a_fatal_signal_ends_a_program_that_waits_despite_ctrl_c(dead, tmp_path, number):
+    script, path = CATCH.format("SIGINT", "os.path.exists"), dead / f"name-{next(_numbers)}"
+    with waiting(sys.executable, "-c", script, path, cwd=tmp_path) as program:
+        program.send_signal(signal.SIGINT)
+        program.send_signal(number)
+        assert program.wait(60) == -number
+
+
 @pytest.mark.skipif(shutil.which("rsync") is None, reason="rsync is not installed")
 def test_ctrl_c_ends_rsync(dead, tmp_path):
     with waiting("rsync", "-a", f"{dead}/rsync/", tmp_path) as program:
@@ -226,9 +236,19 @@ def test_a_script_that_is_released_does_not_use_the_bare_mount_point(site, monke
     site.stop()
     with waiting("bash", "-c", '[ -d "$0" ] || mkdir "$0"', point / "data") as script:
         monkeypatch.setattr("dfs.mount.device.time", SimpleNamespace(sleep=lambda _: script.wait(60)))
-        force_unmount(point, pytest.fail)
+        force_unmount(point)
         assert script.poll() == 1
     assert not list(point.iterdir())
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can abort a mount without its daemon")
+def test_a_forced_unmount_of_a_hanging_daemon_does_not_claim_success(site, monkeypatch):
+    point = site.mount("hard", "hard")
+    monkeypatch.setattr("dfs.mount.device.ABORT_WAIT_S", 0.1)
+    os.kill(servers(point)[-1], signal.SIGSTOP)
+    with pytest.raises(LocalFileError, match="is unmounted, but the daemon has not responded"):
+        force_unmount(point)
+    assert not is_mounted(point)
 
 
 def test_a_forced_unmount_removes_a_mount_whose_processes_were_killed(site):
