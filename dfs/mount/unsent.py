@@ -70,7 +70,7 @@ class _Retries:
         self._was_saved = saved is not None and saved.has_state
         self._is_outdated = saved is not None and saved.is_outdated  # an earlier process was killed during an attempt
 
-    def run(self, on_saved: Callable[[bool], None]) -> int:
+    def run(self, on_saved: Callable[[bool], None] = lambda _: None) -> int:
         is_saved, pause_s = self._save(), PAUSE_MIN_S
         on_saved(is_saved)
         if self._saved is not None and is_saved:
