@@ -64,8 +64,8 @@ class StalePaths:
     ) -> None:
         """Check a request that began at `asked_s`, and uses a node or has not found `name` in it.
 
-        `path` is where the masters had the node after that time, if the caller knows it. `link` is the target of a symbolic
-        link. If the replacement has the same one, the kernel keeps its only retry for the rest of the path.
+        `path` is where the masters had the node after that time, if the caller knows it. `link` is the target of a
+        symbolic link. If the replacement has the same one, the kernel keeps its only retry for the rest of the path.
         """
         if node.parent is None:  # the root, or a node that was reached by a file handle
             return
