@@ -51,6 +51,7 @@ LIBRARY = """
     c.list("/t")
     c.list("/t/.snapshot")
     c.walk("/t")
+    [event for _, event in zip(range(2), c.watch("/t/d", initial=True))]
     c.list_directories("/t")
     c.list_trash()
     c.versions("/t/gone1", with_absent=True)
@@ -373,7 +374,7 @@ IRRELEVANT = {
         root_marker sep sign start_transaction tail to_dict to_json touch transaction transaction_type ukey
         unstrip_protocol write_bytes write_text
     """,
-    "dfs": "append chgrp chown compact concat df expunge lock pwd rmdir setfattr setrep truncate",
+    "dfs": "append chgrp chown compact concat df expunge lock pwd rmdir setfattr setrep truncate watch",
     "s3": "",
     "web": "/api/cluster /api/history /api/session /api/trash/settings",
 }
