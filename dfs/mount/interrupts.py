@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.credentials import proc_status, read_proc
 
 EXITING: Final = 0x4  # PF_EXITING, in the flags of /proc/PID/stat
 SHELLS: Final = frozenset({"ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "tcsh", "zsh"})
@@ -44,8 +45,8 @@ def changes_nothing(body: k.Body) -> bool:
 def is_exiting(thread: int) -> bool:
     """Return whether a local thread is being killed or has exited."""
     try:
-        flags = int(_read(thread, "stat").rpartition(")")[2].split()[6])
-        status = _status(thread)
+        flags = int(read_proc(thread, "stat").rpartition(")")[2].split()[6])
+        status = proc_status(thread)
         unhandled = _pending(status) - _signals(status["SigCgt"]) - _signals(status["SigIgn"])
         return bool(flags & EXITING or unhandled & _FATAL)
     except (OSError, ValueError, IndexError, KeyError):
@@ -55,7 +56,7 @@ def is_exiting(thread: int) -> bool:
 def is_stopping(thread: int) -> bool:
     """Return whether a local thread has yet to handle Ctrl-C or a hangup, and will not ignore the error."""
     with suppress(OSError, ValueError, KeyError):
-        if _pending(_status(thread)).isdisjoint((signal.SIGINT, signal.SIGHUP)):
+        if _pending(proc_status(thread)).isdisjoint((signal.SIGINT, signal.SIGHUP)):
             return False
         program = _program(thread)
         is_python_opening = program.startswith("python") and _is_opening_file(thread)
@@ -64,7 +65,7 @@ def is_stopping(thread: int) -> bool:
 
 
 def _is_opening_file(thread: int) -> bool:
-    number, _directory, _path, flags, *_ = _read(thread, "syscall").split()
+    number, _directory, _path, flags, *_ = read_proc(thread, "syscall").split()
     return int(number) == OPENAT.get(os.uname().machine) and not int(flags, 16) & os.O_DIRECTORY
 
 
@@ -72,7 +73,7 @@ def is_interactive_shell(thread: int) -> bool:
     """Return whether a thread is a shell that controls jobs: it leads its process group, and ignores SIGTSTP."""
     with suppress(OSError, ValueError, KeyError):
         is_leader = _program(thread) in SHELLS and os.getpgid(thread) == thread
-        return is_leader and signal.SIGTSTP in _signals(_status(thread)["SigIgn"])
+        return is_leader and signal.SIGTSTP in _signals(proc_status(thread)["SigIgn"])
     return False
 
 
@@ -88,12 +89,3 @@ def _pending(status: dict[str, str]) -> set[int]:
 def _signals(text: str) -> set[int]:
     mask = int(text, 16)
     return {number for number in range(1, mask.bit_length() + 1) if mask >> (number - 1) & 1}
-
-
-def _status(thread: int) -> dict[str, str]:
-    lines = (line.partition(":") for line in _read(thread, "status").splitlines())
-    return {name: value for name, _, value in lines}
-
-
-def _read(thread: int, name: str) -> str:
-    return Path(f"/proc/{thread}/{name}").read_text(encoding="utf-8", errors="replace")

@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 from dfs import __version__
@@ -26,6 +25,7 @@ from dfs.log import get_logger
 from dfs.mount.device import ABORT, ASKING_THREAD, RESTART, UNMOUNTERS, is_connected
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.credentials import read_proc
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.mount.fuse.threads import RequestThreads
 from dfs.mount.interrupts import changes_nothing, is_exiting, is_interactive_shell, is_stopping
@@ -348,6 +348,6 @@ def _is_abort(body: k.Body) -> bool:
 
 def _name_of(thread: int) -> str:
     try:
-        return Path(f"/proc/{thread}/comm").read_text(encoding="utf-8", errors="replace").strip()
+        return read_proc(thread, "comm").strip()
     except OSError:
         return ""

@@ -55,10 +55,20 @@ def without_privileges(caller: Header, status: FileStatus) -> int:
     return mode & ~stat.S_ISUID
 
 
+def read_proc(thread: int, name: str) -> str:
+    """Return a file of /proc/PID. Raise `OSError` if the thread is not visible."""
+    return Path(f"/proc/{thread}/{name}").read_text(encoding="utf-8", errors="replace")
+
+
+def proc_status(thread: int) -> dict[str, str]:
+    """Return the lines of /proc/PID/status by their names. Raise `OSError` if the thread is not visible."""
+    lines = (line.partition(":") for line in read_proc(thread, "status").split("\n"))
+    return {name: value for name, _, value in lines}
+
+
 def _status_field(pid: int, name: str) -> list[str]:
     """Return the words of a line of /proc/PID/status, or none if it cannot be read."""
     try:
-        text = Path(f"/proc/{pid}/status").read_text(encoding="utf-8", errors="replace")
+        return proc_status(pid).get(name, "").split()
     except OSError:
         return []
-    return f"\n{text}".partition(f"\n{name}:")[2].partition("\n")[0].split()
