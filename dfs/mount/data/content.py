@@ -729,6 +729,12 @@ class Content:
         return self._commit is not None and self._commit.state is not State.NORMAL
 
     @property
+    def uncommitted_growth(self) -> int:
+        """The bytes by which the file grows when its changes are committed."""
+        with self._lock:
+            return max(0, self._layers.size - self._layers.base.size)
+
+    @property
     def losses(self) -> tuple[DfsError, ...]:
         """The errors of discarded changes, and of appends whose outcome is unknown."""
         return () if self._commit is None else self._commit.losses

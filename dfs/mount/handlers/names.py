@@ -264,8 +264,12 @@ class Names:
         return node
 
     def _statfs(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
-        space = self._client.space(self._nodes[header.node].path)
-        blocks = space.size // BLOCK_SIZE, space.free_size // BLOCK_SIZE
+        """Data that waits for room counts as used, or a directory that refuses a large file would look empty."""
+        node = self._nodes[header.node]
+        space = self._client.space(node.path)
+        failed = [content for content in tuple(self._contents.values()) if content.has_failed]
+        refused_size = sum(content.uncommitted_growth for content in failed if node in content.node.lineage())
+        blocks = space.size // BLOCK_SIZE, max(0, space.free_size - refused_size) // BLOCK_SIZE
         return (k.space(BLOCK_SIZE, *blocks, space.inodes, space.free_inodes),)
 
     # --- lookups --------------------------------------------------------------------------------------------
