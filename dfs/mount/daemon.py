@@ -159,13 +159,20 @@ def _supervise(
 
 
 def new_supervisor(
-    task: Task, held: Held, ready: Callable[[], None], prepare: Callable[[MountClient, Task], None]
+    task: Task,
+    held: Held,
+    ready: Callable[[], None],
+    prepare: Callable[[MountClient, Task], None],
+    is_superseded: Callable[[MountClient, int], bool] = lambda _client, _written_ns: False,
 ) -> Supervisor:
-    """Return a supervisor of these daemons. The first one calls `prepare` before it mounts, and `ready` after."""
+    """Return a supervisor of these daemons. The first one calls `prepare` before it mounts, and `ready` after.
+
+    `is_superseded` is that of `Filesystem`, with the daemon's client.
+    """
 
     def work(held: Held) -> None:
         try:
-            _serve(task, held, ready, prepare)
+            _serve(task, held, ready, prepare, is_superseded)
         except Exception:
             if not held.is_first:  # standard error is /dev/null by now
                 log.exception("mount_server_failed")
@@ -193,7 +200,13 @@ def _wait_for_cluster(client: MountClient, *, is_patient: bool, waiting: Callabl
             return
 
 
-def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[[MountClient, Task], None]) -> None:
+def _serve(
+    task: Task,
+    held: Held,
+    ready: Callable[[], None],
+    prepare: Callable[[MountClient, Task], None],
+    is_superseded: Callable[[MountClient, int], bool],
+) -> None:
     """Run one daemon: the first one, which mounts, or a successor, which takes over."""
     gc.disable()  # restoring the handover state creates no garbage, and collections would dominate its time
     handover, supervisor = HandoverState(held.memory), os.getppid()
@@ -235,6 +248,7 @@ def _serve(task: Task, held: Held, ready: Callable[[], None], prepare: Callable[
                 handover=handover,
                 features=features,
                 sizes=InodeSizes(fd, mount_point),
+                is_superseded=partial(is_superseded, client),
             )
             server = (
                 Server(fd, filesystem)  # other processes hold its device too

@@ -90,11 +90,15 @@ class Filesystem:
         handover: HandoverState | None = None,
         features: k.Feature = k.WANTED,
         sizes: InodeSizes | None = None,
+        is_superseded: Callable[[int], bool] = lambda _written_ns: False,
     ) -> None:
         """Raise `NotFound` or `InvalidArgument` unless `path` is a directory of the cluster.
 
         A successor takes everything from `handover`, including the `features` negotiated by INIT, so it can start
         while the cluster is unreachable. If `is_hard` is None, the cluster's setting applies.
+
+        `is_superseded` gets the time of the last write to a closed file whose commit has failed, and returns whether
+        its changes go to the trash instead of being retried (dfs.mount.succession).
         """
         handover = handover or HandoverState()
         inherited = handover.mount_info()
@@ -115,7 +119,8 @@ class Filesystem:
         self._feed = ChangeFeed(client, self._nodes, notify)
         self._write_back = client.write_back
         if is_async and not info.is_append_only:
-            self._enable_write_back(client, handover, info, memory_size)
+            must_reject = handover.is_unmounted and is_superseded(0)
+            self._enable_write_back(client, handover, info, memory_size, must_reject=must_reject)
         metadata, retries = ObjectMetadata(client, self._nodes, handover.calls), StaleRetries(handover)
         names = Names(
             client,
@@ -139,6 +144,7 @@ class Filesystem:
             handover=handover,
             is_async=is_async,
             has_close_to_open=has_close_to_open,
+            is_superseded=is_superseded,
             has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
             is_append_only=info.is_append_only,
         )
@@ -176,10 +182,12 @@ class Filesystem:
         self._holder.start()
 
     def _enable_write_back(
-        self, client: MountClient, handover: HandoverState, info: MountNote, memory_size: int
+        self, client: MountClient, handover: HandoverState, info: MountNote, memory_size: int, *, must_reject: bool
     ) -> None:
         rejections = Rejections(handover, self._nodes)
         sender = Sender(client.core, handover, rejections, info.chunk_size, self._feed.invalidate)
+        if must_reject:
+            sender.reject_queue()
         credentials = Credentials() if info.owners is None else Credentials(is_key=True, owner=info.owners.owner)
         self._write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
 

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from dfs.client import ClusterAccess
 from dfs.log import get_logger
-from dfs.mount import earlier_mounts, unsent
+from dfs.mount import earlier_mounts, succession, unsent
 from dfs.mount.daemon import new_supervisor
 from dfs.mount.device import is_connected
 from dfs.mount.handover.saved import MOUNTED, SavedState, copies_directory
@@ -101,7 +101,13 @@ def _prepare(client: MountClient, _task: Task) -> None:
 
 def _supervise(task: Task, held: Held, saved: SavedState, mounted: Callable[[], None] = lambda: None) -> int:
     supervisor = os.getpid()
-    status = new_supervisor(task, held, lambda: None, _prepare).run(mounted=mounted)
+
+    def is_superseded(client: MountClient, written_ns: int) -> bool:
+        if found := succession.is_superseded(client, task, saved, written_ns):
+            unsent.start_report(saved, task)
+        return found
+
+    status = new_supervisor(task, held, lambda: None, _prepare, is_superseded).run(mounted=mounted)
     if os.getpid() != supervisor:
         return status
     if not status or held.is_first:

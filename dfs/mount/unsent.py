@@ -17,7 +17,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -29,6 +29,7 @@ from dfs.mount.filesystem import Filesystem
 from dfs.mount.handover.saved import SavedState
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
+from dfs.mount.succession import delaying_pods
 from dfs.mount.supervisor import SIGNALS, STOP_SIGNALS, UNSENT_STATUS, Held
 from dfs.mount.task import Task
 
@@ -115,7 +116,7 @@ class _Retries:
     def _attempt(self) -> int:
         """Run one daemon, and return its exit status."""
         if not (pid := os.fork()):
-            _send_once(self._task, self._held.memory, self._saved, is_outdated=self._is_outdated)
+            _send_once(self._task, self._held, self._saved, is_outdated=self._is_outdated)
         if not self._wait(lambda: bool(os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))):
             os.kill(pid, signal.SIGKILL)  # the handover state is valid at every moment
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
@@ -157,17 +158,25 @@ class _Report(logging.Handler):
             self._saved.report(self.format(record))
 
 
-def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated: bool) -> NoReturn:
+def start_report(saved: SavedState, task: Task) -> None:
+    """List the changes that this process does not apply from now on in the saved directory."""
+    logger = logging.getLogger("dfs")
+    if not any(isinstance(handler, _Report) for handler in logger.handlers):
+        logger.addHandler(_Report(saved, task))
+
+
+def _send_once(task: Task, held: Held, saved: SavedState | None, *, is_outdated: bool) -> NoReturn:
     """Take over the handover state, try to store its changes, and exit."""
-    status, options = UNSENT_STATUS, task.options
+    status, options, stack = UNSENT_STATUS, task.options, ExitStack()
     try:
-        handover = HandoverState(memory, is_outdated=is_outdated, is_unmounted=True)
+        handover = HandoverState(held.memory, is_outdated=is_outdated, is_unmounted=True)
         identity = handover.cluster_identity()
         client = MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls, identity=identity)
         client.cluster_status()  # if the masters cannot be used, the saved state remains current
+        is_superseded = held.is_hosted and saved is not None and stack.enter_context(delaying_pods(task, saved))
         if saved is not None and saved.has_state:
             saved.set_outdated(is_outdated=True)
-            logging.getLogger("dfs").addHandler(_Report(saved, task))
+            start_report(saved, task)
         filesystem = Filesystem(
             client,
             task.path,
@@ -175,7 +184,10 @@ def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated
             notify=lambda _parts: None,
             is_async=options.is_async,
             handover=handover,
+            is_superseded=lambda _written_ns: is_superseded,
         )
+        if is_superseded:
+            filesystem.commit_quietly()  # before the release of a lost lock discards what was written under it
         filesystem.close()
         if paths := filesystem.unsent_paths():
             log.warning("mount_changes_waiting", count=len(paths), paths=paths[:PATHS_LOGGED])
@@ -191,6 +203,8 @@ def _send_once(task: Task, memory: int, saved: SavedState | None, *, is_outdated
     except Exception:
         log.exception("mount_server_failed")
     finally:
+        with suppress(Exception):  # the lock also expires
+            stack.close()
         os._exit(status)
 
 

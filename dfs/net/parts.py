@@ -17,6 +17,7 @@ from dfs.protection import Losses, Topology
 BUCKET_XATTRS: Final = "trusted.dfs.s3."  # prefix of the attributes that hold the settings of an S3 bucket (level 4)
 CONTENT_XATTRS: Final = "system.dfs.content."  # prefix of the attributes that a change of content removes (level 3)
 DEVICE_XATTR: Final = "system.dfs.device"  # the device number of a special file, as "major:minor"; 0:0 if absent
+MOUNT_XATTR: Final = "user.dfs.mount"  # of a Kubernetes volume, hidden by mounts (dfs.mount.succession)
 PORTABLE_XATTR: Final = "user.dfs.s3"  # S3 metadata as mounts and local copies have it (dfs.client.object_metadata)
 SYSTEM_XATTRS: Final = "system."  # prefix of the extended attributes that the kernel interprets, such as ACLs
 TRUSTED_XATTRS: Final = "trusted."  # prefix of those that access keys cannot see, and that mirrors do not receive

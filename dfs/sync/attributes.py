@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from dfs import acl
 from dfs.net.attributes import CAPABILITY
-from dfs.net.parts import BUCKET_XATTRS, SYSTEM_XATTRS, TIME_MS_MIN, NewAttributes, split_time
+from dfs.net.parts import BUCKET_XATTRS, MOUNT_XATTR, SYSTEM_XATTRS, TIME_MS_MIN, NewAttributes, split_time
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import child_path, compared_ms, is_part
 
@@ -63,7 +63,8 @@ class Preserve(NamedTuple):
         """Whether an extended attribute is copied and removed. A copy must not publish a bucket or expire its files."""
         if name.startswith((SYSTEM_XATTRS, BUCKET_XATTRS)):
             return self.acls and name in ACLS
-        return self.xattrs and not name.startswith(SOURCE_XATTR) and (self.is_privileged or name.startswith("user."))
+        is_internal = name.startswith(SOURCE_XATTR) or name == MOUNT_XATTR
+        return self.xattrs and not is_internal and (self.is_privileged or name.startswith("user."))
 
     def may_set_group(self, gid: int) -> bool:
         return self.groups and (self.allowed_groups is None or gid in self.allowed_groups)

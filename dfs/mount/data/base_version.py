@@ -12,7 +12,7 @@ from dfs.mount.data.services import Services
 from dfs.mount.remote.fencing import Scope
 from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import Version, version_of
-from dfs.net.parts import FileStatus, Kind
+from dfs.net.parts import Kind
 
 log = get_logger(__name__)
 
@@ -61,8 +61,12 @@ class BaseVersion:
         now = self._client.committer.facts(self._node.path, self._layers.base).now
         return now is not None and version_of(now) == version
 
-    def save_changes(self) -> None:
-        """Save a copy of the uncommitted data of a stale file."""
+    def save_changes(self, *, is_superseded: bool) -> None:
+        """Save a copy of the uncommitted data of a stale file.
+
+        `is_superseded`: another pod has the volume. The copy is then made beside the volume if the key reaches there,
+        where that pod does not see it, and the volume's quota does not refuse it.
+        """
         layers, ranges = self._layers, DirtyRanges(0)
         with layers.lock:
             for layer in (layers.frozen or DirtyRanges(0), layers.dirty):
@@ -70,13 +74,17 @@ class BaseVersion:
                     ranges.write(offset, memoryview(run))
             if layers.appended.data:
                 ranges.write(ranges.size, memoryview(bytes(layers.appended.data)))
-        log.error("mount_version_lost", path=self._node.shown_path, saved_as=self.save_copy("lost", ranges))
+        path = self._node.shown_path
+        if is_superseded:
+            beside = paths.join(paths.parent(self._services.nodes.root.shown_path), paths.basename(path))
+            log.error("mount_changes_superseded", path=path, saved_as=self.save_copy("superseded", ranges, beside))
+        else:
+            log.error("mount_version_lost", path=path, saved_as=self.save_copy("lost", ranges))
 
-    def save_copy(self, label: str, ranges: DirtyRanges, now: FileStatus | None = None) -> str:
-        """Save changes that cannot be applied, as `Copies.save` does. `now` tells where the file has been moved."""
+    def save_copy(self, label: str, ranges: DirtyRanges, beside: str = "") -> str:
+        """Save changes that cannot be applied, as `Copies.save` does. `beside` is a better path than the file's."""
         if not ranges.written:
             return ""
-        path = self._node.shown_path if now is None else now.path
-        directories = [] if now is None else [paths.parent(path)]
+        path, directories = beside or self._node.shown_path, [paths.parent(beside)] if beside else []
         directories += (one.path for one in self._node.lineage() if one.kind is Kind.DIRECTORY)
         return self._services.copies.save(directories, path, label, self._layers.base, ranges)

@@ -390,6 +390,10 @@ class Commit:
 
     def _run(self, access: NewAttributes | None) -> bool:
         layers, self.is_first = self._layers, False
+        is_closed = self._is_unmounted or self.state is State.LATE
+        if is_closed and layers.is_dirty and self._services.is_superseded(layers.mtime_ns):
+            self._set_aside(is_superseded=True)
+            return False
         if self._is_outdated and layers.is_dirty and not self.base.has_version(version_of(layers.base)):
             self._set_aside()
             return False
@@ -575,7 +579,7 @@ class Commit:
         if not self._node.is_in_snapshot and self.base.outcome().is_stale:
             self._set_aside()
 
-    def _set_aside(self) -> None:
+    def _set_aside(self, *, is_superseded: bool = False) -> None:
         """Save a copy of the changes, and become stale."""
         node, layers = self._node, self._layers
         with self.lock:
@@ -584,7 +588,7 @@ class Commit:
                     return
                 self._enter(State.STALE)
             try:
-                self.base.save_changes()
+                self.base.save_changes(is_superseded=is_superseded)
             except BaseException:  # keep the changes; the next use of the file finds the loss again
                 self._enter(before)
                 raise
@@ -631,7 +635,7 @@ class Commit:
             with drafting(frozen.draft):
                 done = self._client.committer.apply(self._node.path, changes, self._services.chunk_size)
             if done.is_superseded:
-                saved_as = self.base.save_copy("superseded", frozen, done.status)
+                saved_as = self.base.save_copy("superseded", frozen, done.status.path)
                 log.error("mount_changes_superseded", path=done.status.path, saved_as=saved_as)
         except BaseException as error:
             with layers.lock:

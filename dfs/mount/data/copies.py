@@ -85,13 +85,13 @@ class Copies:
     def _store_in_trash(
         self, directories: list[str], path: str, label: str, base: FileStatus, ranges: DirtyRanges
     ) -> str:
-        """Call `Committer.store_in_trash` in the first of `directories` that exists, or in the mounted one."""
+        """Call `Committer.store_in_trash` in the first of `directories` that can be used, or in the mounted one."""
         for directory in (*directories, self._nodes.root.path):
             # The name is invalid in a deleted directory, or if the path gets too long. The writer's locks may be lost.
-            with suppress(*GONE, errors.InvalidName), changing(None):
+            with suppress(*GONE, errors.InvalidName, errors.AccessDenied), changing(None):
                 beside = paths.join(self._client.lookup(directory).path, paths.basename(path) or "unnamed")
                 return self._client.committer.store_in_trash(beside, label, base, ranges, self._chunk_size)
-        raise errors.NotFound("the mounted directory no longer exists")
+        raise errors.NotFound("the mounted directory no longer exists, or the access key cannot write to it")
 
     # --- waiting copies -------------------------------------------------------------------------------------
 

@@ -37,4 +37,5 @@ class Services:
     on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
     on_new_attributes: Callable[[Node], object]  # a commit has changed them without the kernel's knowledge
     has_writers: Callable[[Node], bool]
+    is_superseded: Callable[[int], bool]  # as in `Filesystem`
     failed: set[Scoped] = field(default_factory=set)

@@ -23,7 +23,7 @@ from dfs.mount.handlers.names import PERMISSIONS, Handler, Names, os_error
 from dfs.mount.handlers.open_files import OpenFiles
 from dfs.mount.status import with_mtime
 from dfs.net.attributes import SET_IDS
-from dfs.net.parts import PORTABLE_XATTR, SYSTEM_XATTRS, FileStatus, NewAttributes
+from dfs.net.parts import MOUNT_XATTR, PORTABLE_XATTR, SYSTEM_XATTRS, FileStatus, NewAttributes
 
 UNSTORED_MAX: Final = 5  # paths in a message
 _OWNED: Final = k.SET_MODE | k.SET_UID | k.SET_GID
@@ -216,8 +216,8 @@ class AttributeRequests:
 
 
 def _is_hidden(name: str) -> bool:
-    """Return whether an extended attribute is in the system namespace and not accessible through the mount."""
-    return name.startswith(SYSTEM_XATTRS) and name not in _ACLS
+    """Return whether an extended attribute is not accessible through the mount."""
+    return name == MOUNT_XATTR or (name.startswith(SYSTEM_XATTRS) and name not in _ACLS)
 
 
 def _sized(value: bytes, size: int) -> tuple[bytes, ...]:

@@ -122,6 +122,7 @@ class OpenFiles:
         is_async: bool,
         has_direct_writes: bool,
         has_close_to_open: bool,
+        is_superseded: Callable[[int], bool],
         is_append_only: bool = False,
     ) -> None:
         """`contents` is the table of open files, which only this class modifies. `notify` sends a notification to the
@@ -156,6 +157,7 @@ class OpenFiles:
             self._detach,
             on_new_attributes=lambda node: notify(k.invalidate_inode(node.id, with_pages=False)),
             has_writers=lambda node: (content := contents.get(node)) is not None and bool(self._writers(content)),
+            is_superseded=is_superseded,
         )
         self._metadata = names.metadata
         self._pages = PageFollower(nodes.freshness, notify)

@@ -31,7 +31,7 @@ STATE: Final = "state"
 DRAFT: Final = "state.tmp"  # a failed write leaves it empty, to show that there are unsaved changes
 REPORT: Final = "not-applied.log"  # lists the changes that went to the trash; it stays until the user removes it
 OUTDATED: Final = "outdated"  # exists while some of the saved changes may have been stored already
-MOUNTED: Final = "mounted"  # exists while a hosted mount needs its descriptors
+MOUNTED: Final = "mounted"  # exists while a hosted mount needs its descriptors; a pod that leaves sets its mtime
 
 
 def saved_directories() -> list[Path]:
@@ -132,6 +132,21 @@ class SavedState:
 
     def set_mounted(self, *, is_mounted: bool) -> None:
         self._mark(MOUNTED, exists=is_mounted)
+
+    @property
+    def mount_id(self) -> bytes:
+        """Identifies a hosted mount among those of all machines."""
+        return self.directory.name.encode()
+
+    @property
+    def departure_ns(self) -> int:
+        """When a pod has last left the hosted mount, or else when that began."""
+        return os.stat(MOUNTED, dir_fd=self._fd).st_mtime_ns
+
+    def record_departure(self) -> None:
+        now_ns = time.time_ns()  # the file system's own clock can be behind that of the last write
+        with suppress(FileNotFoundError):
+            os.utime(MOUNTED, ns=(now_ns, now_ns), dir_fd=self._fd)
 
     def _mark(self, name: str, *, exists: bool) -> None:
         if exists:

@@ -69,6 +69,11 @@ class Sender:
             self.delegate = Delegate(msgspec.msgpack.decode(record.body, type=DelegateNote), record.slot)
             self.delegate.is_ending, self.delegate.pace.queue_size_max = True, QUEUE_SIZE_MIN  # the link may be slow
 
+    def reject_queue(self) -> None:
+        """Before `resume`, make the masters forget the delegate. They then move the data of its queue to the trash."""
+        if (delegate := self.delegate) is not None:
+            self._return(delegate)
+
     def resume(self) -> None:
         """Finish the work of the previous daemon, if any."""
         if (delegate := self.delegate) is not None:
@@ -169,7 +174,7 @@ class Sender:
                 if batch:
                     self._send(delegate, batch)
                 else:
-                    self._core.change(lambda call: m.ReturnDirectories(call, delegate.note.id), m.Done)
+                    self._return(delegate)
                     self._forget(delegate)
             except errors.DfsError as error:
                 self._fail(error)
@@ -214,6 +219,9 @@ class Sender:
             self.changed.notify_all()
             if len(done) < sent_count:
                 self.changed.wait_for(lambda: self._is_stopped, BUSY_PAUSE_S)
+
+    def _return(self, delegate: Delegate) -> None:
+        self._core.change(lambda call: m.ReturnDirectories(call, delegate.note.id), m.Done)
 
     def _fail(self, error: errors.DfsError) -> None:
         with self.lock:
