@@ -53,6 +53,13 @@ class Keeper:
                 received.close()
         return received is not None
 
+    def mount_id(self, name: str) -> bytes:
+        """Return the ID of a volume's mount; raise `Conflict` if that has just ended."""
+        with self._lock:
+            if name not in self._mounts:
+                raise Conflict("the mount of the volume has ended")
+            return self._mounts[name].saved.mount_id
+
     def run_once(self) -> None:
         """Close released mounts, start a standby if one is needed, and exchange all descriptors with a new service."""
         with self._lock:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from dfs import paths
+from dfs.client import ClusterAccess, DfsClient
 from dfs.csi import arguments, spec, statistics
 from dfs.csi.arguments import SECRET_KEY, require
 from dfs.csi.bind_mount import bind
@@ -25,7 +26,7 @@ from dfs.csi.server import Fields, Methods, serving
 from dfs.csi.state import NodeState, Staging, name_for
 from dfs.errors import AlreadyExists, ConfigError, Conflict, InvalidArgument, NotFound, NotPermitted
 from dfs.log import get_logger
-from dfs.mount import device
+from dfs.mount import device, succession
 from dfs.mount.hosted import key_access
 from dfs.net.key_file import KeyFile
 from dfs.net.metrics_port import MetricsPort, metrics_renderer
@@ -64,9 +65,12 @@ class Node:
                 "a static volume needs both the attribute `path` and a nodeStageSecretRef; a StorageClass has no Secret"
             )
         directory = paths.normalise(static) if static else self._provisioned_directory(request.volume_id)
-        key = _own_key(request.secrets).to_text() if static else ""
+        key = _own_key(request.secrets) if static else None
+        staging = Staging(request.volume_id, str(path), directory, options, has_own_key=key is not None)
         with self._exclusion.of(str(path)):
-            self._mount(Staging(request.volume_id, str(path), directory, options, bool(key)), key)
+            if key is not None and self._state.staging(name_for(path)) == staging and _mount_at(path) is not None:
+                self._require_key(staging, key)
+            self._mount(staging, "" if key is None else key.to_text())
 
     def _provisioned_directory(self, volume_id: str) -> str:
         try:
@@ -103,26 +107,58 @@ class Node:
 
     def _publish(self, request: Any) -> None:
         require(request, "volume_id", "target_path", "volume_capability")
-        arguments.option_text(request.volume_capability)
+        options = arguments.option_text(request.volume_capability)
         if not request.staging_target_path:
             raise NotPermitted("the request lacks staging_target_path")
         path, target = _resolved(request.staging_target_path), _resolved(request.target_path)
         with self._exclusion.of(str(path), str(target)):
             if (staging := self._state.staging(name_for(path))) is None or staging.volume_id != request.volume_id:
                 raise NotPermitted(f"the volume is not staged on {str(path)!r}")
+            self._require_match(staging, request, options)
             mount, present = self._mount(staging), _mount_at(target)
             is_read_only = request.readonly or mount.is_read_only  # the kubelet passes only the first access mode
             if present is not None and (present.source, present.is_read_only) != (mount.source, is_read_only):
                 raise AlreadyExists(f"{str(target)!r} is mounted for another volume, or with another access mode")
             if present is None or present.number != mount.number:
+                if not is_read_only:
+                    self._record_start(staging)
                 device.detach_all(target)  # a bind mount of an earlier, dead mount
                 target.mkdir(0o750, exist_ok=True)
                 bind(mount, target, is_read_only=is_read_only)
+
+    def _require_match(self, staging: Staging, request: Any, options: str) -> None:
+        """The kubelet stages a handle once on a node, even if several PersistentVolumes have it."""
+        static = arguments.settings(request.volume_context, ["path"]).get("path")
+        if bool(static) != staging.has_own_key or (static and paths.normalise(static) != staging.directory):
+            raise _mismatch(staging, "for another path")
+        if any(pair.key == SECRET_KEY for pair in request.secrets):
+            self._require_key(staging, _own_key(request.secrets))
+        if arguments.mount_options(options) != arguments.mount_options(staging.options):
+            raise _mismatch(staging, f"with the mount options {staging.options!r}, not {options!r}")
+
+    def _require_key(self, staging: Staging, key: KeyFile) -> None:
+        """A rotation keeps the ID."""
+        if (staged := self._access(staging).key) is None or staged.id != key.key.id:
+            raise _mismatch(staging, "with another access key")
+
+    def _access(self, staging: Staging) -> ClusterAccess:
+        return key_access(self._state.key_file(name_for(staging.mount_point), staging))
+
+    def _record_start(self, staging: Staging) -> None:
+        """Supersede the unstored changes of earlier pods, and have those on this node moved to the trash now."""
+        name = name_for(staging.mount_point)
+        with DfsClient(self._access(staging)) as client:
+            succession.record_start(client, staging.directory, self._keeper.mount_id(name))
+        for saved in self._state.saved_states(name):
+            saved.touch()
 
     def _unpublish(self, request: Any) -> None:
         require(request, "volume_id", "target_path")
         target = _resolved(request.target_path)
         with self._exclusion.of(str(target)):
+            for path in _bind_mounts_of(target):  # one is the staging path
+                for saved in self._state.saved_states(name_for(path)):
+                    saved.record_departure()
             device.detach_all(target)
             self._usages.pop(target, None)
             try:
@@ -136,10 +172,12 @@ class Node:
         if not request.volume_path.startswith("/") or _mount_at(path := _resolved(request.volume_path)) is None:
             raise NotFound(f"no volume is mounted on {request.volume_path!r}")
         usage = self._usages[path] = statistics.measure(path, self._usages.get(path, statistics.Usage()))
-        sizes = {"total": usage.size, "available": usage.free_size, "used": usage.size - usage.free_size}
+        totals = (spec.UNIT_BYTES, usage.size, usage.free_size), (spec.UNIT_INODES, usage.inodes, usage.free_inodes)
         problem = usage.problem or self._unsent_problem(path)
         return {
-            "usage": [{"unit": spec.UNIT_BYTES, **sizes}],  # the limit of inodes is that of the whole cluster
+            "usage": [
+                {"unit": unit, "total": total, "available": free, "used": total - free} for unit, total, free in totals
+            ],
             "volume_condition": {"abnormal": bool(problem), "message": problem or "the volume is healthy"},
         }
 
@@ -149,6 +187,13 @@ class Node:
         return (
             f"the cluster lacks some changes to the volume; see {str(files[0].parent)!r} on the node" if files else ""
         )
+
+
+def _mismatch(staging: Staging, difference: str) -> NotPermitted:
+    return NotPermitted(
+        f"the volumeHandle {staging.volume_id!r} is mounted on this node {difference}; give each PersistentVolume its "
+        "own volumeHandle, or delete the pods on this node that use the earlier settings"
+    )
 
 
 def _own_key(secrets: Iterable[Any]) -> KeyFile:

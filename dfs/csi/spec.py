@@ -33,6 +33,7 @@ class NodeCapability(enum.IntEnum):
 CONTROLLER_SERVICE: Final = 1
 ONLINE_EXPANSION: Final = 1
 UNIT_BYTES: Final = 1
+UNIT_INODES: Final = 2
 
 # Each field is "NUMBER NAME TYPE". A type that ends with * is repeated.
 _PARTS: Final = {
@@ -90,7 +91,7 @@ _METHODS: Final = {
     "NodeUnstageVolume": ("1 volume_id string, 2 staging_target_path string", ""),
     "NodePublishVolume": (
         "1 volume_id string, 3 staging_target_path string, 4 target_path string, 5 volume_capability VolumeCapability,"
-        " 6 readonly bool",
+        " 6 readonly bool, 7 secrets Pair*, 8 volume_context Pair*",
         "",
     ),
     "NodeUnpublishVolume": ("1 volume_id string, 2 target_path string", ""),

@@ -15,13 +15,15 @@ import fcntl
 import glob
 import hashlib
 import os
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from dfs.mount.handover.saved import MOUNTED, OUTDATED
+from dfs.mount.handover.saved import MOUNTED, OUTDATED, STATE, SavedState
 from dfs.startup.descriptor_limit import raise_descriptor_limit
 from dfs.system.files import opened_fd
 
@@ -102,6 +104,12 @@ class NodeState:
     def unsent_files(self, name: str = "*") -> list[Path]:
         """Return the saved states, their reports and the local copies, of one volume or of all."""
         return [file for file in self.files(name) if file.name not in (MOUNTED, OUTDATED)]
+
+    def saved_states(self, name: str) -> Iterator[SavedState]:
+        """Yield the directories of a volume's running mount and of its saved changes, each open meanwhile."""
+        for directory in {file.parent for file in self.files(name) if file.name in (MOUNTED, STATE)}:
+            with suppress(FileNotFoundError), SavedState(directory) as saved:  # a sender has just finished
+                yield saved
 
     def files(self, name: str) -> list[Path]:
         """Return all files in the saved directories of a volume."""

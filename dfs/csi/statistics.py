@@ -18,14 +18,21 @@ TIMEOUT_S: Final = 5.0
 _ASK: Final = """
 import json, os, sys
 failed = os.getxattr(sys.argv[1], sys.argv[2]).decode(errors="replace")
+if not os.stat(sys.argv[1]).st_nlink:
+    sys.exit("its directory was deleted")
 space = os.statvfs(sys.argv[1])
-print(json.dumps([space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize, failed]))
+sizes = space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize
+print(json.dumps([*sizes, space.f_files, space.f_ffree, failed]))
 """
 
 
 class Usage(NamedTuple):
+    """The figures of `df`. Without a limit on files, those of the inodes are the cluster's."""
+
     size: int = 0
     free_size: int = 0
+    inodes: int = 0
+    free_inodes: int = 0
     problem: str = ""
 
 
@@ -39,5 +46,5 @@ def measure(mount_point: Path, last: Usage) -> Usage:
     except subprocess.CalledProcessError as error:
         reason = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         return last._replace(problem=f"the volume cannot be used: {reason}")
-    size, free_size, failed = json.loads(done.stdout)
-    return Usage(size, free_size, failed and f"the cluster has not stored the changes to {failed}")
+    *figures, failed = json.loads(done.stdout)
+    return Usage(*figures)._replace(problem=failed and f"the cluster has not stored the changes to {failed}")

@@ -12,6 +12,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import grpc
 import pytest
 
 from dfs.errors import FileLocked
@@ -120,7 +121,7 @@ def last_pid(driver, field):
 @pytest.mark.parametrize("options", ["close=sync", pytest.param("close=async", marks=pytest.mark.full)])
 def test_a_writer_survives_the_end_of_each_process(options, driver, client, volume, tmp_path):
     driver.stage(volume, options)
-    with writing(client, volume, driver.publish(volume, "pod"), tmp_path) as check:
+    with writing(client, volume, driver.publish(volume, "pod", options), tmp_path) as check:
         for number in (signal.SIGKILL, signal.SIGTERM):
             for role in ("node", "mounts"):
                 driver.stop(role, number)
@@ -199,12 +200,13 @@ def test_after_the_loss_of_both_pods_publish_remounts_and_unpublish_works(driver
 @pytest.mark.full
 def test_a_full_volume_is_unstaged_and_its_data_arrives_once_there_is_room(driver, client, volume):
     content = overfill(driver, client, volume)
-    assert "big" in driver.statistics(volume, "pod").volume_condition.message
+    found = driver.statistics(volume, "pod")
+    assert ("big" in found.volume_condition.message, found.usage[0].available) == (True, 0)
     driver.unpublish(volume, "pod")
     driver.unstage(volume)
     driver.wait_metric("saved_changes", 1)
     driver.stage(volume)
-    driver.publish(volume, "next")
+    driver.publish(volume, "next", readonly=True)  # a writer would supersede the data
     assert "lacks some changes" in driver.statistics(volume, "next").volume_condition.message
     driver.unpublish(volume, "next")
     driver.unstage(volume)
@@ -282,9 +284,10 @@ def test_a_static_volume_has_only_the_rights_of_its_own_key(driver, client):
     assert code_of(driver.stage, "other", secrets=secrets, volume_context=outside) == "PERMISSION_DENIED"
     assert code_of(driver.stage, "other", secrets=pairs({"key": "x"}), volume_context=outside) == "INVALID_ARGUMENT"
     assert code_of(driver.stage, "provisioned", secrets=secrets) == "INVALID_ARGUMENT"  # not the key's whole directory
-    driver.stage("web", secrets=secrets, volume_context=pairs({"path": "/projects/web"}))
+    context = pairs({"path": "/projects/web"})
+    driver.stage("web", secrets=secrets, volume_context=context)
     for _ in range(2):
-        pod = driver.publish("web", "pod")
+        pod = driver.publish("web", "pod", volume_context=context)
     driver.stop("mounts")
     driver.start("mounts")
     done = shell(pod, "cat index.html && touch new")
@@ -293,3 +296,42 @@ def test_a_static_volume_has_only_the_rights_of_its_own_key(driver, client):
     driver.unstage("web")
     secret = secrets[0]["value"].partition("secret = ")[2].split()[0]
     assert secret not in driver.log_of("node") + driver.log_of("mounts")
+
+
+def test_a_publication_must_match_its_staging(driver, client, volume):
+    """As with a copied PersistentVolume that has the same `volumeHandle`."""
+
+    def refusal(call, *arguments, **fields):
+        with pytest.raises(grpc.RpcError) as raised:
+            call(*arguments, **fields)
+        assert raised.value.code().name == "FAILED_PRECONDITION"
+        return raised.value.details()
+
+    keys = client.keys.create("payroll", "/payroll", "read,list,write"), client.keys.create("audit", "/", "read,list")
+    own, other = ({"secrets": pairs({"key": client.keys.key_file(key).to_text()})} for key in keys)
+    payroll, website = ({"volume_context": pairs({"path": path})} for path in ("/payroll", "/website"))
+    driver.stage("site", "nocto", "noexec", **own, **payroll)
+    driver.stage(volume)
+    assert "another path" in refusal(driver.publish, "site", "pod", "nocto,noexec", **website)
+    assert "another path" in refusal(driver.publish, "site", "pod", "nocto,noexec")
+    assert "another path" in refusal(driver.publish, volume, "pod", **payroll)
+    assert "another access key" in refusal(driver.publish, "site", "pod", "nocto,noexec", **payroll, **other)
+    assert "another access key" in refusal(driver.stage, "site", "nocto", "noexec", **payroll, **other)
+    assert "mount options" in refusal(driver.publish, "site", "pod", **payroll)
+    assert "mount options" in refusal(driver.publish, volume, "pod", "ro")
+    assert not (driver.base / "pod").exists()
+    rotated = pairs({"key": client.keys.key_file(client.keys.rotate("payroll")).to_text()})
+    driver.stage("site", "nocto", "noexec", secrets=rotated, **payroll)
+    added = pairs({"path": "/payroll/", "csi.storage.k8s.io/ephemeral": "false"})
+    assert shell(driver.publish("site", "pod", "noexec,nocto", volume_context=added), "touch file").returncode == 0
+
+
+@pytest.mark.full
+def test_the_statistics_have_the_inodes_and_notice_a_deleted_directory(driver, client, volume):
+    client.quotas.set(data_of(volume), stored_size=MIB, names=100)
+    driver.stage(volume)
+    assert shell(driver.publish(volume, "pod"), "mkdir one && touch one/two").returncode == 0
+    inodes = driver.statistics(volume, "pod").usage[1]
+    assert (inodes.unit, inodes.total, inodes.used, inodes.available) == (2, 100, 2, 98)
+    client.delete(data_of(volume), recursive=True)
+    wait_until(lambda: driver.statistics(volume, "pod").volume_condition.abnormal, WAIT_S, "the volume is abnormal")

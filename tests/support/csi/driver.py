@@ -123,11 +123,9 @@ class Driver:
     def unstage(self, volume_id: str) -> None:
         self._call("NodeUnstageVolume", volume_id)
 
-    def publish(self, volume_id: str, pod: str, **fields) -> Path:
-        target = self.base / pod
-        self._call(
-            "NodePublishVolume", volume_id, target_path=str(target), **{"volume_capability": capability()} | fields
-        )
+    def publish(self, volume_id: str, pod: str, *flags: str, **fields) -> Path:
+        target, fields = self.base / pod, {"volume_capability": capability(*flags)} | fields
+        self._call("NodePublishVolume", volume_id, target_path=str(target), **fields)
         return target
 
     def unpublish(self, volume_id: str, pod: str) -> None:
