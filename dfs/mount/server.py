@@ -25,7 +25,7 @@ from dfs.log import get_logger
 from dfs.mount.device import ABORT, ASKING_THREAD, RESTART, UNMOUNTERS, is_connected
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
-from dfs.mount.fuse.credentials import read_proc
+from dfs.mount.fuse.credentials import may_control_mount, read_proc
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.mount.fuse.threads import RequestThreads
 from dfs.mount.interrupts import changes_nothing, is_exiting, is_interactive_shell, is_stopping
@@ -217,7 +217,7 @@ class Server:
 
     def _restart_for(self, header: k.Header) -> None:
         """Trigger a restart, after which the next daemon replies; or reply with the reason why that is impossible."""
-        if header.uid not in (0, os.getuid()):
+        if not may_control_mount(header):
             self._send(k.failure(header.unique, errno.EPERM))
         elif self._restart is None:
             self._send(k.failure(header.unique, errno.EOPNOTSUPP))
@@ -233,7 +233,7 @@ class Server:
         If there are unsent changes, the supervisor replies after saving them. If this daemon stores them instead, the
         request fails with ECONNABORTED when both exit.
         """
-        if header.uid not in (0, os.getuid()) or self._defer_abort is None:
+        if not may_control_mount(header) or self._defer_abort is None:
             self._send(k.failure(header.unique, errno.EPERM))
             return
         log.warning("mount_aborted", uid=header.uid, failed_calls=len(self._waiting))

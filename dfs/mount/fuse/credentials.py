@@ -1,30 +1,44 @@
-"""Capabilities and groups of the process behind a request, and the set-id bits that its changes clear.
+"""The user, groups and capabilities of the process behind a request, and the set-id bits that its changes clear.
 
-A request carries only the uid and the primary gid. The rest comes from /proc, which is read only when the answer
+A request carries at most the uid and the primary gid. The rest comes from /proc, which is read only when the answer
 matters. If the process is not visible there, root has all capabilities and a user has no supplementary groups.
+
+With `Feature.ALLOW_IDMAP`, only a request that creates an inode has IDs: those that the inode gets. For any other, they
+come from /proc too, and a process that is not visible is an unknown user without privileges. /proc shows host IDs. They
+differ from the IDs of inodes if the caller uses an ID-mapped mount; see `_host_id`.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import stat
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from dfs.mount.fuse.protocol import Header
+from dfs.mount.fuse.protocol import NO_ID, Header
 from dfs.net.parts import FileStatus
 
 CAP_FSETID: Final = 4
 CAP_SYS_ADMIN: Final = 21
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
+_ID_MAPPED_MOUNT: Final = re.compile(r",idmapped\b.* - fuse\.dfs ")  # in a line of /proc/PID/mountinfo
+
+
+def may_control_mount(caller: Header) -> bool:
+    """Return whether the caller is the host's root or the user who mounted."""
+    return _host_uid(caller) in (0, os.getuid())
 
 
 def has_capability(caller: Header, capability: int) -> bool:
-    """Return whether the caller has a capability. Only root counts: others may have it in a user namespace only."""
-    if caller.uid:
-        return False
-    effective = _status_field(caller.pid, "CapEff")
-    return not effective or bool(int(effective[0], 16) >> capability & 1)
+    """Return whether the caller has a capability on the host. Only root counts: others may have it in a namespace."""
+    return _host_uid(caller) == 0 and _is_effective(caller, capability)
+
+
+def is_owner_or_root(caller: Header, owner: int) -> bool:
+    """Return whether the caller is the owner of an inode, or root. A pod's root has no power over unmapped owners."""
+    return _is_user(caller, owner) or (_is_user(caller, 0) and _host_id(caller, "uid_map", owner) is not None)
 
 
 def is_kernel_thread(caller: Header) -> bool:
@@ -41,8 +55,8 @@ def process_group(caller: Header) -> int:
 
 
 def may_keep_setgid(caller: Header, gid: int) -> bool:
-    """Return whether the caller is a member of a group or has CAP_FSETID."""
-    return caller.gid == gid or has_capability(caller, CAP_FSETID) or str(gid) in _status_field(caller.pid, "Groups")
+    """Return whether the caller is a member of a group or has CAP_FSETID, which counts for a pod's root too."""
+    return caller.gid == gid or (_is_user(caller, 0) and _is_effective(caller, CAP_FSETID)) or _is_member(caller, gid)
 
 
 def without_privileges(caller: Header, status: FileStatus) -> int:
@@ -64,6 +78,47 @@ def proc_status(thread: int) -> dict[str, str]:
     """Return the lines of /proc/PID/status by their names. Raise `OSError` if the thread is not visible."""
     lines = (line.partition(":") for line in read_proc(thread, "status").split("\n"))
     return {name: value for name, _, value in lines}
+
+
+def _host_uid(caller: Header) -> int:
+    """Return the caller's file system UID on the host, or `NO_ID`. Not for a request that creates an inode."""
+    if caller.uid != NO_ID:
+        return caller.uid
+    uids = _status_field(caller.pid, "Uid")
+    return int(uids[-1]) if uids else NO_ID
+
+
+def _is_user(caller: Header, uid: int) -> bool:
+    if caller.uid != NO_ID:
+        return caller.uid == uid
+    return _host_uid(caller) == _host_id(caller, "uid_map", uid)
+
+
+def _is_member(caller: Header, gid: int) -> bool:
+    groups = _status_field(caller.pid, "Groups")
+    if caller.gid != NO_ID:
+        return str(gid) in groups
+    groups += _status_field(caller.pid, "Gid")[-1:]  # the file system GID
+    return _host_id(caller, "gid_map", gid) in [int(group) for group in groups]
+
+
+def _is_effective(caller: Header, capability: int) -> bool:
+    effective = _status_field(caller.pid, "CapEff")
+    return not effective or bool(int(effective[0], 16) >> capability & 1)
+
+
+def _host_id(caller: Header, map_name: str, inode_id: int) -> int | None:
+    """Return the host ID as which the caller's mount shows an inode's UID or GID, or None if it is unmapped.
+
+    A request does not name its mount. A container runtime maps either all volumes of a pod or none, and uses the pod's
+    user namespace for that. The result is wrong for a process in a further namespace inside such a pod.
+    """
+    with suppress(OSError):
+        ranges = (map(int, line.split()) for line in read_proc(caller.pid, map_name).splitlines())
+        mapped = next((host + inode_id - first for first, host, count in ranges if 0 <= inode_id - first < count), None)
+        if mapped != inode_id and _ID_MAPPED_MOUNT.search(read_proc(caller.pid, "mountinfo")):
+            return mapped
+    return inode_id
 
 
 def _status_field(pid: int, name: str) -> list[str]:

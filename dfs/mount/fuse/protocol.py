@@ -58,6 +58,7 @@ class Feature(enum.IntFlag):
     HAS_EXPIRE_ONLY = 1 << 35  # an entry can be expired without detaching it from processes that use it
     DIRECT_IO_ALLOW_MMAP = 1 << 36  # also implies that a direct write invalidates the page cache
     HAS_RESEND = 1 << 39  # the kernel can resend unanswered requests
+    ALLOW_IDMAP = 1 << 40  # permits ID-mapped mounts; only hosted mounts request it, because of `NO_ID`
 
 
 WANTED: Final = (
@@ -82,6 +83,7 @@ NOTHING: Final = Feature(0)
 LOCKS: Final = Feature.POSIX_LOCKS | Feature.FLOCK_LOCKS  # without them, locks are local to the mount
 
 RESENT: Final = 1 << 63  # in a request ID: an earlier daemon received the request and did not reply
+NO_ID: Final = 0xFFFFFFFF  # with `Feature.ALLOW_IDMAP`, the UID and GID of every request that creates no inode
 NO_REPLY: Final = frozenset({2, 36, 42})  # the opcodes FORGET, INTERRUPT and BATCH_FORGET
 
 # --- flags of single messages

@@ -16,7 +16,14 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.content import Content
 from dfs.mount.device import ABANDONED, STORED, UNSTORED
 from dfs.mount.fuse import protocol as k
-from dfs.mount.fuse.credentials import CAP_SYS_ADMIN, has_capability, may_keep_setgid, without_privileges
+from dfs.mount.fuse.credentials import (
+    CAP_SYS_ADMIN,
+    has_capability,
+    is_owner_or_root,
+    may_control_mount,
+    may_keep_setgid,
+    without_privileges,
+)
 from dfs.mount.handlers.cleared import ClearedMetadata
 from dfs.mount.handlers.file_io import FileIo
 from dfs.mount.handlers.names import PERMISSIONS, Handler, Names, os_error
@@ -71,7 +78,7 @@ class AttributeRequests:
             self._set_access(header, content, wanted)
         elif wanted.valid & (_OWNED | _TIMES | k.SET_ATIME):  # the access time is not stored, but it changes the ctime
             self._files.set_attributes(node, self._new(header, node, wanted))
-        if not wanted.valid and header.uid in (0, self._names.owners.shown(self._names.current(node))[0]):
+        if not wanted.valid and is_owner_or_root(header, self._names.owners.shown(self._names.current(node))[0]):
             # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
             # keep the bits that the write keeps.
             self._files.drop_privileges(header, node, unless_capable=True)
@@ -132,7 +139,7 @@ class AttributeRequests:
             except PermissionError:  # EACCES would mean that the kernel has not let the caller ask
                 raise os_error(errno.EKEYREJECTED) from None
             return _sized(b"yes", size)
-        if name in (UNSTORED, ABANDONED) and header.uid in (0, os.getuid()):
+        if name in (UNSTORED, ABANDONED) and may_control_mount(header):
             found = self._files.failed_paths() if name == UNSTORED else self._files.abandoned.unreported_paths()
             rest = f" and {len(found) - UNSTORED_MAX} more" if len(found) > UNSTORED_MAX else ""
             return _sized((", ".join(map(repr, found[:UNSTORED_MAX])) + rest).encode(), size)

@@ -32,7 +32,14 @@ from dfs.mount.data.page_cache import PageFollower
 from dfs.mount.data.prefetch import Prefetcher
 from dfs.mount.data.services import Services
 from dfs.mount.fuse import protocol as k
-from dfs.mount.fuse.credentials import CAP_FSETID, SET_IDS, has_capability, is_kernel_thread, without_privileges
+from dfs.mount.fuse.credentials import (
+    CAP_FSETID,
+    SET_IDS,
+    has_capability,
+    is_kernel_thread,
+    is_owner_or_root,
+    without_privileges,
+)
 from dfs.mount.handlers.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Handler, Names, os_error
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.handover.records import Record
@@ -236,7 +243,9 @@ class OpenFiles:
     def _open_existing(self, header: k.Header, parent: Node, name: str, flags: int) -> tuple[bytes, ...]:
         """Open the file that CREATE has found, or let the kernel retry if it has to check permissions first."""
         found, asked_s = self._names.find(parent, name, is_fresh=True)
-        if found is None or not stat.S_ISREG(found.mode) or header.uid not in (0, self._names.owners.shown(found)[0]):
+        if found is None or not stat.S_ISREG(found.mode):
+            raise self._names.retry(header, parent)
+        if not is_owner_or_root(header, self._names.owners.shown(found)[0]):
             raise self._names.retry(header, parent)
         if self._client.write_back.has_unreported_rejection(found.inode):  # OPEN reports it
             raise self._names.retry(header, parent)
