@@ -230,9 +230,9 @@ def _serve(
             fd = held.device
         device = handover.device_number(device_at(mount_point))
         readahead, reader = KernelReadahead(device), client.core.reader
-        locks = k.LOCKS if options.has_locks else k.NOTHING
+        more = (k.LOCKS if options.has_locks else k.NOTHING) | (k.Feature.ALLOW_IDMAP if held.is_hosted else k.NOTHING)
         try:
-            features = begin(fd, locks) if held.is_first else k.WANTED  # a successor has them in the handover state
+            features = begin(fd, more) if held.is_first else k.WANTED  # a successor has them in the handover state
             can_resend = k.Feature.HAS_RESEND in features if held.is_first else held.can_resend
             memory_size, notifying = options.memory_size, partial(notify, fd)
             filesystem = Filesystem(
