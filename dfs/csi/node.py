@@ -24,6 +24,7 @@ from dfs.csi.keeper import Keeper
 from dfs.csi.metrics import node_metrics
 from dfs.csi.server import Fields, Methods, serving
 from dfs.csi.state import NodeState, Staging, name_for
+from dfs.csi.user_namespaces import id_mapping_problem
 from dfs.errors import AlreadyExists, ConfigError, Conflict, InvalidArgument, NotFound, NotPermitted
 from dfs.log import get_logger
 from dfs.mount import device, succession
@@ -173,7 +174,7 @@ class Node:
             raise NotFound(f"no volume is mounted on {request.volume_path!r}")
         usage = self._usages[path] = statistics.measure(path, self._usages.get(path, statistics.Usage()))
         totals = (spec.UNIT_BYTES, usage.size, usage.free_size), (spec.UNIT_INODES, usage.inodes, usage.free_inodes)
-        problem = usage.problem or self._unsent_problem(path)
+        problem = usage.problem or self._unsent_problem(path) or id_mapping_problem(path)
         return {
             "usage": [
                 {"unit": unit, "total": total, "available": free, "used": total - free} for unit, total, free in totals
