@@ -33,6 +33,13 @@ from dfs.mount.fuse.protocol import Feature
 daemon.begin = lambda *arguments: server.begin(*arguments) & ~Feature.HAS_RESEND
 main()
 """
+WITHOUT_ID_MAPPING = """
+from dfs.csi.__main__ import main
+from dfs.mount import daemon, server
+from dfs.mount.fuse.protocol import Feature
+daemon.begin = lambda fd, more: server.begin(fd, more & ~Feature.ALLOW_IDMAP)
+main()
+"""
 
 
 class Driver:
@@ -58,8 +65,10 @@ class Driver:
             self.key_file.touch(0o600)
             self.key_file.write_text(key_text(client, ROOT))
 
-    def start(self, *roles: str, can_resend: bool = True) -> None:
-        program = ("-m", "dfs.csi") if can_resend else ("-c", AS_ON_AN_OLD_KERNEL)
+    def start(self, *roles: str, can_resend: bool = True, can_map_ids: bool = True) -> None:
+        program = ("-m", "dfs.csi") if can_map_ids else ("-c", WITHOUT_ID_MAPPING)
+        if not can_resend:
+            program = ("-c", AS_ON_AN_OLD_KERNEL)
         for role in roles:
             with (self.base / f"{role}.log").open("a") as log:
                 command = [*self._launcher, sys.executable, *program, role, *self._arguments[role]]
