@@ -7,26 +7,18 @@ running mounts.
 from __future__ import annotations
 
 import base64
-import http.client
-import json
-import os
 import re
-import ssl
-from contextlib import closing
-from http import HTTPStatus
-from pathlib import Path
 from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.csi.arguments import SECRET_KEY
-from dfs.errors import ConfigError, ConnectionFailed
+from dfs.csi.kubernetes_api import KubernetesApi
+from dfs.errors import ConfigError
 from dfs.log import get_logger
 from dfs.net.messages import KeyState
 
 RIGHTS: Final = "read,list,append,write"
-SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-API_TIMEOUT_S: Final = 10.0
 
 log = get_logger(__name__)
 
@@ -47,17 +39,7 @@ def key_text(client: DfsClient, root: str) -> str:
 
 def store(secret: str, text: str) -> None:
     """Write a key file to an existing Secret in the namespace of this pod. Writing the same text changes nothing."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # the default context refuses the CA of many clusters
-    context.load_verify_locations(SERVICE_ACCOUNT / "ca.crt")
-    namespace, token = ((SERVICE_ACCOUNT / name).read_text(encoding="ascii").strip() for name in ("namespace", "token"))
-    host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
-    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/merge-patch+json"}
-    body = json.dumps({"data": {SECRET_KEY: base64.b64encode(text.encode()).decode()}})
-    try:
-        with closing(http.client.HTTPSConnection(host, port, timeout=API_TIMEOUT_S, context=context)) as api:
-            api.request("PATCH", f"/api/v1/namespaces/{namespace}/secrets/{secret}", body, headers)
-            response = api.getresponse()
-    except (OSError, http.client.HTTPException) as error:
-        raise ConnectionFailed(f"cannot reach the Kubernetes API to update the Secret {secret}: {error}") from None
-    if response.status != HTTPStatus.OK:
-        raise ConfigError(f"cannot update the Secret {secret}: {response.status} {response.reason}")
+    if (api := KubernetesApi.of_pod()) is None:
+        raise ConfigError(f"cannot update the Secret {secret}: this process has no Kubernetes service account")
+    data = {SECRET_KEY: base64.b64encode(text.encode()).decode()}
+    api.request("PATCH", f"namespaces/{api.namespace}/secrets/{secret}", {"data": data})
