@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from dfs import paths
 from dfs.client import ClusterAccess, DfsClient
-from dfs.csi import arguments, spec, statistics
+from dfs.csi import arguments, events, spec, statistics
 from dfs.csi.arguments import SECRET_KEY, require
 from dfs.csi.bind_mount import bind
 from dfs.csi.channel import Message
@@ -126,6 +126,7 @@ class Node:
                 device.detach_all(target)  # a bind mount of an earlier, dead mount
                 target.mkdir(0o750, exist_ok=True)
                 bind(mount, target, is_read_only=is_read_only)
+            events.record_volume(self._state.home(name_for(path)), target)
 
     def _require_match(self, staging: Staging, request: Any, options: str) -> None:
         """The kubelet stages a handle once on a node, even if several PersistentVolumes have it."""
@@ -246,6 +247,7 @@ def run(name: str, socket_path: Path, metrics: str, state: NodeState, node_name:
         lambda: node_metrics(state.unsent_files(), keeper.mount_count, has_service=keeper.has_service)
     )
     MetricsPort(metrics).attach(page, lambda: keeper.problem)
+    events.start(state, name, node_name)
     with serving(name, socket_path, {spec.NODE: node.methods, spec.REGISTRATION: _registration(name)}) as stop:
         while not stop.wait(POLL_S):
             keeper.run_once()
