@@ -48,7 +48,9 @@ masters:
   tolerations: []
   nodeAffinity: {}
   topologySpreadConstraints: []
-  priorityClassName: ""
+  # The default for a new installation with csi.enabled; "" is no class. A graceful node shutdown stops such pods after
+  # the pods that use volumes. They can also preempt other pods.
+  # priorityClassName: system-cluster-critical
   podAnnotations: {}
   podLabels: {}
   extraEnv: []
@@ -69,7 +71,7 @@ chunkServers:
   tolerations: []
   nodeAffinity: {}
   topologySpreadConstraints: []
-  priorityClassName: ""
+  # priorityClassName: system-cluster-critical # as for the masters
   podAnnotations: {}
   podLabels: {}
   extraEnv: []
@@ -168,6 +170,12 @@ csi:
   enabled: false
   root: /volumes # the directory that contains the volumes; never change it, and share it with no other release
   kubeletDirectory: /var/lib/kubelet
+  # The parameter of the StorageClass that allows a claim one file for this many bytes of its capacity; "0" is no limit.
+  # If empty, an existing class stays as it is, and a new one gets "16384", except from `helm template` and Argo CD.
+  # To change it, first delete the StorageClass, which does not affect its volumes.
+  bytesPerInode: ""
+  # GKE admits pods of the critical priority classes only with a ResourceQuota that selects them. It limits nothing.
+  createResourceQuota: true
   # With `masters`, the release is only the driver. clusterSecret.existingSecret must have that cluster's secret.
   externalCluster:
     name: ""

@@ -6,7 +6,7 @@ import contextlib
 import json
 import ssl
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -31,6 +31,28 @@ class ApiServer(ThreadingHTTPServer):
             (directory / name).write_text(text)
         self.client = KubernetesApi("127.0.0.1", self.server_port, directory)
 
+    def declare_kinds(self, examples: Iterable[dict]) -> None:
+        """Add the discovery documents for the kinds of these objects."""
+        groups = set()
+        for example in examples:
+            version, kind = example["apiVersion"], example["kind"]
+            resource = {"name": _plural(kind), "kind": kind, "namespaced": "namespace" in example["metadata"]}
+            document = self.objects.setdefault(_prefix(version), {"groupVersion": version, "resources": []})
+            document["resources"] += [resource] if resource not in document["resources"] else []
+            groups |= {version} - {"v1"}
+        listed = [{"name": one.split("/")[0], "versions": [{"groupVersion": one, "version": "v1"}]} for one in groups]
+        self.objects |= {
+            "/version": {"gitVersion": "v1.34.0"},
+            "/api": {"versions": ["v1"]},
+            "/apis": {"groups": listed},
+        }
+
+    def store(self, *objects: dict) -> None:
+        for one in objects:
+            metadata = one["metadata"]
+            scope = f"/namespaces/{metadata['namespace']}" if "namespace" in metadata else ""
+            self.objects[f"{_prefix(one['apiVersion'])}{scope}/{_plural(one['kind'])}/{metadata['name']}"] = one
+
     def write_kubeconfig(self) -> Path:
         authority, path = self.client.account / "ca.crt", self.client.account / "kubeconfig"
         cluster = {"server": f"https://127.0.0.1:{self.server_port}", "certificate-authority": str(authority)}
@@ -51,6 +73,14 @@ class ApiServer(ThreadingHTTPServer):
             return 404, {"apiVersion": "v1", "kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404}
         self.objects[path] |= body
         return 200, self.objects[path]
+
+
+def _prefix(version: str) -> str:
+    return "/api/v1" if version == "v1" else f"/apis/{version}"
+
+
+def _plural(kind: str) -> str:
+    return f"{kind.lower()}{'es' if kind.endswith('s') else 's'}"
 
 
 class _Handler(BaseHTTPRequestHandler):

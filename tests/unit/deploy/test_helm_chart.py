@@ -19,6 +19,7 @@ from dfs.config import parse_config
 from dfs.csi.__main__ import roles
 from dfs.net.security.secret_file import secret_mode_for
 from dfs.s3.credentials import parse_credentials
+from tests.support.kubernetes.api_server import running_api_server
 
 pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed; run `make programs`")
 
@@ -55,19 +56,26 @@ EVERY_OPTION = {
     "exports": {"existingClaim": "exports"},
     "serviceMonitor": {"enabled": True, "interval": "30s", "labels": {"release": "prometheus"}},
 }
+CSI = {"csi": {"enabled": True}}
+CRITICAL, NO_CLASS = "system-cluster-critical", {"priorityClassName": ""}
+OWN_SECRET = {"clusterSecret": {"existingSecret": "own"}}
 
 
-def helm(*arguments, values):
+def helm(*arguments, values, server=None):
+    """Without an API server, `lookup` finds nothing."""
     command = ["helm", *arguments, CHART, "--namespace=storage", "--values=-"]
     environment = os.environ | {"KUBECONFIG": os.devnull}
+    if server is not None:
+        command += ["--dry-run=server", "--disable-openapi-validation", "--take-ownership"]
+        environment |= {"KUBECONFIG": str(server.write_kubeconfig()), "KUBECACHEDIR": str(server.client.account)}
     return subprocess.run(
         command, input=json.dumps(values), env=environment, capture_output=True, text=True, check=False
     )
 
 
-def render(values):
+def render(values, server=None):
     """Return the objects by `KIND/NAME`."""
-    result = helm("template", "dfs", values=values)
+    result = helm("template", "dfs", values=values, server=server)
     assert result.returncode == 0, result.stderr
     documents = yaml.load_all(result.stdout, yaml.CSafeLoader)
     return {f"{it['kind']}/{it['metadata']['name']}": it for it in documents if it}
@@ -208,6 +216,7 @@ def test_generated_secret_is_neither_deleted_nor_replaced(default):
         ({"config": {"trash_keep": "1 d\nfsync = no"}}, "/config/trash_keep"),
         ({"s3": {"buckets": ["../etc"]}}, "/s3/buckets/0"),
         ({"s3": {"credentials": {"accessKeyId": "admin"}}}, "set both"),
+        ({"csi": {"bytesPerInode": "16Ki"}}, "/csi/bytesPerInode"),
         ({"paused": ["dfs-chunk-3"]}, "not a master or chunk server pod"),
     ],
 )
@@ -284,7 +293,7 @@ def test_values_of_the_first_chart_render_the_same_objects(default):
 
 
 def test_one_value_adds_the_driver_and_only_its_controller_has_the_cluster_secret(default):
-    objects = render({"csi": {"enabled": True}})
+    objects = render(CSI | dict.fromkeys(("masters", "chunkServers"), NO_CLASS))
     assert objects["StorageClass/dfs"]["provisioner"] == objects["CSIDriver/dfs.csi"]["metadata"]["name"]
     pods = pods_of(objects)
     assert {name: pods.pop(name) for name in pods_of(default)} == pods_of(default)
@@ -309,3 +318,91 @@ def test_an_external_cluster_gets_only_the_driver():
     arguments = pods["csi-controller"]["spec"]["containers"][0]["args"]
     assert arguments[-3:] == ["--cluster=far", "--master=a:1", "--master=[::1]:2"]
     assert "needs csi.enabled" in helm("template", "dfs", values={"csi": csi}).stderr
+
+
+@pytest.fixture(scope="module")
+def with_driver():
+    return render(CSI)
+
+
+@pytest.fixture
+def server(with_driver, tmp_path):
+    """A Kubernetes cluster without the release."""
+    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "kube-system"}}
+    with running_api_server(tmp_path) as server:
+        server.declare_kinds([namespace, *with_driver.values()])
+        server.store(namespace)
+        yield server
+
+
+def new_defaults_of(objects):
+    """Return the priority classes of the masters and the chunk servers, and the parameters of the StorageClass."""
+    classes = [pods_of(objects)[name]["spec"].get("priorityClassName") for name in ("master", "chunk")]
+    return *classes, objects["StorageClass/dfs"].get("parameters")
+
+
+@pytest.mark.parametrize("values", [CSI, CSI | OWN_SECRET], ids=["generated", "own"])
+def test_a_new_installation_has_critical_servers_and_a_file_limit_which_upgrades_keep(server, values):
+    for _ in ("install", "upgrade"):
+        objects = render(values, server)
+        assert new_defaults_of(objects) == (CRITICAL, CRITICAL, {"bytesPerInode": "16384"})
+        server.store(*objects.values())
+
+
+def test_an_upgrade_adds_neither_a_priority_nor_a_parameter(server):
+    server.store(*render(CSI | dict.fromkeys(("masters", "chunkServers"), NO_CLASS)).values())
+    assert new_defaults_of(render(CSI, server)) == (None, None, None)
+    reused = {"csi": {"enabled": True, "bytesPerInode": None, "createResourceQuota": None}}
+    assert new_defaults_of(render(reused, server)) == (None, None, None)
+    result = helm("template", "dfs", values={"csi": {"enabled": True, "bytesPerInode": 4096}}, server=server)
+    assert "first run `kubectl delete storageclass dfs`" in result.stderr
+
+
+def test_adding_the_driver_restarts_no_pod(server, default):
+    server.store(*default.values())
+    assert pods_of(default).items() <= pods_of(render(CSI, server)).items()
+
+
+def test_without_lookup_an_upgrade_is_not_taken_for_an_installation(with_driver):
+    assert new_defaults_of(render(CSI | OWN_SECRET)) == (None, None, None)
+    assert new_defaults_of(with_driver) == (CRITICAL, CRITICAL, None)
+
+
+@pytest.mark.parametrize(("value", "text"), [(0, "0"), ("0", "0"), (4 << 20, "4194304")])
+def test_values_replace_the_defaults_of_a_new_installation(server, value, text):
+    values = {"masters": NO_CLASS, "chunkServers": {"priorityClassName": "own"}}
+    objects = render(values | {"csi": {"enabled": True, "bytesPerInode": value}}, server)
+    assert new_defaults_of(objects) == (None, "own", {"bytesPerInode": text})
+
+
+def test_a_quota_without_limits_selects_the_critical_classes(default, with_driver):
+    spec = with_driver["ResourceQuota/dfs-critical-pods"]["spec"]
+    (scope,) = spec.pop("scopeSelector")["matchExpressions"]
+    used = {pod["spec"].get("priorityClassName") for pod in pods_of(with_driver).values()} - {None}
+    assert (set(scope["values"]), spec) == (used, {})
+    assert "ResourceQuota/dfs-critical-pods" not in render({"csi": {"enabled": True, "createResourceQuota": False}})
+    assert "ResourceQuota/dfs-critical-pods" not in default  # the administrator of a namespace may not create one
+    assert "priorityClassName" not in json.dumps(default)
+
+
+def test_the_autoscaler_does_not_evict_the_node_pods_by_default(with_driver):
+    key = "cluster-autoscaler.kubernetes.io/enable-ds-eviction"
+    own = {key: "true", "other": ""}
+    changed = render({"csi": {"enabled": True, "nodes": {"podAnnotations": own}}})
+    for name in ("csi-node", "csi-mounts"):
+        assert pods_of(with_driver)[name]["metadata"]["annotations"] == {key: "false"}
+        assert pods_of(changed)[name]["metadata"]["annotations"] == own
+
+
+def test_the_node_plugin_may_only_read_volumes_and_create_events(with_driver):
+    plugin, mounts = (pods_of(with_driver)[name]["spec"] for name in ("csi-node", "csi-mounts"))
+    binding = with_driver["ClusterRoleBinding/dfs-csi-node"]
+    assert [it["name"] for it in binding["subjects"]] == [plugin["serviceAccountName"]]
+    rules = with_driver[f"ClusterRole/{binding['roleRef']['name']}"]["rules"]
+    assert [(*it["verbs"], *it["resources"]) for it in rules] == [("get", "persistentvolumes"), ("create", "events")]
+    assert (plugin["automountServiceAccountToken"], mounts["automountServiceAccountToken"]) == (True, False)
+
+
+def test_the_provisioner_passes_the_name_of_the_claim(with_driver):
+    containers = pods_of(with_driver)["csi-controller"]["spec"]["containers"]
+    assert [it["name"] for it in containers if "--extra-create-metadata" in it["args"]] == ["provisioner"]

@@ -8,6 +8,52 @@
 {{- if dig "externalCluster" "masters" list (.Values.csi | default dict) }}true{{ end -}}
 {{- end -}}
 
+{{/* Renders "true" unless `lookup` finds nothing at all, as in `helm template`. It needs rights beyond the namespace. */}}
+{{- define "dfs.canLookUp" -}}
+{{- if lookup "v1" "Namespace" "" "kube-system" }}true{{ end -}}
+{{- end -}}
+
+{{/*
+The default priority class of the masters or of the chunk servers, or nothing. Takes the arguments of _pod.tpl.
+
+By default, a graceful node shutdown has two phases: it stops the critical pods after all others. No other class can be
+critical. The writers therefore stop first. The mount service stops together with the servers, and saves what it cannot
+send.
+
+Critical pods preempt others, so only a new installation gets the class, and upgrades keep it. On GKE they need a
+ResourceQuota, which a namespace's administrator may not create, so a release without the driver does not get it.
+*/}}
+{{- define "dfs.serverPriorityClass" -}}
+{{- if include "dfs.hasCsi" .root -}}
+{{- $class := "system-cluster-critical" -}}
+{{- $installed := lookup "apps/v1" "StatefulSet" .root.Release.Namespace (include "dfs.name" .) -}}
+{{- /* Without `lookup`, a release that generates its Secret is new, because it cannot be upgraded. */ -}}
+{{- $isNew := and (not $installed) (or (include "dfs.canLookUp" .) (not .root.Values.clusterSecret.existingSecret)) -}}
+{{- if or $isNew (eq $class (dig "spec" "template" "spec" "priorityClassName" "" $installed)) }}{{ $class }}{{ end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The parameter bytesPerInode of the StorageClass, or nothing. The parameters of an existing class are immutable. */}}
+{{- define "dfs.bytesPerInode" -}}
+{{- $name := include "dfs.fullname" . -}}
+{{- $installed := lookup "storage.k8s.io/v1" "StorageClass" "" $name -}}
+{{- $wanted := dig "bytesPerInode" "" .Values.csi -}}
+{{- if not (kindIs "string" $wanted) -}}
+{{- $wanted = toString (int64 $wanted) -}}
+{{- end -}}
+{{- if $installed -}}
+{{- $current := dig "parameters" "bytesPerInode" "" $installed -}}
+{{- if and $wanted (ne $wanted $current) -}}
+{{- fail (printf "csi.bytesPerInode differs from the StorageClass, whose parameters are immutable; first run `kubectl delete storageclass %s`, which does not affect its volumes" $name) -}}
+{{- end -}}
+{{- $current -}}
+{{- else if $wanted -}}
+{{- $wanted -}}
+{{- else if include "dfs.canLookUp" . -}}
+16384
+{{- end -}}
+{{- end -}}
+
 {{- define "dfs.driverName" -}}
 {{ include "dfs.fullname" . }}.csi
 {{- end -}}
@@ -39,7 +85,9 @@ spec:
     metadata:
       labels:
         {{- merge (include "dfs.selectorLabels" . | fromYaml) .values.podLabels | toYaml | nindent 8 }}
-      annotations: {{ toJson .values.podAnnotations }}
+      {{- /* Otherwise the cluster autoscaler evicts this pod together with the pods whose volumes it serves. */}}
+      {{- $annotations := dict "cluster-autoscaler.kubernetes.io/enable-ds-eviction" "false" }}
+      annotations: {{ mergeOverwrite $annotations (.values.podAnnotations | default dict) | toJson }}
     spec:
       {{- include "dfs.scheduling" . | nindent 6 }}
       hostPID: true # a mount needs the PIDs of its callers, for their locks, groups and signals

@@ -4,6 +4,9 @@ Takes the arguments of _pod.tpl, and "ports", a dict of port numbers by name.
 */}}
 {{- define "dfs.nodes" -}}
 {{- include "dfs.checkScaleDown" . -}}
+{{- if not (hasKey .values "priorityClassName") -}}
+{{- $_ := set . "values" (set (deepCopy .values) "priorityClassName" (include "dfs.serverPriorityClass" .)) -}}
+{{- end -}}
 apiVersion: v1
 kind: Service
 metadata:

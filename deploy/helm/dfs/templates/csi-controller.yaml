@@ -27,6 +27,10 @@ metadata:
   {{- include "dfs.globalMetadata" (set $global "name" $name) | nindent 2 }}
 provisioner: {{ $driver }}
 allowVolumeExpansion: true
+{{- with include "dfs.bytesPerInode" . }}
+parameters:
+  bytesPerInode: {{ quote . }}
+{{- end }}
 {{- if $hasSnapshots }}
 ---
 apiVersion: snapshot.storage.k8s.io/v1
@@ -98,7 +102,14 @@ spec:
         {{- if and $image (or $hasSnapshots (ne $sidecar "snapshotter")) }}
         - name: {{ $sidecar }}
           image: {{ quote $image }}
-          args: [--csi-address=/csi/csi.sock, --timeout=60s{{ if eq $sidecar "resizer" }}, --handle-volume-inuse-error=false{{ end }}]
+          args:
+            - --csi-address=/csi/csi.sock
+            - --timeout=60s
+            {{- if eq $sidecar "provisioner" }}
+            - --extra-create-metadata # passes the claim's namespace and name
+            {{- else if eq $sidecar "resizer" }}
+            - --handle-volume-inuse-error=false
+            {{- end }}
           securityContext: {{ toJson $.Values.securityContext }}
           resources: {requests: {cpu: 10m, memory: 32Mi}}
           volumeMounts:
