@@ -9,15 +9,17 @@ import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from dfs.mount import device
 from dfs.testing.cluster import wait_until
 from tests.support.container.image import NAME as IMAGE
-from tests.support.csi.client import Provisioner
+from tests.support.csi.client import Provisioner, pairs
 from tests.support.kubernetes import kubectl
 from tests.support.kubernetes.pods import NAMESPACE, POLL_S, WAIT_S
 
 APPLICATIONS = "applications"  # a namespace that enforces the restricted Pod Security Standard
 IN_APPLICATIONS = f"--namespace={APPLICATIONS}"
 USER, GROUP = 1234, 5678
+SMALL = {"resources": {"requests": {"cpu": "10m"}}}
 IDLE = ("sh", "-c", "trap exit TERM; sleep infinity & wait")
 
 
@@ -37,6 +39,13 @@ def create_namespace(name: str, standard: str) -> None:
 def driver_pods(component: str, namespace: str = NAMESPACE) -> list[dict]:
     selector = f"--selector=app.kubernetes.io/component=csi-{component}"
     return kubectl.get("pods", f"--namespace={namespace}", selector)["items"]
+
+
+def driver_values() -> dict:
+    """Return the chart's value `csi`. Apart from `enabled`, it has only what the test node requires."""
+    no_sidecars = dict.fromkeys(("provisioner", "resizer", "snapshotter"), "")
+    values = {"enabled": True, "kubeletDirectory": str(kubelet_directory()), "sidecars": no_sidecars}
+    return values | {"controller": dict(SMALL), "nodes": dict(SMALL)}
 
 
 def is_ready(pod: dict) -> bool:
@@ -62,12 +71,22 @@ def provisioner(namespace: str = NAMESPACE) -> Iterator[Provisioner]:
         os.close(fd)
 
 
-def provision(claim: str, size: int, *, storage_class: str = "dfs", namespace: str = NAMESPACE) -> str:
-    """Create a bound claim, and return the ID of its volume."""
+def provision(
+    claim: str,
+    size: int,
+    *,
+    storage_class: str = "dfs",
+    namespace: str = NAMESPACE,
+    snapshot: str = "",
+    mode: str = "ReadWriteMany",
+) -> str:
+    """Create a bound claim, and return the ID of its volume. `namespace` is that of the driver."""
+    name, found = f"pvc-{uuid.uuid4()}", kubectl.get("storageclass", storage_class)
+    metadata = {"pvc/name": claim, "pvc/namespace": APPLICATIONS, "pv/name": name}  # of --extra-create-metadata
+    parameters = found.get("parameters", {}) | {f"csi.storage.k8s.io/{key}": value for key, value in metadata.items()}
     with provisioner(namespace) as controller:
-        volume_id = controller.create(f"pvc-{uuid.uuid4()}", size).volume_id
-    driver = kubectl.get("storageclass", storage_class)["provisioner"]
-    bind(claim, {"driver": driver, "volumeHandle": volume_id}, size, storage_class)
+        volume_id = controller.create(name, size, snapshot=snapshot, parameters=pairs(parameters)).volume_id
+    bind(claim, {"driver": found["provisioner"], "volumeHandle": volume_id}, size, storage_class, mode)
     return volume_id
 
 
@@ -76,9 +95,9 @@ def expand(volume_id: str, size: int) -> None:
         controller.expand(volume_id, size)
 
 
-def bind(claim: str, source: dict, size: int = 1, storage_class: str = "") -> None:
+def bind(claim: str, source: dict, size: int = 1, storage_class: str = "", mode: str = "ReadWriteMany") -> None:
     """Create a PersistentVolume with this CSI source, and its claim."""
-    shared, name = {"accessModes": ["ReadWriteMany"], "storageClassName": storage_class}, source["volumeHandle"]
+    shared, name = {"accessModes": [mode], "storageClassName": storage_class}, source["volumeHandle"]
     volume_spec = shared | {"capacity": {"storage": size}, "csi": source}
     claim_spec = shared | {"resources": {"requests": {"storage": size}}, "volumeName": name}
     metadata = {"name": claim, "namespace": APPLICATIONS}
@@ -88,8 +107,8 @@ def bind(claim: str, source: dict, size: int = 1, storage_class: str = "") -> No
     )
 
 
-def create_pod(name: str, claim: str, command: tuple[str, ...] = IDLE) -> None:
-    """Create a pod without root that has the claim on /volume. It is not restarted."""
+def create_pod(name: str, claim: str, command: tuple[str, ...] = IDLE, **fields: object) -> None:
+    """Create a pod without root that has the claim on /volume. It is not restarted. `fields` extend its spec."""
     container = {
         "name": "main",
         "image": IMAGE,
@@ -107,15 +126,15 @@ def create_pod(name: str, claim: str, command: tuple[str, ...] = IDLE) -> None:
     }
     spec["securityContext"]["fsGroupChangePolicy"] = "OnRootMismatch"
     metadata = {"name": name, "namespace": APPLICATIONS}
-    kubectl.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+    kubectl.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec | fields})
 
 
 def phase(pod: str) -> str:
     return kubectl.get("pod", pod, IN_APPLICATIONS)["status"]["phase"]
 
 
-def start_pod(name: str, claim: str, command: tuple[str, ...] = IDLE) -> None:
-    create_pod(name, claim, command)
+def start_pod(name: str, claim: str, command: tuple[str, ...] = IDLE, **fields: object) -> None:
+    create_pod(name, claim, command, **fields)
     wait_for(lambda: phase(name) != "Pending", f"the pod {name} has started")
 
 
@@ -127,4 +146,4 @@ def delete_pods(*names: str) -> None:
     """Delete the only pods with volumes, and wait until the kubelet has unstaged these."""
     kubectl.run("kubectl", "delete", "pod", *names, IN_APPLICATIONS, f"--timeout={WAIT_S:.0f}s")
     wait_for(lambda: not list(kubelet_directory().glob("plugins/*.csi/volumes/*/staging.json")), "nothing is staged")
-    assert "fuse.dfs" not in Path("/proc/self/mounts").read_text()
+    assert not [mount for mount in device.mounts() if mount.mount_point.is_relative_to(kubelet_directory())]

@@ -64,6 +64,7 @@ def control_plane(directory: Path) -> dict[str, list[str]]:
             f"--tls-private-key-file={key}",
             f"--token-auth-file={tokens}",
             "--authorization-mode=RBAC",
+            f"--admission-control-config-file={_admission_config(directory)}",
             "--allow-privileged",
             "--service-account-issuer=https://kubernetes.default.svc",
             f"--service-account-key-file={key}",
@@ -124,6 +125,20 @@ def _credentials(directory: Path) -> tuple[Path, Path, Path]:
     }
     _write(directory, kubeconfig(directory).name, json.dumps(config)).chmod(0o600)
     return certificate, key, tokens
+
+
+def _admission_config(directory: Path) -> Path:
+    """As on GKE, a pod may have a critical priority class only if a ResourceQuota of its namespace selects that."""
+    classes = ["system-node-critical", "system-cluster-critical"]
+    scope = {"scopeName": "PriorityClass", "operator": "In", "values": classes}
+    version = {"apiVersion": "apiserver.config.k8s.io/v1"}
+    limited = [{"resource": "pods", "matchScopes": [scope]}]
+    quota = version | {"kind": "ResourceQuotaConfiguration", "limitedResources": limited}
+    config = version | {
+        "kind": "AdmissionConfiguration",
+        "plugins": [{"name": "ResourceQuota", "configuration": quota}],
+    }
+    return _write(directory, "admission.json", json.dumps(config))
 
 
 def _containerd(directory: Path) -> list[str]:

@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import json
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -15,11 +16,11 @@ from tests.support.csi import writer
 from tests.support.csi.client import MIB
 from tests.support.kubernetes import claims, kubectl
 from tests.support.kubernetes.claims import APPLICATIONS, GROUP, IN_APPLICATIONS, USER, shell, wait_for
+from tests.support.kubernetes.components import NODE_NAME
 from tests.support.kubernetes.load import Load
 from tests.support.kubernetes.pods import NAMESPACE
 from tests.support.kubernetes.release import CHART, IN_NAMESPACE, NAME, Release
 
-SMALL = {"resources": {"requests": {"cpu": "10m"}}}
 # Keeps changing a directory from another client, so that a killed daemon is often in the middle of an invalidation.
 CHANGE_DIRECTORY = """
 import select, sys
@@ -29,20 +30,22 @@ with DfsClient.connect() as client:
         client.make_directory(sys.argv[1])
         client.remove_directory(sys.argv[1])
 """
-
-
-def _driver_values() -> dict:
-    """Apart from `enabled`, only what the test node requires."""
-    no_sidecars = dict.fromkeys(("provisioner", "resizer", "snapshotter"), "")
-    values = {"enabled": True, "kubeletDirectory": str(claims.kubelet_directory()), "sidecars": no_sidecars}
-    return values | {"controller": dict(SMALL), "nodes": dict(SMALL)}
+APPEND_RECORD = """
+import os, sys
+fd = os.open("/volume/log", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+os.write(fd, sys.argv[1].encode())
+try:
+    os.fsync(fd)
+except OSError as error:
+    print(error.strerror, end="")
+"""
 
 
 def _enable(release: Release) -> None:
     if "csi" not in release.values:
         claims.create_namespace(NAMESPACE, "privileged")
         claims.create_namespace(APPLICATIONS, "restricted")
-        release.values["csi"] = _driver_values()
+        release.values["csi"] = claims.driver_values()
         release.upgrade()
     claims.wait_for_driver()
 
@@ -66,10 +69,34 @@ def share_volume(release: Release, load: Load) -> None:
     events = ("kubectl", "get", "events", IN_APPLICATIONS, "--field-selector=involvedObject.name=waiting")
     wait_for(lambda: "code = NotFound" in kubectl.run(*events), "the kubelet reports the missing volume")
     assert claims.phase("waiting") == "Pending"
-    capacity = f'kubelet_volume_stats_capacity_bytes{{namespace="{APPLICATIONS}",persistentvolumeclaim="shared"}} 6.71'
-    metrics = ("kubectl", "get", "--raw=/api/v1/nodes/node/proxy/metrics")
-    wait_for(lambda: capacity in kubectl.run(*metrics), "the kubelet exports the volume's capacity")
+    wait_for(lambda: _volume_metric("capacity_bytes", "shared") == 64 * MIB, "the kubelet exports the capacity")
+    assert _volume_metric("inodes", "shared") == 64 * MIB // 16384
+    assert _volume_metric("inodes_used", "shared") > 0
     claims.delete_pods("waiting", "first", "second")
+
+
+def _volume_metric(name: str, claim: str) -> float:
+    """Return 0 if the kubelet does not export it."""
+    text = kubectl.run("kubectl", "get", f"--raw=/api/v1/nodes/{NODE_NAME}/proxy/metrics")
+    series = f'kubelet_volume_stats_{name}{{namespace="{APPLICATIONS}",persistentvolumeclaim="{claim}"}} '
+    return next((float(line.removeprefix(series)) for line in text.splitlines() if line.startswith(series)), 0)
+
+
+def user_namespace(release: Release, load: Load) -> None:
+    """A pod with `hostUsers: false` writes to a volume. Its file has the same owner as that of any other pod."""
+    handlers = kubectl.get("node", NODE_NAME)["status"].get("runtimeHandlers", ())
+    if not any(handler.get("features", {}).get("userNamespaces") for handler in handlers):
+        print("  skipped: user namespaces need containerd 2 and runc 1.2")
+        return
+    _enable(release)
+    claims.provision("mapped", 64 * MIB)
+    claims.start_pod("mapped", "mapped", hostUsers=False)
+    claims.start_pod("unmapped", "mapped")
+    assert shell("mapped", "cat /proc/self/uid_map").split()[1] != "0"
+    shell("mapped", "echo hello >/volume/file")
+    for pod in ("mapped", "unmapped"):
+        assert shell(pod, "cat /volume/file; stat -c %u:%g /volume/file").split() == ["hello", f"{USER}:{GROUP}"]
+    claims.delete_pods("mapped", "unmapped")
 
 
 def disturb_driver(release: Release, load: Load) -> None:
@@ -204,6 +231,40 @@ def fill_volume(release: Release, load: Load) -> None:
     wait_for(lambda: expected in release.dfs(*checksum), "the refused data is stored")
 
 
+def replace_writer(release: Release, load: Load) -> None:
+    """Replace a pod whose volume is full. Its refused record goes to the trash, not after that of the new pod."""
+    _enable(release)
+    volume_id = claims.provision("journal", MIB, mode="ReadWriteOnce")
+    first, refused, last = (f"SET balance {number}\n" for number in (1, 2, 3))
+
+    def append(pod: str, record: str) -> str:
+        return kubectl.run("kubectl", "exec", pod, IN_APPLICATIONS, "--", "python", "-c", APPEND_RECORD, record)
+
+    def trash_paths() -> list[str]:
+        description = kubectl.run("kubectl", "describe", "pvc", "journal", IN_APPLICATIONS)
+        return re.findall(r"Warning +ChangesNotApplied .*`dfs undelete (\S+)`", description)
+
+    claims.start_pod("departed", "journal")
+    assert append("departed", first) == ""
+    shell("departed", f"head -c {MIB - len(first)} /dev/zero >/volume/filler")
+    assert append("departed", refused) == "Disk quota exceeded"
+    claims.delete_pods("departed")
+    claims.start_pod("successor", "journal")
+    claims.expand(volume_id, 8 * MIB)
+    assert append("successor", last) == ""
+    saved = f"plugins/{NAME}.csi/volumes/*/dfs/unsent/*/state"
+    wait_for(lambda: not list(claims.kubelet_directory().glob(saved)), "the node has no saved changes")
+    journal = release.dfs("cat", f"{_data(volume_id)}/log")
+    assert journal == first + last, journal
+    wait_for(lambda: bool(trash_paths()), "the claim has an event that names the refused record")
+    (path,) = trash_paths()
+    assert path.startswith(f"/volumes/{volume_id}/"), path
+    release.dfs("undelete", path)
+    assert refused in release.dfs("cat", path)
+    print(f"  the refused record was in the trash as {path}")
+    claims.delete_pods("successor")
+
+
 def outside_cluster(release: Release, load: Load) -> None:
     """Install only the driver, as for a cluster outside Kubernetes, and use a new and an existing directory."""
     namespace = "outside"
@@ -218,7 +279,7 @@ def outside_cluster(release: Release, load: Load) -> None:
         )
     external = {"name": NAME, "masters": [f"{NAME}-master-0.{NAME}-master.{NAMESPACE}.svc.cluster.local:7401"]}
     values = {"image": release.values["image"], "clusterSecret": {"existingSecret": "cluster"}}
-    values["csi"] = _driver_values() | {"root": "/other volumes", "externalCluster": external}
+    values["csi"] = claims.driver_values() | {"root": "/other volumes", "externalCluster": external}
     helm = ("other", CHART, f"--namespace={namespace}", "--values=-")
     kubectl.run("helm", "install", *helm, "--wait", stdin=json.dumps(values))
     assert len(kubectl.get("pods", f"--namespace={namespace}")["items"]) == 3
@@ -234,4 +295,4 @@ def outside_cluster(release: Release, load: Load) -> None:
     kubectl.run("helm", "uninstall", "other", f"--namespace={namespace}")
 
 
-STEPS = (share_volume, disturb_driver, lose_driver, fill_volume, outside_cluster)
+STEPS = (share_volume, user_namespace, disturb_driver, lose_driver, fill_volume, replace_writer, outside_cluster)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
+from dfs.mount import device
 from tests.support.kubernetes import cgroups
 from tests.support.kubernetes.components import NODE_ADDRESS, NODE_NAME
 
@@ -23,6 +25,7 @@ KUBELET_SYSCTLS = {
 
 def isolate(directory: Path) -> None:
     socket.sethostname(NODE_NAME)
+    _detach_dfs_mounts(needed=(directory, Path.cwd(), Path(sys.prefix)))
     _mount_sysfs()
     _protect_sysctls(directory / "sysctls")
     _run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run")
@@ -33,6 +36,16 @@ def isolate(directory: Path) -> None:
         _run("mount", "-t", "overlay", "-o", f"lowerdir={path},upperdir={upper},workdir={work}", "overlay", path)
     _run("mount", "--make-rshared", "/")
     _create_network()
+
+
+def _detach_dfs_mounts(needed: tuple[Path, ...]) -> None:
+    """Drop this namespace's copies of the host's dfs mounts, which the host does not notice.
+
+    The unmount of a private mount does not reach its copies, so its daemon would run until the node ends.
+    """
+    for mount in reversed(device.mounts()):
+        if not any(path.is_relative_to(mount.mount_point) for path in needed):
+            device.detach_all(mount.mount_point)
 
 
 def _mount_sysfs() -> None:

@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 
 from tests.support.container import image
-from tests.support.kubernetes import programs, scenarios
+from tests.support.kubernetes import programs, scenarios, upgrade
 from tests.support.kubernetes.images import import_command
 from tests.support.kubernetes.node import running_node
 
@@ -41,9 +41,12 @@ def main() -> None:
     programs.install()
     directory = Path(tempfile.mkdtemp(prefix="dfs-kubernetes-"))
     print(f"the node is in {directory}, which is kept after a failure", flush=True)
-    archive, exit_code = image.build(directory / "dfs.tar"), 0
+    archives, exit_code = [image.build(directory / "dfs.tar")], 0
+    if not arguments.empty and upgrade.upgrade_driver.__name__ in (arguments.only or scenarios.OPTIONAL):
+        archives.append(upgrade.build_earlier_release(directory))
     with running_node(directory) as enter:
-        subprocess.run([enter, *import_command(archive)], check=True)
+        for archive in archives:
+            subprocess.run([enter, *import_command(archive)], check=True)
         if not arguments.empty:
             only = [f"--only={name}" for name in arguments.only or ()]
             exit_code = subprocess.run([enter, sys.executable, "-m", scenarios.__name__, *only], check=False).returncode

@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 
-from tests.support.kubernetes import csi_scenarios, kubectl, network
+from tests.support.kubernetes import csi_scenarios, kubectl, network, upgrade
 from tests.support.kubernetes.components import NODE_NAME
 from tests.support.kubernetes.load import Load
 from tests.support.kubernetes.pods import Pod, check_no_restarts, list_pods, probe_counts, wait_for
@@ -156,7 +156,7 @@ def _start_update(release: Release, annotation: str) -> None:
 
 
 STEPS = (install, delete_leader, rolling_update, blocked_update, add_chunk_server, lose_quorum, verify, reinstall)
-STEPS += csi_scenarios.STEPS
+STEPS += (*csi_scenarios.STEPS, upgrade.upgrade_driver)
 OPTIONAL = [step.__name__ for step in STEPS if step not in (install, verify)]
 
 
