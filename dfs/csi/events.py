@@ -1,17 +1,12 @@
 """Posts the reports of changes that were not applied (dfs.mount.unsent) as Kubernetes events of the volume's claim.
 
-The node plugin keeps its files in the volume's home directory, where no mount service takes them for unsent data:
-
-    persistent-volume   the name of the PersistentVolume
-    posted-ID           how many bytes of a report are posted; ID is a hash of its path and its first line
-
-A report that is removed and written again has another first line, so it is posted from its start.
+The file `posted-ID` in the volume's home directory has how many bytes of a report are posted. ID is a hash of its path
+and its first line, so a report that is removed and written again is posted from its start.
 """
 
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 import threading
 import time
@@ -19,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from dfs.csi import publications
 from dfs.csi.kubernetes_api import KubernetesApi
 from dfs.csi.state import NodeState, name_for
 from dfs.errors import AlreadyExists, DfsError, NotFound
@@ -29,22 +25,9 @@ from dfs.system.files import Sync, publish_file
 
 SCAN_EVERY_S: Final = 10.0
 ENTRIES_SHOWN: Final = 3
-_PERSISTENT_VOLUME: Final = "persistent-volume"
 _FIELD: Final = re.compile(r' (\w+)=("(?:[^"\\]|\\.)*"|\S+)')  # of a log line
 
 log = get_logger(__name__)
-
-
-def record_volume(home: Path, target: Path) -> None:
-    """Record the PersistentVolume that the kubelet publishes on `…/kubernetes.io~csi/NAME/mount`. Never raise."""
-    if target.parent.parent.name != "kubernetes.io~csi":
-        return
-    file, name = home / _PERSISTENT_VOLUME, os.fsencode(target.parent.name)
-    try:
-        if not file.exists() or file.read_bytes() != name:
-            publish_file(file, name, Sync.FULL)
-    except OSError as error:
-        log.warning("csi_volume_not_recorded", reason=str(error), effect="its claim gets no events from this node")
 
 
 def describe(lines: list[str], node_name: str, report: Path) -> str:
@@ -75,16 +58,17 @@ class Events:
         for name in self._state.names():
             for report in (file for file in self._state.files(name) if file.name == REPORT):
                 try:
-                    with suppress(FileNotFoundError):  # the report was removed, or no pod has used the volume
-                        self._post_new_part(self._state.home(name), report)
+                    with suppress(FileNotFoundError):  # the report was removed
+                        self._post_new_part(name, report)
                 except (DfsError, OSError) as error:
                     log.warning("csi_event_not_posted", report=report, reason=str(error), action="retrying")
 
-    def _post_new_part(self, home: Path, report: Path) -> None:
-        volume = (home / _PERSISTENT_VOLUME).read_text(encoding="utf-8")
+    def _post_new_part(self, name: str, report: Path) -> None:
+        if not (volume := self._state.persistent_volume(name)):
+            return
         with report.open("rb") as file:
             report_id = hashlib.sha256(bytes(report) + file.readline()).hexdigest()[:16]
-            posted = home / f"posted-{report_id}"
+            posted = self._state.home(name) / f"posted-{report_id}"
             start = file.seek(int(posted.read_bytes()) if posted.exists() else 0)
             lines = [line for line in file if line.endswith(b"\n")]  # a mount may be writing the last one
         if not lines:
@@ -133,7 +117,8 @@ def _run(state: NodeState, events: Events) -> None:
 def _record_published_volumes(state: NodeState) -> None:
     """Record the volumes that an earlier release has published. Their targets are bind mounts of the staging path."""
     mounts, names = device.mounts(), set(state.names())
-    homes = {one.number: state.home(name) for one in mounts if (name := name_for(one.mount_point)) in names}
+    staged = {one.number: name for one in mounts if (name := name_for(one.mount_point)) in names}
     for mount in mounts:
-        if mount.number in homes:
-            record_volume(homes[mount.number], mount.mount_point)
+        if mount.number in staged:
+            with suppress(OSError):  # the volume has just been unstaged
+                publications.record(state, staged[mount.number], mount.mount_point)

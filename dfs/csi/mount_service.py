@@ -202,7 +202,7 @@ class MountService:
     def _task(self, name: str) -> Task:
         if (staging := self._state.staging(name)) is None:
             raise NotFound(f"{str(self._state.staging_file(name))!r} is missing")
-        access = hosted.key_access(self._state.key_file(name, staging))
+        access = self._state.access(staging)
         return Task(access, staging.directory, Path(staging.mount_point), mount_options(staging.options), None)
 
     def _mount(self, name: str, connection: socket.socket) -> int:

@@ -9,18 +9,18 @@ from __future__ import annotations
 import errno
 import os
 import time
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
 from dfs import paths
-from dfs.client import ClusterAccess, DfsClient
-from dfs.csi import arguments, events, spec, statistics
-from dfs.csi.arguments import SECRET_KEY, require
+from dfs.client import DfsClient
+from dfs.csi import arguments, events, publications, spec, statistics
+from dfs.csi.arguments import require
 from dfs.csi.bind_mount import bind
 from dfs.csi.channel import Message
 from dfs.csi.exclusion import Exclusion
 from dfs.csi.keeper import Keeper
+from dfs.csi.kubernetes_api import KubernetesApi
 from dfs.csi.metrics import node_metrics
 from dfs.csi.server import Fields, Methods, serving
 from dfs.csi.state import NodeState, Staging, name_for
@@ -29,7 +29,6 @@ from dfs.errors import AlreadyExists, ConfigError, Conflict, InvalidArgument, No
 from dfs.log import get_logger
 from dfs.mount import device, succession
 from dfs.mount.hosted import key_access
-from dfs.net.key_file import KeyFile
 from dfs.net.metrics_port import MetricsPort, metrics_renderer
 
 MOUNT_TIMEOUT_S: Final = 110.0  # the kubelet waits for two minutes
@@ -66,11 +65,13 @@ class Node:
                 "a static volume needs both the attribute `path` and a nodeStageSecretRef; a StorageClass has no Secret"
             )
         directory = paths.normalise(static) if static else self._provisioned_directory(request.volume_id)
-        key = _own_key(request.secrets) if static else None
+        key = publications.own_key(request.secrets) if static else None
         staging = Staging(request.volume_id, str(path), directory, options, has_own_key=key is not None)
         with self._exclusion.of(str(path)):
-            if key is not None and self._state.staging(name_for(path)) == staging and _mount_at(path) is not None:
-                self._require_key(staging, key)
+            if _mount_at(path) is None:  # the record of an earlier staging must not refuse this one's pods
+                self._state.persistent_volume_file(name_for(path)).unlink(missing_ok=True)
+            elif key is not None and self._state.staging(name_for(path)) == staging:
+                publications.require_key(self._state, staging, key)
             self._mount(staging, "" if key is None else key.to_text())
 
     def _provisioned_directory(self, volume_id: str) -> str:
@@ -108,14 +109,15 @@ class Node:
 
     def _publish(self, request: Any) -> None:
         require(request, "volume_id", "target_path", "volume_capability")
-        options = arguments.option_text(request.volume_capability)
+        arguments.option_text(request.volume_capability)
         if not request.staging_target_path:
             raise NotPermitted("the request lacks staging_target_path")
         path, target = _resolved(request.staging_target_path), _resolved(request.target_path)
         with self._exclusion.of(str(path), str(target)):
             if (staging := self._state.staging(name_for(path))) is None or staging.volume_id != request.volume_id:
                 raise NotPermitted(f"the volume is not staged on {str(path)!r}")
-            self._require_match(staging, request, options)
+            publications.require_match(self._state, staging, request, KubernetesApi.of_pod())
+            publications.record(self._state, name_for(path), target)
             mount, present = self._mount(staging), _mount_at(target)
             is_read_only = request.readonly or mount.is_read_only  # the kubelet passes only the first access mode
             if present is not None and (present.source, present.is_read_only) != (mount.source, is_read_only):
@@ -126,30 +128,11 @@ class Node:
                 device.detach_all(target)  # a bind mount of an earlier, dead mount
                 target.mkdir(0o750, exist_ok=True)
                 bind(mount, target, is_read_only=is_read_only)
-            events.record_volume(self._state.home(name_for(path)), target)
-
-    def _require_match(self, staging: Staging, request: Any, options: str) -> None:
-        """The kubelet stages a handle once on a node, even if several PersistentVolumes have it."""
-        static = arguments.settings(request.volume_context, ["path"]).get("path")
-        if bool(static) != staging.has_own_key or (static and paths.normalise(static) != staging.directory):
-            raise _mismatch(staging, "for another path")
-        if any(pair.key == SECRET_KEY for pair in request.secrets):
-            self._require_key(staging, _own_key(request.secrets))
-        if arguments.mount_options(options) != arguments.mount_options(staging.options):
-            raise _mismatch(staging, f"with the mount options {staging.options!r}, not {options!r}")
-
-    def _require_key(self, staging: Staging, key: KeyFile) -> None:
-        """A rotation keeps the ID."""
-        if (staged := self._access(staging).key) is None or staged.id != key.key.id:
-            raise _mismatch(staging, "with another access key")
-
-    def _access(self, staging: Staging) -> ClusterAccess:
-        return key_access(self._state.key_file(name_for(staging.mount_point), staging))
 
     def _record_start(self, staging: Staging) -> None:
         """Supersede the unstored changes of earlier pods, and have those on this node moved to the trash now."""
         name = name_for(staging.mount_point)
-        with DfsClient(self._access(staging)) as client:
+        with DfsClient(self._state.access(staging)) as client:
             succession.record_start(client, staging.directory, self._keeper.mount_id(name))
         for saved in self._state.saved_states(name):
             saved.touch()
@@ -189,22 +172,6 @@ class Node:
         return (
             f"the cluster lacks some changes to the volume; see {str(files[0].parent)!r} on the node" if files else ""
         )
-
-
-def _mismatch(staging: Staging, difference: str) -> NotPermitted:
-    return NotPermitted(
-        f"the volumeHandle {staging.volume_id!r} is mounted on this node {difference}; give each PersistentVolume its "
-        "own volumeHandle, or delete the pods on this node that use the earlier settings"
-    )
-
-
-def _own_key(secrets: Iterable[Any]) -> KeyFile:
-    if (text := {pair.key: pair.value for pair in secrets}.get(SECRET_KEY)) is None:
-        raise InvalidArgument(f"the Secret of nodeStageSecretRef needs the entry `{SECRET_KEY}`, with a dfs key file")
-    try:
-        return KeyFile.parse(text.encode(), "of nodeStageSecretRef")
-    except ConfigError as error:
-        raise InvalidArgument(error.message) from None
 
 
 def _resolved(text: str) -> Path:

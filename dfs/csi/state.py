@@ -1,10 +1,15 @@
-"""The directory that the node plugin and the mount service share on a node. The mount service writes the files.
+"""The directory that the node plugin and the mount service share on a node.
 
     mounts.sock                 the socket of the mount service
     serving.lock, present.lock  see dfs.csi.mount_service
     volumes/NAME/staging.json   exists while the volume is staged; NAME is a hash of the staging path
     volumes/NAME/key            the access key of a static volume
     volumes/NAME/dfs/unsent/    the saved changes of its mounts (dfs.mount.handover.saved)
+
+The mount service writes those files, and the node plugin these:
+
+    volumes/NAME/persistent-volume  the name of the PersistentVolume that was published last
+    volumes/NAME/posted-ID          see dfs.csi.events
 
 A new mount service takes over from an older release, so these names and fields only grow.
 """
@@ -23,7 +28,9 @@ from typing import Final
 
 import msgspec
 
+from dfs.client import ClusterAccess
 from dfs.mount.handover.saved import MOUNTED, OUTDATED, STATE, SavedState
+from dfs.mount.hosted import key_access
 from dfs.startup.descriptor_limit import raise_descriptor_limit
 from dfs.system.files import opened_fd
 
@@ -100,6 +107,19 @@ class NodeState:
 
     def key_file(self, name: str, staging: Staging) -> Path:
         return self.home(name) / "key" if staging.has_own_key else self.driver_key_file
+
+    def access(self, staging: Staging) -> ClusterAccess:
+        return key_access(self.key_file(name_for(staging.mount_point), staging))
+
+    def persistent_volume_file(self, name: str) -> Path:
+        return self.home(name) / "persistent-volume"
+
+    def persistent_volume(self, name: str) -> str:
+        """Return "" if no pod has used the volume."""
+        try:
+            return self.persistent_volume_file(name).read_text(encoding="utf-8")
+        except FileNotFoundError:
+            return ""
 
     def unsent_files(self, name: str = "*") -> list[Path]:
         """Return the saved states, their reports and the local copies, of one volume or of all."""

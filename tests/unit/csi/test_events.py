@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from dfs.csi import events, node_key
-from dfs.csi.events import Events, describe, record_volume
+from dfs.csi import events, node_key, publications
+from dfs.csi.events import Events, describe
 from dfs.csi.kubernetes_api import KubernetesApi
 from dfs.csi.state import UNSENT, NodeState
 from dfs.errors import ConfigError
@@ -50,7 +50,7 @@ def report(state):
     """The path of the report of a published volume."""
     directory = state.home("one") / UNSENT / "mount"
     directory.mkdir(parents=True)
-    record_volume(state.home("one"), TARGET)
+    publications.record(state, "one", TARGET)
     return directory / REPORT
 
 
@@ -150,14 +150,9 @@ def test_the_message_for_many_files_has_the_first_ones_and_the_count():
     assert message.endswith("These are the first 3 of 1000 changes. The node lists them in /report")
 
 
-def test_a_failure_to_record_the_volume_does_not_fail_its_publication(tmp_path):
-    record_volume(tmp_path / "missing", TARGET)
-    assert not list(tmp_path.iterdir())
-
-
 def test_nothing_happens_outside_kubernetes(state, tmp_path, monkeypatch):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    record_volume(tmp_path, Path("/mnt/pod"))
+    publications.record(state, "one", Path("/mnt/pod"))
     events.start(state, "dfs.csi", "node-7")
     assert not list(tmp_path.iterdir())
     assert "dfs events" not in [thread.name for thread in threading.enumerate()]

@@ -12,7 +12,8 @@ kind: ServiceAccount
 metadata:
   {{- include "dfs.metadata" $plugin | nindent 2 }}
 ---
-# The node plugin finds the claim of a volume, and reports the changes that were not applied as its events.
+# The node plugin compares PersistentVolumes that share a handle, and finds the claim of a volume to report
+# the changes that were not applied as its events.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
