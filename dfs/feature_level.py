@@ -89,3 +89,5 @@ LEVEL_VERSIONED_LINKS: Final = 7  # a versioned file can get hard links, and eac
 LEVEL_DRAFTS: Final = 7  # the commits of a file that a program is still writing are one version
 LEVEL_CONSENT: Final = 7  # a versioned directory records how long access keys may lock in compliance mode
 LEVEL_YIELDING_TAILS: Final = 7  # a tail is sealed when a command needs the quota that it reserves
+LEVEL_CREATED: Final = 7  # the state records the feature level at which the cluster was created
+LEVEL_YIELDING_DELETES: Final = 7  # what the cluster secret deletes can give way to the writes of an access key

@@ -189,17 +189,20 @@ class NamespaceCalls(LockCalls, TreeCalls):
         self._change(lambda call: m.RemoveDirectory(call, path), m.Done)
 
     def delete(
-        self, path: AnyPath, *, recursive: bool = False, skip_trash: bool = False, version: int = 0
+        self, path: AnyPath, *, recursive: bool = False, skip_trash: bool = False, version: int = 0, yields_to: str = ""
     ) -> m.DeleteReply:
         """Move a file, or with `recursive` a directory tree, to the trash. `skip_trash` bypasses the trash.
 
         Snapshots and versioned directories keep their versions. A name of a file that has other hard links is removed
         without going to the trash. A nonzero `version` is a precondition: raise `Conflict` if the file has a different
-        version.
+        version. On a full cluster, the entry expires early for writes of the access key named `yields_to`, which needs
+        the cluster secret and is ignored below feature level 7.
         """
         path = paths.normalise(path)
         self._require_condition(version)
-        return self._change(lambda call: m.Delete(call, path, recursive, skip_trash, 0, version), m.DeleteReply)
+        return self._change(
+            lambda call: m.Delete(call, path, recursive, skip_trash, 0, version, yields_to), m.DeleteReply
+        )
 
     def rename(
         self,

@@ -60,6 +60,25 @@ async def test_oldest_trash_of_the_writing_key_gives_way(cluster):
 
 
 @simulated("abc", **LONG_GRACE)
+async def test_what_was_deleted_for_a_key_gives_way_after_its_own_trash(cluster):
+    app, other = [await cluster.clients.create_key(name, "/") for name in ("app", "other")]
+    for name in ("older", "newer"):
+        await cluster.put(f"/{name}", [MIB] * 3)
+        await cluster.clients.delete_for("app", f"/{name}")
+    await fill_trash(cluster, app, "0")
+    await fill_disks(cluster)
+    error, _ = await refusal_of(cluster, other)
+    assert error.details[errors.SPACE] == errors.SPACE_EXHAUSTED
+    for left in (["older", "newer"], ["newer"]):
+        await cluster.clients.wait_for_room(app)
+        assert trash_of(cluster) == left
+        await cluster.step(20)
+        await fill_disks(cluster)
+    (expired,) = (await cluster.ask(m.GetClusterStatus())).expired_trash
+    assert (expired.key_name, expired.entry_count, expired.size) == ("app", 2, 4 * MIB)
+
+
+@simulated("abc", **LONG_GRACE)
 async def test_write_without_own_trash_is_refused_at_once(cluster):
     app = await cluster.clients.create_key("app", "/")
     await fill_trash(cluster, b"", ["admin"])

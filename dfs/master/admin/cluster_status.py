@@ -108,6 +108,7 @@ class ClusterStatusReporter:
             has_hard_mounts=self._config.hard_mounts,
             reached_limits=reached_limits(state.parts, now_ms),
             needs_compliance_consent=self._config.compliance_consent,
+            created_level=state.parts.lineage.created_level,
             expired_trash=self._reclaimer.expired_trash(),
             protection=protection_status(
                 state.parts, self._monitor.server_set(), replicated, groups, self._config.replication

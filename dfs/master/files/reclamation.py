@@ -1,8 +1,8 @@
 """What the leader does for a write that finds the chunk servers full.
 
 If deleted data is about to free enough space, the write waits. Otherwise the oldest trash entries of the writer's own
-access key expire, a step at a time. If they cannot free enough, they stay, and the refusal says that waiting is
-pointless.
+access key expire, a step at a time. Only if they cannot free enough, those that were deleted with `yields_to` for the
+key follow. If both together cannot, they stay, and the refusal says that waiting is pointless.
 
 An entry expires whole, even a large directory. It stays if it would free nothing, because a snapshot or a copy has its
 data or the masters store it inline. Nothing expires early while a newer copy of the metadata is kept. Only a write that
@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final
 
@@ -102,7 +102,7 @@ class SpaceReclaimer:
     async def _check_put(self, query: m.CheckPut, context: RequestContext, serve: Handler) -> m.Message:
         """Refuse a file that cannot fit, before its upload makes the key's trash expire in vain."""
         reply, parts = await serve(query, context), self._state.parts
-        trash_size = parts.trash.of_keys.size_of(context.caller.key_id)
+        trash_size = parts.trash.of_keys.size_of(parts.yielding_accounts(context.caller.key_id))
         if not trash_size or parts.level < LEVEL_YIELDING_TRASH or parts.erasure_policies or parts.released:
             return reply
         trims, servers = self._monitor.healing.trims, parts.servers.all()
@@ -131,12 +131,12 @@ class SpaceReclaimer:
         if now_s < self._freeing_s + SETTLE_BEATS * beat_s:
             return errors.SPACE_FREEING if now_s < self._freeing_since_s + errors.SPACE_WAIT_S else ""
         self._freeing_since_s = math.inf
-        has_trash = parts.level >= LEVEL_YIELDING_TRASH and self._can_suffice(key_id, shortage)
+        accounts = self._needed_accounts(key_id, shortage) if parts.level >= LEVEL_YIELDING_TRASH else ()
         if now_s < self._full_since_s + beat_s:  # the next heartbeats may report room
-            return errors.SPACE_FREEING if has_trash else ""
-        if has_trash:
+            return errors.SPACE_FREEING if accounts else ""
+        if accounts:
             self._has_stepped_blindly = not any(map(room_of, shortage.full))
-            await self._expire(key_id, self._step_size(shortage))
+            await self._expire(key_id, accounts, self._step_size(shortage))
             return errors.SPACE_FREEING
         return "" if self._may_free(shortage) else errors.SPACE_EXHAUSTED
 
@@ -163,8 +163,13 @@ class SpaceReclaimer:
         rooms = sorted((room_of(seen) + self._counted[1][seen.server_id] for seen in shortage.full), reverse=True)
         return self._config.chunk_size - rooms[shortage.missing_count - 1]
 
-    def _can_suffice(self, key_id: bytes, shortage: Shortage) -> bool:
-        """Whether a key's trash is large enough to make room.
+    def _needed_accounts(self, key_id: bytes, shortage: Shortage) -> Sequence[bytes]:
+        """Return the key's own account if that can make room, otherwise all that yield to it, or none."""
+        choices = (key_id,), self._state.parts.yielding_accounts(key_id)
+        return next((accounts for accounts in choices if self._can_suffice(accounts, shortage)), ())
+
+    def _can_suffice(self, accounts: Sequence[bytes], shortage: Shortage) -> bool:
+        """Whether the trash of these accounts is large enough to make room.
 
         A server without any room may be below `disk_reserve`, and does not report by how much. If one step has not
         changed that, the trash must cover the whole reserve.
@@ -173,9 +178,9 @@ class SpaceReclaimer:
         if self._has_stepped_blindly and not any(map(room_of, shortage.full)):
             missing_size += self._config.disk_reserve
         needed_size = self._logical_size(missing_size)
-        if trash.of_keys.size_of(key_id) < needed_size:
+        if trash.of_keys.size_of(accounts) < needed_size:
             return False
-        selection = oldest_entries(self._state.parts, key_id, needed_size)
+        selection = oldest_entries(self._state.parts, accounts, needed_size)
         return len(selection.entries) >= SELECTED_MAX or selection.freed_size >= needed_size
 
     def _deleted_chunks(self) -> Iterator[tuple[int, tuple[ServerId, ...]]]:
@@ -201,8 +206,8 @@ class SpaceReclaimer:
         stored_size = sum(min(need, STEP_CHUNKS * chunk_size) for need in needs)
         return -(-stored_size // min(self._config.replication, len(shortage.full)))
 
-    async def _expire(self, key_id: bytes, wanted_size: int) -> None:
-        entries = oldest_entries(self._state.parts, key_id, wanted_size).entries
+    async def _expire(self, key_id: bytes, accounts: Sequence[bytes], wanted_size: int) -> None:
+        entries = oldest_entries(self._state.parts, accounts, wanted_size).entries
         pending = iter(sorted(entries))
         while ids := tuple(islice(pending, STEP_MAX)):
             size = saturated(sum(entries[trash_id].node.size for trash_id in ids))

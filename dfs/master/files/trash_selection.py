@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -26,13 +26,13 @@ class Selection:
     freed_size: int = 0
 
 
-def oldest_entries(parts: StateParts, key_id: bytes, wanted_size: int) -> Selection:
-    """Select a key's oldest entries that free `wanted_size` bytes. Stop early after about `SELECTED_MAX` entries.
+def oldest_entries(parts: StateParts, accounts: Sequence[bytes], wanted_size: int) -> Selection:
+    """Select the accounts' oldest entries that free `wanted_size` bytes. Stop after about `SELECTED_MAX` entries.
 
     The data of failed writes is left out, because it is the only copy and nobody has deleted it.
     """
     counter = _ReferenceCounter(parts)
-    for charge in parts.trash.of_keys.charges_of(key_id):
+    for charge in parts.trash.of_keys.charges_of(accounts):
         if counter.selection.freed_size >= wanted_size or len(counter.selection.entries) >= SELECTED_MAX:
             break
         if (entry := parts.trash.get(charge.trash_id)) is not None and not is_saved_path(entry.path):

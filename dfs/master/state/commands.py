@@ -87,7 +87,7 @@ class ContinueSweep(m.Message, frozen=True, array_like=True):
 
 @m.message(0x08F2)
 class ExpireKeyTrash(m.Message, frozen=True, array_like=True):
-    """Free those of these trash entries that the access key has deleted, because the cluster is full.
+    """Free those of these trash entries that give way to the access key, because the cluster is full.
 
     `size` is that of the entries when the leader chose them. Reply: EmptyTrashReply.
     """

@@ -86,6 +86,7 @@ class GetClusterStatusReply(Message, frozen=True, array_like=True):
     has_hard_mounts: bool = False  # `hard_mounts` in the leader's cluster.ini
     reached_limits: tuple[str, ...] = ()  # cluster-wide ones: entries, size, extents or sessions
     needs_compliance_consent: bool = False  # `compliance_consent` in the leader's cluster.ini
+    created_level: int = 0  # the feature level at which the cluster was created; 0 if below 7, or for an access key
 
     @property
     def is_state_missing(self) -> bool:
@@ -334,6 +335,7 @@ class Delete(Mutation, frozen=True, array_like=True):
     skip_trash: bool = False
     inode: int = 0  # if not 0, fail with `Conflict` unless the entry has this inode
     version: int = 0  # the same precondition on the version
+    yields_to: str = ""  # the name of an access key, for whose writes the entry expires early on a full cluster
 
 
 @message(0x0203)

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from dfs.master.state.table import UNCHANGED, IncarnationEnd, Table
+from dfs.master.state.table import UNCHANGED, ExportField, IncarnationEnd, Table
 from dfs.master.state.tree.namespace import FIRST_ID
 from dfs.master.state.tree.nodes import File
 from dfs.net.messages import Position, branch_of
@@ -47,6 +47,7 @@ class Lineage:
         self.content_salt = row.content_salt  # see `content_id`; a restore keeps it
         self.rewrite_count = row.rewrite_count  # the changes that were made by compaction and erasure coding
         self.rewrite_base_ms = row.rewrite_base_ms  # see `StateSummary`
+        self.created_level = row.created_level  # the cluster's first feature level; 0 if that was below `LEVEL_CREATED`
 
     def end_incarnation(self, end: IncarnationEnd) -> None:
         """Record the gap that follows the incarnation, and skip the identifiers that were reserved in it."""
@@ -86,6 +87,7 @@ class Lineage:
             self.content_salt,
             self.rewrite_count,
             self.rewrite_base_ms,
+            self.created_level,
         )
         return [] if row == _INITIAL else [row]
 
@@ -111,6 +113,7 @@ class LineageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     content_salt: int = 0
     rewrite_count: int = 0
     rewrite_base_ms: int = 0
+    created_level: int = 0
 
 
 class LineageRows(msgspec.Struct, frozen=True, array_like=True, tag=140):
@@ -122,7 +125,7 @@ _INITIAL: Final = LineageRow(FIRST_ID, 0, 0, 0)
 LINEAGE: Final = Table[Lineage, LineageRow](
     piece=LineageRows,
     export_name="lineage",
-    export_fields={},
+    export_fields={"created_level": ExportField("created_level", is_omitted_if_empty=True)},
     rows=lambda lineage: ((40, row) for row in lineage.rows()),
     restore=Lineage.restore,
     check_invariants=Lineage.check_invariants,

@@ -10,6 +10,7 @@ from dataclasses import replace
 from dfs.errors import Conflict, InvalidArgument, NotFound
 from dfs.feature_level import (
     LEVEL_COMPACTION,
+    LEVEL_CREATED,
     LEVEL_DISKS,
     LEVEL_FIRST,
     LEVEL_INLINE,
@@ -202,7 +203,8 @@ def continue_sweep(parts: StateParts, command: commands.ContinueSweep) -> Done:
     is_user_change=False,
 )
 def expire_key_trash(parts: StateParts, command: commands.ExpireKeyTrash) -> EmptyTrashReply:
-    due = sorted({it for it in command.trash_ids if parts.trash.of_keys.is_charged(it, command.key_id)})
+    accounts = parts.yielding_accounts(command.key_id)
+    due = sorted({it for it in command.trash_ids if parts.trash.of_keys.is_charged(it, accounts)})
     return EmptyTrashReply(len(due), parts.namespace.purge(due), False)
 
 
@@ -305,6 +307,8 @@ def raise_level(parts: StateParts, command: commands.RaiseLevel) -> Done:
         parts.lineage.choose_salt(parts.clock_ms, parts.writers.incarnation)
     if parts.level < LEVEL_PULL_NOTES <= command.level:
         parts.removed_snapshots.cover(parts.calendar_ms)
+    if parts.level == LEVEL_FIRST and parts.is_untouched and command.level >= LEVEL_CREATED:
+        parts.lineage.created_level = command.level
     starts_timelines = parts.level < LEVEL_TIMELINES <= command.level
     parts.raise_level(command.level)
     for root in sorted(parts.versioned) if starts_timelines else ():

@@ -20,6 +20,7 @@ from dfs.feature_level import (
     LEVEL_NAMES,
     LEVEL_PRESERVING_COPIES,
     LEVEL_WHITEOUTS,
+    LEVEL_YIELDING_DELETES,
 )
 from dfs.master.state import error_texts
 from dfs.master.state.content import extents
@@ -48,6 +49,7 @@ from dfs.master.state.queries import symlinks
 from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.tree.copies import Copier, is_linked, without_histories
 from dfs.master.state.tree.detached import is_detached, trash_path
+from dfs.master.state.tree.key_trash import yielding_account
 from dfs.master.state.tree.namespace import ResolvedPath, files_below
 from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.tree.path_bounds import check_names
@@ -56,6 +58,7 @@ from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.attributes import DIRECTORY_MODE, WHITEOUT_MODE, new_entry, new_file
 from dfs.net.parts import TIME_MS_MIN, TIME_NOW, Kind, NewAttributes, saturated, split_time
+from dfs.net.security.access_key import check_key_name
 from dfs.paths import ROOT, SNAPSHOTS, basename, join, parent, shown, split
 
 EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
@@ -115,9 +118,16 @@ def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
 
 @mutation(
     m.Delete,
-    since=Since(LEVEL_FIRST, refuses={"inode": LEVEL_ATTRIBUTES, "version": LEVEL_ATTRIBUTES}),
+    since=Since(
+        LEVEL_FIRST,
+        refuses={"inode": LEVEL_ATTRIBUTES, "version": LEVEL_ATTRIBUTES},
+        drops={"yields_to": LEVEL_YIELDING_DELETES},
+    ),
     paths={"path": no_follow()},
-    rights=Rights(lambda it: [need_unless_upload(WRITE, it.path, effects.aborts_own_upload, is_entry=True)]),
+    rights=Rights(
+        lambda it: [need_unless_upload(WRITE, it.path, effects.aborts_own_upload, is_entry=True)],
+        node_only_flag="yields_to",
+    ),
     seals=True,
     changes={"path": Change.TREE},
     shares=(),
@@ -130,6 +140,8 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
 
     Only the last live name of a file with hard links goes to the trash.
     """
+    if command.yields_to:
+        check_key_name(command.yields_to)
     resolved, node = existing(parts, command.path)
     require_expected(command.path, node, command.inode, command.version)
     if resolved.is_root:
@@ -145,6 +157,8 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
         parts.forget_directory(command.path, node)
         return m.DeleteReply(kind, 0 if has_other_names else file_count, saturated(node.size), 0, 0, parts.now_us)
     trash_id = parts.namespace.move_to_trash(resolved, parts.now_us, parts.clock_ms)
+    if command.yields_to:
+        parts.trash.charge_entry(yielding_account(command.yields_to), trash_id)
     parts.forget_directory(command.path, node)
     return m.DeleteReply(
         kind, file_count, saturated(node.size), parts.calendar_ms + parts.trash_keep_ms, trash_id, parts.now_us

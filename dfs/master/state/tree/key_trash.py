@@ -4,6 +4,9 @@ A delete by a key is never refused. If it takes the key over its limit, the key'
 have deleted those permanently itself, which is not true of other entries in its directory, so only they are charged to
 it. The entries of the command that exceeded the limit are kept. The oldest entries also give way to the key's writes on
 a full cluster (dfs.master.files.reclamation).
+
+Entries are charged to an *account*, which is normally the ID of a key. What the cluster secret deletes with `yields_to`
+goes to a second account of the key, which has no limits, and so gives way only on a full cluster.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ STEP_MAX = 1_000  # entries expired after each command, as many as one `DeleteMa
 
 
 class TrashCharge(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The key that deleted a trash entry, and the entry's files, directories and logical bytes at that time."""
+    """The account of a trash entry, and the entry's files, directories and logical bytes at that time."""
 
     trash_id: int
     key_id: bytes
@@ -55,6 +58,11 @@ class _Usage:
 
 
 _UNUSED: Final = _Usage()
+
+
+def yielding_account(key_name: str) -> bytes:
+    """Return a key's second account. It goes by name, so that it passes to the replacement of a revoked key."""
+    return b"yields to the key " + key_name.encode()  # longer than a key ID
 
 
 class KeyTrash:
@@ -94,15 +102,15 @@ class KeyTrash:
             if not self._usage[key_id].ids:
                 del self._usage[key_id]
 
-    def size_of(self, key_id: bytes) -> int:
-        return self._usage.get(key_id, _UNUSED).size
+    def size_of(self, accounts: Sequence[bytes]) -> int:
+        return sum(self._usage.get(account, _UNUSED).size for account in accounts)
 
-    def charges_of(self, key_id: bytes) -> Iterator[TrashCharge]:
-        """Yield the entries of a key, oldest first."""
-        return map(self._charges.__getitem__, self._usage.get(key_id, _UNUSED).ids)
+    def charges_of(self, accounts: Sequence[bytes]) -> Iterator[TrashCharge]:
+        """Yield the entries of one account after another, oldest first."""
+        return (self._charges[it] for account in accounts for it in self._usage.get(account, _UNUSED).ids)
 
-    def is_charged(self, trash_id: int, key_id: bytes) -> bool:
-        return trash_id in self._charges and self._charges[trash_id].key_id == key_id
+    def is_charged(self, trash_id: int, accounts: Sequence[bytes]) -> bool:
+        return trash_id in self._charges and self._charges[trash_id].key_id in accounts
 
     def enforce(self, excess: TrashExcess) -> None:
         """Schedule the expiry of a key's oldest entries if it is over a limit."""

@@ -111,9 +111,12 @@ class Trash:
     def charge(self, key_id: bytes, first_id: int, size_max: int) -> None:
         """Charge the entries from `first_id` on to the access key whose command has just added them."""
         for trash_id in range(first_id, self.next_id):
-            node = self._entries[trash_id].node
-            self.of_keys.charge(TrashCharge(trash_id, key_id, count_nodes(node), saturated(node.size)))
+            self.charge_entry(key_id, trash_id)
         self.of_keys.enforce(TrashExcess(key_id, first_id, size_max))
+
+    def charge_entry(self, account: bytes, trash_id: int) -> None:
+        node = self._entries[trash_id].node
+        self.of_keys.charge(TrashCharge(trash_id, account, count_nodes(node), saturated(node.size)))
 
     def remove(self, trash_ids: Sequence[int]) -> list[Trashed]:
         """Remove and return existing entries. `trash_ids` must be ascending."""

@@ -91,6 +91,10 @@ class Clients:
     async def delete_as(self, key_id: bytes, path: str) -> None:
         await self._cluster.ask(FromKey(key_id, m.Delete(CallId(new_session_id(), 1, 1), path, recursive=True)))
 
+    async def delete_for(self, key_name: str, path: str) -> None:
+        """Delete with the cluster secret, so that the entry gives way to the writes of an access key."""
+        await self._cluster.change(m.Delete, path, recursive=True, yields_to=key_name)
+
     async def append(self, path: str, size: int) -> ChunkHandle | None:
         """Append a record, and return its tail. An appender needs no master for as long as its tail works."""
         if path in self._appending:

@@ -8,7 +8,7 @@ import pytest
 
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import AsKey, ExpireTrash, RaiseLevel, as_caller, encode_command
+from dfs.master.state.commands import AsKey, ExpireKeyTrash, ExpireTrash, RaiseLevel, as_caller, encode_command
 from dfs.master.state.queries.listings import list_trash
 from dfs.master.state.tree import key_trash
 from dfs.net import messages as m
@@ -113,6 +113,30 @@ def test_expiry_continues_in_bounded_steps_after_a_checkpoint_or_export(world: W
             state.apply(state.clock_ms, ExpireTrash(10))
             assert trashed(state) == left
         state.check_invariants()
+
+
+def test_an_entry_that_yields_to_a_key_is_exempt_from_its_limits(world: World, team: User, monkeypatch) -> None:
+    monkeypatch.setattr(key_trash, "KEY_TRASH_NODES_MAX", 3)
+    for name in "abc":
+        team.put(f"/data/volume/{name}", b"data")
+    assert team.code(m.Delete, "/data/volume", recursive=True, yields_to="team") == "access_denied"
+    assert world.admin.code(m.Delete, "/data/volume", recursive=True, yields_to="no name") == "invalid_argument"
+    world.admin.do(m.Delete, "/data/volume", recursive=True, yields_to="team")
+    discard(team, *"abcd")
+    assert trashed(world.state) == "volume b c d"
+
+
+def test_an_entry_yields_to_the_replacement_of_a_revoked_key_also_after_an_export(world: World, team: User) -> None:
+    team.put("/data/f", b"data")
+    trash_id = world.admin.do(m.Delete, "/data/f", yields_to="team").trash_id
+    world.admin.do(m.RevokeKey, "team")
+    successor = world.user(world.admin.do(m.CreateKey, b"s" * 16, "team", "/data", ALL).key)
+    other, state = world.key("other"), MasterState()
+    state.load(import_pieces(export_lines(world.state.dump(), cluster="test", log_index=1)))
+    for user, left in ((other, "f"), (successor, "")):
+        state.apply(state.clock_ms, ExpireKeyTrash(user.caller.key_id, (trash_id,), 4))
+        assert trashed(state) == left
+    state.check_invariants()
 
 
 def test_count_survives_a_change_of_leader(world: World, team: User) -> None:

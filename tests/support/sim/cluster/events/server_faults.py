@@ -77,7 +77,8 @@ async def _write_at_the_cost_of_the_trash(run: Run) -> None:
     key_id = await clients.create_key("app", "/")
     for _ in range(3):
         with contextlib.suppress(DfsError):
-            await clients.delete_as(key_id, run.path())
+            path = run.path()
+            await (clients.delete_as(key_id, path) if run.rng.random() < 0.5 else clients.delete_for("app", path))
     await clients.wait_for_room(key_id, 15)
 
 
