@@ -17,9 +17,15 @@ DATA: Final = "data"  # the directory that pods see; its parent has the snapshot
 SECRET_KEY: Final = "key"  # noqa: S105 - the entry of a Kubernetes Secret that has a key file
 CAPACITY_DEFAULT: Final = 1024**3
 CAPACITY_MAX: Final = SIZE_TOTAL_MAX // REPLICATION_MAX  # bytes; the quota includes the replicas
+BYTES_PER_INODE: Final = "bytesPerInode"  # a parameter of the StorageClass; 0 is no limit on files
+BYTES_PER_INODE_DEFAULT: Final = 16384  # as in ext4
+INODES_MIN: Final = 16  # as in ext4
+STATIC_TEXT: Final = "a static volume cannot be expanded, cloned or snapshotted"
 NAME_SIZE_MAX: Final = 128  # the specification's limit for a string
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # two of them make a snapshot ID
 _ID: Final = re.compile(rf"{_NAME.pattern}|_[0-9a-f]{{40}}")
+_CLAIM_KEYS: Final = ("csi.storage.k8s.io/pvc/namespace", "csi.storage.k8s.io/pvc/name")
+_CLAIM_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")  # includes all that Kubernetes allows for both
 _ACCESS_MODES: Final = range(1, 8)
 _KUBERNETES: Final = ("csi.storage.k8s.io/", "storage.kubernetes.io/")  # prefixes of keys that Kubernetes adds
 _FIXED_OPTIONS: Final = ("is_shared", "is_hard", "is_patient", "is_remount", "config", "key_file", "log")
@@ -48,8 +54,13 @@ def id_for(name: str) -> str:
 def volume_directory(root: str, volume_id: str) -> str:
     """Return the directory of a volume; raise `NotFound` if no volume can have this ID."""
     if not _ID.fullmatch(volume_id):
-        raise NotFound(f"{volume_id[:NAME_SIZE_MAX]!r} is not the ID of a volume that this driver has created")
+        raise NotFound(f"this driver has not created volume {volume_id[:NAME_SIZE_MAX]!r}; {STATIC_TEXT}")
     return paths.join(root, volume_id)
+
+
+def key_name(root: str) -> str:
+    """Return the name of the nodes' access key."""
+    return f"csi{re.sub(r'[^A-Za-z0-9]', '-', root)}"[:64]
 
 
 def split_snapshot_id(snapshot_id: str) -> tuple[str, str]:
@@ -84,6 +95,24 @@ def settings(pairs: Iterable[Any], known: Collection[str] = ()) -> dict[str, str
         accepted = ", ".join(known) or "none"
         raise InvalidArgument(f"unknown parameter {unknown[0][:NAME_SIZE_MAX]!r}; accepted here: {accepted}")
     return found
+
+
+def bytes_per_inode(parameters: Iterable[Any]) -> int | None:
+    """Validate the parameters of a StorageClass, and return its `bytesPerInode` if it has one."""
+    text = settings(parameters, (BYTES_PER_INODE,)).get(BYTES_PER_INODE)
+    if text is not None and not re.fullmatch("[0-9]{1,18}", text):
+        raise InvalidArgument(f"{BYTES_PER_INODE} must be a number such as 16384, or 0 for no limit, not {text[:32]!r}")
+    return None if text is None else int(text)
+
+
+def claim_of(parameters: Iterable[Any]) -> str:
+    """Return `NAMESPACE/NAME` of the claim, or "" unless the provisioner has passed both."""
+    values = {pair.key: pair.value for pair in parameters}
+    names = [values.get(key, "") for key in _CLAIM_KEYS]
+    for name in filter(None, names):
+        if not _CLAIM_NAME.fullmatch(name):
+            raise InvalidArgument(f"{name[:NAME_SIZE_MAX]!r} is not a valid name for a claim or a namespace")
+    return "/".join(names) if all(names) else ""
 
 
 def option_text(capability: Any) -> str:

@@ -71,8 +71,9 @@ class Controller:
         if request.HasField("volume_content_source") and bool(source.snapshot_id) == bool(source.volume_id):
             raise InvalidArgument("the content source needs either a snapshot ID or a volume ID")
         arguments.capacity_for(wanted)
+        ratio, claim = arguments.bytes_per_inode(request.parameters), arguments.claim_of(request.parameters)
         with self._volumes(volume_id) as volumes:
-            capacity = volumes.create(volume_id, source, partial(arguments.capacity_for, wanted))
+            capacity = volumes.create(volume_id, source, partial(arguments.capacity_for, wanted), ratio, claim)
         if not arguments.is_in_range(capacity, wanted):
             raise AlreadyExists(f"volume {volume_id!r} exists with a capacity of {capacity} bytes")
         content_source = content if any(source) else None
@@ -130,7 +131,8 @@ class Controller:
 
 
 def _check_supported(request: Any) -> None:
-    arguments.settings((*request.parameters, *request.mutable_parameters))
+    arguments.bytes_per_inode(request.parameters)
+    arguments.settings(request.mutable_parameters)
     for capability in request.volume_capabilities:
         arguments.option_text(capability)
 

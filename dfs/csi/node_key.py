@@ -7,12 +7,11 @@ running mounts.
 from __future__ import annotations
 
 import base64
-import re
 from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.csi.arguments import SECRET_KEY
+from dfs.csi.arguments import SECRET_KEY, key_name
 from dfs.csi.kubernetes_api import KubernetesApi
 from dfs.errors import ConfigError
 from dfs.log import get_logger
@@ -25,7 +24,7 @@ log = get_logger(__name__)
 
 def key_text(client: DfsClient, root: str) -> str:
     """Return the key file for `root`. Create the key if it is missing or revoked, but never enable a disabled one."""
-    name = f"csi{re.sub(r'[^A-Za-z0-9]', '-', root)}"[:64]
+    name = key_name(root)
     key = next((one for one in client.keys.list() if one.name == name and one.state is not KeyState.REVOKED), None)
     if key is None:
         key = client.keys.create(name, root, RIGHTS)

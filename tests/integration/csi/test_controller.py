@@ -7,8 +7,11 @@ import stat
 import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock, patch
 
+import grpc
 import pytest
 
 from dfs.client.rpc.masters import Caller
@@ -17,12 +20,17 @@ from dfs.csi.controller import Controller
 from dfs.csi.node_key import key_text
 from dfs.csi.server import start_server
 from dfs.errors import ConfigError, ConnectionFailed, QuotaExceeded
+from dfs.master.admin.export import export_lines, import_pieces
+from dfs.master.admin.upgrade import UpgradeCoordinator
+from dfs.master.raft_state import MasterState
+from dfs.master.state.commands import RaiseLevel
 from dfs.net import messages as m
 from dfs.net.key_file import KeyFile
 from tests.support.csi.client import MIB, TIMEOUT_S, Provisioner, call, capability, code_of, pairs
 from tests.support.in_process.cluster import MemoryCluster
 
 _roots = (f"/volumes/{number}" for number in itertools.count())
+CLAIM = {"csi.storage.k8s.io/pvc/namespace": "shop", "csi.storage.k8s.io/pvc/name": "orders"}
 
 
 @pytest.fixture(scope="module")
@@ -49,6 +57,12 @@ def controller(cluster, root):
 
 @pytest.fixture
 def csi(controller):
+    with served(controller) as provisioner:
+        yield provisioner
+
+
+@contextmanager
+def served(controller):
     with tempfile.TemporaryDirectory() as directory:  # pytest's paths are too long for a socket
         server = start_server("dfs.csi", Path(directory, "socket"), {spec.CONTROLLER: controller.methods})
         yield Provisioner(Path(directory, "socket"))
@@ -84,9 +98,18 @@ def layout(client, root):
     """Return the names, quotas and snapshots below the root."""
     return (
         sorted(name.removeprefix(root) for name, _ in client.walk(root)),
-        [(it.path.removeprefix(root), it.stored_size) for it in client.quotas.list(root)],
+        [(it.path.removeprefix(root), it.stored_size, it.names) for it in client.quotas.list(root)],
         [(it.directory.removeprefix(root), it.name) for it in client.snapshots.list(root)],
     )
+
+
+def names_of(client, root, volume_id):
+    (quota,) = client.quotas.list(f"{root}/{volume_id}")
+    return quota.names
+
+
+def ratio(value):
+    return pairs({"bytesPerInode": str(value)})
 
 
 def test_a_volume_is_a_directory_with_a_quota_that_only_grows(csi, client, root):
@@ -131,13 +154,145 @@ def test_a_snapshot_outlives_its_volume_and_restores_it_exactly(csi, client, roo
     assert layout(client, root)[2] == []
 
 
+@pytest.mark.parametrize(
+    ("parameters", "size", "names", "expanded"),
+    [
+        ([], MIB, 64, 4096),
+        ([], 1, 16, 4096),
+        (ratio(0), MIB, 0, 0),
+        (ratio(MIB), 2 * MIB, 16, 64),
+        (ratio(1), 32 * MIB, 20_000_000, 20_000_000),
+    ],
+)
+def test_expansions_restores_and_clones_keep_the_proportion_of_files(
+    parameters, size, names, expanded, csi, client, root
+):
+    csi.create("old", size, parameters=parameters)
+    assert names_of(client, root, "old") == names
+    snapshot = csi.snapshot("old", "monday").snapshot_id
+    csi.create("clone", 64 * MIB, clone="old")
+    csi.expand("old", 64 * MIB)
+    assert names_of(client, root, "old") == expanded
+    csi.delete("old")
+    csi.create("restored", 64 * MIB, snapshot=snapshot)
+    csi.create("own", 64 * MIB, snapshot=snapshot, parameters=ratio(MIB // 2))
+    assert [names_of(client, root, it) for it in ("clone", "restored", "own")] == [expanded, expanded, 128]
+
+
+@pytest.mark.parametrize(("names", "doubled"), [(32, 64), (1024, 2048), (3 * MIB, 3 * MIB), (0, 0)])
+def test_a_limit_on_files_that_was_set_by_hand_sets_the_proportion(names, doubled, csi, client, root):
+    csi.create("old", MIB)
+    client.quotas.clear(f"{root}/old/data", stored_size=False)
+    client.quotas.set(f"{root}/old/data", names=names or None, stored_size=3 * MIB)
+    csi.create("clone", MIB, clone="old")
+    csi.expand("old", 2 * MIB)
+    assert (names_of(client, root, "clone"), names_of(client, root, "old")) == (min(names, MIB), doubled)
+
+
+def test_a_copy_with_more_files_than_its_limit_is_refused_and_leaves_nothing(csi, client, root):
+    csi.create("old", 2 * MIB, parameters=ratio(65536))
+    for number in range(32):
+        client.touch(f"{root}/old/data/{number}")
+    with pytest.raises(QuotaExceeded):
+        client.touch(f"{root}/old/data/more")
+    before = layout(client, root)
+    assert code_of(csi.create, "new", 2 * MIB - 1, clone="old", parameters=pairs(CLAIM)) == "OUT_OF_RANGE"
+    assert layout(client, root) == before
+    assert code_of(csi.create, "new", 2 * MIB, clone="old") == "OK"
+
+
+def test_a_volume_of_the_first_driver_stays_unlimited_and_can_be_deleted(csi, client, root):
+    client.make_directory(f"{root}/old/data", parents=True)
+    client.setxattr(f"{root}/old", "trusted.dfs.source", b"")
+    client.quotas.set(f"{root}/old/data", stored_size=3 * MIB)
+    csi.create("old", MIB)
+    csi.expand("old", 2 * MIB)
+    csi.create("clone", clone="old")
+    assert names_of(client, root, "old") == names_of(client, root, "clone") == 0
+    csi.delete("old")
+    assert not client.exists(f"{root}/old")
+
+
+def test_an_upgraded_cluster_has_no_default_limit_and_volumes_work_at_each_level(tmp_path, root):
+    with patch.object(UpgradeCoordinator, "raise_level", AsyncMock()):
+        cluster = MemoryCluster(tmp_path)
+    with (
+        patch.object(UpgradeCoordinator, "is_founding", return_value=False),
+        cluster,
+        cluster.client() as client,
+        served(Controller(cluster.access(), root)) as csi,
+    ):
+        assert (code_of(csi.create, "early"), client.exists(root)) == ("UNAVAILABLE", False)
+        for level in (6, 7):
+            with patch("dfs.master.admin.upgrade.LEVEL", level):
+                cluster.run(cluster.masters[0].upgrade.raise_level("a test"))
+            csi.create("plain", parameters=pairs(CLAIM))
+            csi.create("limited", parameters=ratio(MIB))
+            assert [names_of(client, root, it) for it in ("plain", "limited")] == [0, 64]
+            csi.delete("plain")
+            assert len(list(cluster.masters[0].state.parts.trash.of_keys.rows())) == (level == 7)
+
+
+@pytest.mark.parametrize(("levels", "created"), [([7], 7), ([7, 7], 7), ([6, 7], 0)])
+def test_the_level_at_which_a_cluster_was_created_survives_an_export(levels, created):
+    state, imported = MasterState(), MasterState()
+    for level in levels:
+        state.apply(1, RaiseLevel(level))
+    imported.load(import_pieces(export_lines(state.dump(), cluster="test", log_index=1)))
+    imported.begin_new_incarnation()
+    assert imported.parts.lineage.created_level == created
+
+
+def test_a_claim_is_found_in_the_trash_and_its_recovered_volume_is_like_any_other(csi, client, root):
+    csi.create("pvc-1", MIB, parameters=pairs(CLAIM) + ratio(4096))
+    before = layout(client, root)
+    csi.delete("pvc-1")
+    deleted = [it.path for it in client.list_trash() if it.path.startswith(f"{root}/")]
+    assert deleted == [f"{root}/pvc-1/data", f"{root}/pvc-1/claim/shop/orders"]
+    for path in reversed(deleted):
+        client.undelete(path)
+    assert layout(client, root) == before
+    csi.expand("pvc-1", 2 * MIB)
+    csi.create("clone", 2 * MIB, clone="pvc-1")
+    assert names_of(client, root, "pvc-1") == names_of(client, root, "clone") == 512
+    csi.delete("pvc-1")
+    assert not client.exists(f"{root}/pvc-1")
+
+
+@pytest.mark.parametrize("inner", ["", "/data", "/.dfs-cp-1234", "/claim/a"])
+def test_a_directory_that_the_driver_has_not_created_is_left_alone(inner, csi, client, root, caplog):
+    client.make_directory(f"{root}/site{inner}", parents=True)
+    client.quotas.set(f"{root}/site{inner}", names=5, stored_size=MIB)
+    before = layout(client, root)
+    if inner == "/data":
+        csi.snapshot("site", "monday")
+    csi.delete_snapshot("site@monday")
+    csi.delete("site")
+    assert code_of(csi.create, "site") == "ALREADY_EXISTS"
+    assert layout(client, root) == before
+    assert "volume_not_deleted" in caplog.messages
+
+
+@pytest.mark.parametrize("handle", ["site", "my site"])
+def test_the_refusals_for_a_static_volume_name_the_cause(handle, csi, client, root):
+    client.make_directory(root, parents=True)
+    for attempt in (
+        lambda: csi.expand(handle, MIB),
+        lambda: csi.snapshot(handle, "monday"),
+        lambda: csi.create("new", clone=handle),
+    ):
+        with pytest.raises(grpc.RpcError, match="a static volume cannot be expanded, cloned or snapshotted"):
+            attempt()
+
+
 OPERATIONS = {
-    "create": lambda csi: csi.create("new"),
+    "create": lambda csi: csi.create("new", parameters=pairs(CLAIM) + ratio(MIB)),
     "restore": lambda csi: csi.create("new", snapshot="old@monday"),
-    "clone": lambda csi: csi.create("new", clone="old"),
+    "clone": lambda csi: csi.create("new", clone="old", parameters=pairs(CLAIM)),
     "expand": lambda csi: csi.expand("old", 99 * MIB),
     "snapshot": lambda csi: csi.snapshot("old", "tuesday"),
     "delete": lambda csi: (csi.delete("old"), csi.delete_snapshot("old@monday")),
+    "delete_recovered": lambda csi: csi.delete("old"),
 }
 
 
@@ -155,9 +310,14 @@ def test_a_call_that_was_killed_after_any_change_completes_when_repeated(
 
     monkeypatch.setattr(Caller, "_change", change_until_killed)
     for count in itertools.count():
-        csi.create("old")
+        csi.create("old", parameters=pairs(CLAIM))
         fill(client, f"{root}/old/data")
-        csi.snapshot("old", "monday")
+        client.quotas.set(f"{root}/old/data", names=100)
+        if operation == "delete_recovered":
+            csi.delete("old")
+            client.undelete(f"{root}/old/data")
+        else:
+            csi.snapshot("old", "monday")
         allowed[0] = count
         code, allowed[0] = code_of(OPERATIONS[operation], csi), None
         OPERATIONS[operation](csi)
@@ -234,6 +394,13 @@ def test_no_id_reaches_a_path_outside_the_root(bad, csi, client, root):
         ({"volume_capabilities": [capability("nocto,soft")]}, "INVALID_ARGUMENT"),
         ({"volume_capabilities": [capability("nfsvers=4")]}, "INVALID_ARGUMENT"),
         ({"parameters": pairs({"path": "/"})}, "INVALID_ARGUMENT"),
+        *(({"parameters": ratio(bad)}, "INVALID_ARGUMENT") for bad in ("", "-1", "16Ki", "1.5", "1\n", "9" * 5000)),
+        ({"mutable_parameters": ratio(1)}, "INVALID_ARGUMENT"),
+        *(
+            ({"parameters": pairs(CLAIM | {key: bad})}, "INVALID_ARGUMENT")
+            for key, bad in itertools.product(CLAIM, ("..", "a/b", ".snapshot", "a\n", "x" * 254))
+        ),
+        ({"parameters": pairs(dict.fromkeys(CLAIM, "x" * 253))}, "OK"),
         ({"volume_content_source": {}}, "INVALID_ARGUMENT"),
         ({"capacity_range": {"required_bytes": -1}}, "INVALID_ARGUMENT"),
         ({"capacity_range": {"required_bytes": 2, "limit_bytes": 1}}, "INVALID_ARGUMENT"),
