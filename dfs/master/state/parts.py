@@ -35,7 +35,7 @@ from dfs.master.state.cluster.backups import BACKUPS, KEPT_COPIES, Backups, Kept
 from dfs.master.state.cluster.clocks import CALENDAR, CLOCK
 from dfs.master.state.cluster.erasure_policies import ERASURE_POLICIES, PolicyTable
 from dfs.master.state.cluster.history import HISTORY, History
-from dfs.master.state.cluster.lineage import LINEAGE, Lineage
+from dfs.master.state.cluster.lineage import CREATION, LINEAGE, Lineage
 from dfs.master.state.cluster.schedules import SCHEDULES, ScheduleTable
 from dfs.master.state.cluster.server_registry import SERVER_HARDWARE, SERVER_MODES, SERVERS, ServerRegistry
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS
@@ -138,6 +138,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("servers", SERVER_HARDWARE),
     owned_by("versioned", VERSIONED_ROOTS),
     owned_by("sweeps", SWEEPS),
+    owned_by("lineage", CREATION),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from dfs.master.state.table import UNCHANGED, ExportField, IncarnationEnd, Table
+from dfs.master.state.table import UNCHANGED, IncarnationEnd, Table
 from dfs.master.state.tree.namespace import FIRST_ID
 from dfs.master.state.tree.nodes import File
 from dfs.net.messages import Position, branch_of
@@ -35,6 +35,7 @@ class Lineage:
 
     def __init__(self) -> None:
         self.restore(_INITIAL)
+        self.created_level = 0  # the feature level at which the cluster was created; 0 if below `LEVEL_CREATED`
 
     def restore(self, row: LineageRow) -> None:
         self.first_id = row.first_id  # the value of the inode counter while nothing has been created
@@ -47,7 +48,6 @@ class Lineage:
         self.content_salt = row.content_salt  # see `content_id`; a restore keeps it
         self.rewrite_count = row.rewrite_count  # the changes that were made by compaction and erasure coding
         self.rewrite_base_ms = row.rewrite_base_ms  # see `StateSummary`
-        self.created_level = row.created_level  # the cluster's first feature level; 0 if that was below `LEVEL_CREATED`
 
     def end_incarnation(self, end: IncarnationEnd) -> None:
         """Record the gap that follows the incarnation, and skip the identifiers that were reserved in it."""
@@ -87,7 +87,6 @@ class Lineage:
             self.content_salt,
             self.rewrite_count,
             self.rewrite_base_ms,
-            self.created_level,
         )
         return [] if row == _INITIAL else [row]
 
@@ -113,11 +112,24 @@ class LineageRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     content_salt: int = 0
     rewrite_count: int = 0
     rewrite_base_ms: int = 0
-    created_level: int = 0
 
 
 class LineageRows(msgspec.Struct, frozen=True, array_like=True, tag=140):
     rows: list[LineageRow]  # at most one row; absent before LEVEL_ID_SKIPS
+
+
+class CreationRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The feature level at which the cluster was created."""
+
+    level: int
+
+
+class CreationRows(msgspec.Struct, frozen=True, array_like=True, tag=240):
+    rows: list[CreationRow]  # one row in a cluster that was created at LEVEL_CREATED or later
+
+
+def _restore_creation(lineage: Lineage, row: CreationRow) -> None:
+    lineage.created_level = row.level
 
 
 _INITIAL: Final = LineageRow(FIRST_ID, 0, 0, 0)
@@ -125,12 +137,25 @@ _INITIAL: Final = LineageRow(FIRST_ID, 0, 0, 0)
 LINEAGE: Final = Table[Lineage, LineageRow](
     piece=LineageRows,
     export_name="lineage",
-    export_fields={"created_level": ExportField("created_level", is_omitted_if_empty=True)},
+    export_fields={},
     rows=lambda lineage: ((40, row) for row in lineage.rows()),
     restore=Lineage.restore,
     check_invariants=Lineage.check_invariants,
     on_restore=UNCHANGED,
     on_rollback=UNCHANGED,
     on_incarnation_end=Lineage.end_incarnation,
+    on_directory_rename=UNCHANGED,
+)
+
+CREATION: Final = Table[Lineage, CreationRow](
+    piece=CreationRows,
+    export_name="creation",
+    export_fields={},
+    rows=lambda lineage: [(16, CreationRow(lineage.created_level))] if lineage.created_level else [],
+    restore=_restore_creation,
+    check_invariants=Lineage.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
     on_directory_rename=UNCHANGED,
 )

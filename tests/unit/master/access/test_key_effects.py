@@ -121,6 +121,7 @@ class Requests:
             "accepts_later": lambda: rng.choice([False, False, False, True]),
             "emptied_version": lambda: rng.choice([0, 0, 0, getattr(self._node(), "version", 0)]),
             "whiteout": lambda: (0, 0),
+            "yields_to": lambda: "",
             **dict.fromkeys(("target_version", "trash_id", "mtime_ns", "seen", "filled", "lock"), lambda: ...),
         }
         return makers.get(name, lambda: rng.random() < 0.6)()  # all other fields are flags
