@@ -35,7 +35,7 @@ class Lineage:
 
     def __init__(self) -> None:
         self.restore(_INITIAL)
-        self.created_level = 0  # the feature level at which the cluster was created; 0 if below `LEVEL_CREATED`
+        self.created_level: int = 0  # the feature level at which the cluster was created; 0 if below `LEVEL_CREATED`
 
     def restore(self, row: LineageRow) -> None:
         self.first_id = row.first_id  # the value of the inode counter while nothing has been created
