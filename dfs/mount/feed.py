@@ -31,6 +31,7 @@ from dfs.paths import SNAPSHOTS
 
 WAIT_MS: Final = 300  # how long the leader holds a poll while nothing changes
 TIMEOUT_S: Final = 1.0  # without a reply in this time, the kernel's caches are invalidated
+RECONNECT_TIMEOUT_S: Final = 8.0  # after that; if many mounts abandon their handshakes each second, few ever finish
 RETRY_S: Final = 0.3  # between polls that fail
 UNAFFECTED_PAUSE_S: Final = 0.04  # after changes that affect nothing in the kernel's caches, so that more share a poll
 REPEAT_S: Final = 0.5  # each invalidation is repeated, because an older reply may have been on its way to the kernel
@@ -169,7 +170,8 @@ class ChangeFeed:
         self._invalidator.wait_for_room()
         has_changes = not self._is_started and self.register()
         asked_s, (feed, last, watch) = time.monotonic(), self._position()
-        reply = self._client.changes_since(feed, last, 0 if has_changes else WAIT_MS, TIMEOUT_S, watch)
+        timeout_s = TIMEOUT_S if self._is_cached else RECONNECT_TIMEOUT_S
+        reply = self._client.changes_since(feed, last, 0 if has_changes else WAIT_MS, timeout_s, watch)
         sent = self._invalidate_twice(reply)
         with self._lock:
             if reply.is_gap or feed != self._feed:  # a registration may have failed meanwhile

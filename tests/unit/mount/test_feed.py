@@ -199,3 +199,15 @@ def test_a_sweep_skips_the_files_whose_entries_have_expired() -> None:
     for node, expected in (recent, [True, True]), (old, [False, False]), (opened, [False, True]):
         both = protocol.invalidate_entry(node.parent.id, "name"), protocol.invalidate_inode(node.id, with_pages=False)
         assert [b"".join(parts) in notifications for parts in both] == expected
+
+
+def test_a_poll_has_more_time_only_while_nothing_is_cached() -> None:
+    error, gap = ConnectionFailed("no answer"), m.FollowChangesReply(7, 1, (), True)
+    client = Mock(adapter=Masters.adapter)
+    client.changes_since.side_effect = [error, error, gap, ValueError("ends the thread")]
+    nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
+    following = feed.ChangeFeed(client, nodes, lambda _parts: None)
+    following._run()
+    following.close()
+    timeouts_s = [call.args[3] for call in client.changes_since.call_args_list]
+    assert timeouts_s == [feed.TIMEOUT_S, feed.RECONNECT_TIMEOUT_S, feed.RECONNECT_TIMEOUT_S, feed.TIMEOUT_S]
