@@ -18,8 +18,10 @@ from dfs.log import get_logger
 from dfs.master.files.chunk_locator import KEEP_WITHIN_S
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.unclaimed import Unclaimed
+from dfs.master.state.access.authorization import KEY_TAILS_MAX, authorize
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
 from dfs.master.state.clients.sessions import WRITERS_MAX
+from dfs.master.state.commands import BeginTail
 from dfs.master.state.queries.confinement import Subtree
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.master.state.tree.tails import APPENDERS_MAX
@@ -77,6 +79,7 @@ class KeyLimits:
                 self._check_uncommitted(key, self._usage[key.key_id].uncommitted_for(request))
             case m.OpenTail():
                 self._check_appenders(key)
+                self._check_tails(key, request)
 
     def record(self, key: m.KeyRecord, request: m.Message, reply: m.Message) -> None:
         """Count what a successful request has used."""
@@ -121,6 +124,15 @@ class KeyLimits:
                 f"access key {key.name!r} has reached its limit of {own} open appenders; close appenders after use "
                 "(idle ones expire after a day)"
             )
+
+    def _check_tails(self, key: m.KeyRecord, request: m.OpenTail) -> None:
+        """Refuse a tail before its servers create it. There it would count against the limit of all clients."""
+        parts = self._state.parts
+        if len(parts.tails) < KEY_TAILS_MAX:
+            return
+        path = authorize(parts, key, request).path
+        if parts.tails.at(path) is None:
+            authorize(parts, key, BeginTail(path, 0, 0, ChunkHandle(b""), (), 0))
 
     def _check_uncommitted(self, key: m.KeyRecord, usage: _Uncommitted) -> None:
         """Keep a key from filling the disks with chunks that it never commits, which no quota would count."""
