@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import structs
 
-from dfs.errors import DfsError
+from dfs.errors import DfsError, LimitExceeded
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.dirty_ranges import DirtyRanges
@@ -72,9 +72,9 @@ class AppendSender:
             not self._calls.is_unanswered and self._services.appenders.is_log_append(layers.base, len(data))
         )
         try:
-            if is_record:
-                status = self._append_record(data)
-            else:
+            status = self._append_record(data) if is_record else None
+            if status is None:
+                is_record = False
                 self._base.require_records()
                 status = self._client.committer.append_to(node.path, layers.base, data, layers.mtime_ns)
         except DfsError as error:
@@ -136,8 +136,11 @@ class AppendSender:
             self._on_loss(DfsError(text))
         log.error("mount_append_uncertain", path=path, saved_as=saved_as)
 
-    def _append_record(self, data: bytes) -> FileStatus:
-        """Append a record to the open tail, unless an earlier attempt has done so."""
+    def _append_record(self, data: bytes) -> FileStatus | None:
+        """Append a record to the open tail, unless an earlier attempt has done so.
+
+        Return None if nothing was stored because of a limit, such as that on the open tails of an access key.
+        """
         layers, appenders = self._layers, self._services.appenders
 
         def save(identity: bytes, sequence: int) -> None:
@@ -156,9 +159,15 @@ class AppendSender:
             try:
                 offset, serial = appenders.append(file, data, save, self._base.require_kept)
             except DfsError as error:
-                if not error.may_have_happened:
-                    layers.appended.record = None
-                raise
+                if error.may_have_happened:
+                    raise
+                layers.appended.record = None
+                if not isinstance(error, LimitExceeded):
+                    raise
+                appenders.note_refusal()
+                with layers.lock:
+                    self._journal.save_state()  # or a successor would also send the record
+                return None
         layers.appended.record, self._base.tail_serial = None, serial or self._base.tail_serial
         if offset is None:
             with suppress(DfsError):  # the record is stored, so this must not cause a retry

@@ -28,6 +28,7 @@ EXTENTS_MIN: Final = 16  # a file with this many small extents is treated as a l
 EXTENT_SIZE_MAX: Final = 64 * 1024  # the limit for the average extent of a log, and for one record
 APPENDERS_MAX: Final = 64
 IDLE_S: Final = 10.0
+REFUSED_S: Final = 10.0  # no new appender is used for this long after a limit of the masters has refused one
 
 log = get_logger(__name__)
 
@@ -60,12 +61,21 @@ class Appenders:
         self._record_size_max = min(EXTENT_SIZE_MAX, chunk_size // RECORDS_PER_CHUNK_MIN)
         self._lock = threading.Lock()
         self._kept: OrderedDict[tuple[int, str], _Cached] = OrderedDict()  # by inode and path, in LRU order
+        self._refused_until_s = 0.0
 
     def is_log_append(self, status: FileStatus, size: int) -> bool:
         """Return whether an append of `size` bytes should go to the file's open tail."""
         is_log = status.extent_count >= EXTENTS_MIN and status.size < status.extent_count * EXTENT_SIZE_MAX
         is_fenced = bool(self._client.delegations.fence())  # records bypass the masters, which check the token
-        return is_log and size <= self._record_size_max and not is_fenced
+        return is_log and size <= self._record_size_max and not is_fenced and not self._is_refused(status.inode)
+
+    def note_refusal(self) -> None:
+        """Send the appends of files without an appender as ordinary ones for a while."""
+        self._refused_until_s = time.monotonic() + REFUSED_S
+
+    def _is_refused(self, inode: int) -> bool:
+        with self._lock:
+            return time.monotonic() < self._refused_until_s and all(kept != inode for kept, _ in self._kept)
 
     def append(
         self, file: LogFile, data: bytes, before_send: Callable[[bytes, int], None], require_kept: Callable[[], None]
