@@ -22,7 +22,7 @@ from dfs.net.security.caller import Caller, KeyGate
 from dfs.net.security.key_tokens import KEY_TOKEN_LIFETIME_S, KEY_TOKEN_PREFIX, Grant, Operation, check_key_token
 from dfs.net.security.port import check_key_connections
 
-KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 4  # of one access key
+KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 2  # of one access key, which 1,000 mounts may share
 ALL_KEYS_CONNECTIONS_MAX: Final = CONNECTIONS_MAX * 3 // 4  # the rest is reserved for nodes
 REVOKED_KEEP_MS: Final = round(2 * KEY_TOKEN_LIFETIME_S * 1000)
 KEY_VERIFICATIONS_MAX: Final = 1  # concurrent VerifyReplica requests of one key; each reads a whole replica

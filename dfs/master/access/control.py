@@ -50,9 +50,9 @@ from dfs.net.security.forwarding import HttpOrigin, is_authentic
 from dfs.net.security.port import check_key_connections
 from dfs.raft.log import PENDING_COMMANDS_MAX
 
-KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 4  # per key and master
+KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 2  # per key and master; 1,000 busy mounts use about 3,000
 KEYS_CONNECTIONS_MAX: Final = CONNECTIONS_MAX * 3 // 4  # for all keys; the rest is reserved for nodes
-KEY_REQUESTS_MAX: Final = 2048  # requests of one key in progress, including long polls of the change feed
+KEY_REQUESTS_MAX: Final = KEY_CONNECTIONS_MAX  # of one key in progress; every mount has a long poll among them
 KEY_STALE_MAX_MS: Final = 1000  # a follower must not serve a revoked key for longer
 SWEEP_EVERY_S: Final = 0.25  # interval for closing the connections of keys that are no longer valid
 
@@ -228,7 +228,8 @@ class AccessControl:
         if (backlog := self._audit.backlog_error(request)) and _is_audited(request):
             raise backlog
         request = self._grants.admit(caller, request)
-        self._limits.admit(key, request)
+        if self._leadership.is_leader:  # the state of a follower may be stale
+            self._limits.admit(key, request)
         if getattr(request, "stale_ms", 0) > KEY_STALE_MAX_MS:
             return replace(request, stale_ms=KEY_STALE_MAX_MS)
         return request

@@ -31,7 +31,7 @@ from dfs.net.security.handshake import HANDSHAKE_TIMEOUT_S, Role, admission
 from dfs.net.security.port import BUSY, EVICTED, REVIEW_S, Eviction, Peer, Port
 from dfs.net.sockets import BACKLOG, address_text, listening_socket
 
-CONNECTIONS_MAX: Final = 4096  # per port
+CONNECTIONS_MAX: Final = 8192  # per port; each takes about 40 KB with TLS
 HANDSHAKES_MAX: Final = 256  # concurrent unauthenticated connections
 REQUESTS_MAX: Final = 128  # requests of one connection in progress, or started in one loop iteration
 REQUEST_TIMEOUT_S: Final = 30.0  # for a request that specifies no timeout

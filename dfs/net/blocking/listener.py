@@ -23,7 +23,7 @@ from dfs.net.security.handshake import HANDSHAKE_TIMEOUT_S
 from dfs.net.security.port import REVIEW_S, Port
 from dfs.net.sockets import address_text, listening_socket, peer_text
 
-CONNECTIONS_MAX = 1024  # connections, and therefore threads, per port
+CONNECTIONS_MAX = 3072  # per port; each has a thread, and up to 0.7 MB of TLS buffers
 HANDSHAKES_MAX = 64  # concurrent unauthenticated connections
 STOP_POLL_S = 0.2  # the accept timeout, which bounds the delay of a stop
 ACCEPT_PAUSE_S = 0.1  # the pause after a failed accept (such as EMFILE), to avoid a busy loop
