@@ -95,9 +95,7 @@ class Volumes:
                 self._check_fits(content, capacity_for(self._size_of(content)), ratio)  # a refusal must leave nothing
                 marks = NewAttributes(xattrs=((SOURCE_XATTR, recorded), (RATIO_XATTR, b"%d" % ratio)))
                 self.client.make_directory(directory, parents=True, attributes=marks)
-                self.client.set_attributes(
-                    directory, marks, follow_symlinks=False
-                )  # an earlier volume may have left it
+                self.client.set_attributes(directory, marks, follow_symlinks=False)  # it may have existed
                 self._fill(directory, content, claim)
             log.info("volume_created", path=data, source=recorded.decode(), claim=claim)
         elif self._xattrs(directory).get(SOURCE_XATTR) != recorded:

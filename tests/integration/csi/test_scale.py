@@ -21,7 +21,7 @@ REASON = "bind mounts need root" if os.geteuid() else why_not_mountable()
 pytestmark = [pytest.mark.full, pytest.mark.skipif(bool(REASON), reason=REASON)]
 
 FILES, FILES_PER_DIRECTORY = 100_000, 1000
-IDLE_VOLUMES, IDLE_SIZE_MAX = 100, 50 * MIB
+IDLE_VOLUMES, IDLE_SIZE_MAX = 100, 25 * MIB
 POPULATE = """
 mkdir 0 && cd 0 && for n in $(seq 995); do echo "$n" >"$n"; done
 head -c 3M /dev/urandom >large && truncate -s 1M sparse && ln 1 link && ln -s /etc/passwd symlink && mkfifo fifo
@@ -68,7 +68,8 @@ def test_a_restore_of_100000_files_equals_its_snapshot_although_the_controller_i
         driver.stage("new")
         secrets, path = pairs({"key": driver.key_file.read_text()}), f"{ROOT}/old/.snapshot/monday/data"
         driver.stage("snapshot", secrets=secrets, volume_context=pairs({"path": path}))
-        restored, original = driver.publish("new", "restored"), driver.publish("snapshot", "original")
+        restored = driver.publish("new", "restored")
+        original = driver.publish("snapshot", "original", volume_context=pairs({"path": path}))
 
         def differences(source, target):
             command = ["rsync", "-naHAX", "--delete", "--itemize-changes", "--modify-window=-1", f"{source}/", target]
@@ -79,7 +80,7 @@ def test_a_restore_of_100000_files_equals_its_snapshot_although_the_controller_i
         subprocess.run(["cmp", original / "99/large", restored / "99/large"], check=True)
 
 
-def test_100_idle_volumes_take_less_than_50_mib_each_and_survive_a_restart(cluster):
+def test_100_idle_volumes_take_less_than_25_mib_each_and_survive_a_restart(cluster):
     with running_driver(cluster.access, "controller", "node", "mounts") as driver:
         names = [f"v{number}" for number in range(IDLE_VOLUMES)]
         for name in names:
