@@ -1,4 +1,8 @@
-"""Check the deletion rule in every history of a few small worlds, and check that the model needs each of its guards."""
+"""Check the deletion rule in every history of a few small worlds, and check that the model needs each of its guards.
+
+No deletion may remove the last copy of needed bytes, or a copy that a client may still read or commit. Every unneeded
+copy must eventually be deleted. The model has no drains, racks or exports; the cluster simulation covers those.
+"""
 
 from __future__ import annotations
 

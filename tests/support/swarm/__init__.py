@@ -1,5 +1,9 @@
 """The swarm test: each seed combines a random subset of interfaces, features, thresholds and faults.
 
+Each of four clients owns a directory, and changes it through a different interface at each step. All clients read every
+directory. Because each file has one writer, the order of its versions is known, and a report can name the faulty
+operation. A read must return the last committed version or a later one, and all interfaces must agree at the end.
+
 Besides the checks of checks.py, each error must have its documented cause, no quota may be exceeded, and no daemon may
 exit or log a traceback. At the end, the masters' state checksums must be equal, and deleting everything must free all
 space. The actors pause while the metadata is copied or restored, so the content of the copy is known exactly; the logs

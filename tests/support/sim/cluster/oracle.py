@@ -1,7 +1,18 @@
 """Checks each deletion against the simulated disks and every copy of the metadata that dfs promises to keep.
 
 It shares no code with dfs.master.deletion, and reads no pin. The kept copies are the current state, its newest backup,
-and the claims that recovery.py derives from the documented promises.
+and the claims that recovery.py derives from the documented promises. Together with the other checks of
+this package, it asserts these invariants:
+
+- No deletion takes data from a kept copy of the metadata, or an acknowledged record from a lost tail.
+- After a deletion, a new erasure group or a compaction, a chunk survives as many losses as before, or as many as its
+  files ask for.
+- While the status is `healthy`, all data survives every loss that the status promises to survive.
+- Every file has what the clients wrote, and each acknowledged record appears once, whole and in order.
+- A file version keeps its bytes and its lock until it is deleted or expires.
+
+The leader is not blamed for a fault that it cannot have noticed, such as the loss of a replica just after its
+verification.
 """
 
 from __future__ import annotations

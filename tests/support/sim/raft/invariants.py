@@ -1,6 +1,12 @@
 """The invariant checker of the simulation, which runs after every step and at the end.
 
-It checks Raft's safety properties (Ongaro's thesis, figure 3.2), durability and the staleness bound.
+It checks Raft's safety properties (Ongaro's thesis, figure 3.2), durability and the staleness bound:
+
+- A master votes at most once per term, even across restarts.
+- Each term has at most one leader, elected by votes that are on disk.
+- A committed entry is on a quorum of disks, never changes, and is in the log of every later leader.
+- All masters have the same state after the same entry.
+- A master's state is no staler than it reports.
 """
 
 from __future__ import annotations
