@@ -3,7 +3,7 @@
 # Build the image from deploy/Containerfile, and push it to your registry.
 image:
   repository: localhost/dfs
-  tag: "" # default: the chart's appVersion
+  tag: "" # default: the chart's appVersion; avoid `latest`, which a node does not pull again
   pullPolicy: IfNotPresent
   pullSecrets: [] # names of Secrets
 
@@ -31,6 +31,7 @@ network:
   dnsCacheSeconds: 30
 
 # Names of master and chunk server pods that wait instead of starting their daemon, for work on their volumes.
+# Kubernetes restarts a pod that has been paused for a day.
 paused: []
 
 # Names of pods whose node you have removed from the cluster. The chart refuses to scale down any other pod.
