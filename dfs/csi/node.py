@@ -141,7 +141,8 @@ class Node:
         require(request, "volume_id", "target_path")
         target = _resolved(request.target_path)
         with self._exclusion.of(str(target)):
-            for path in _bind_mounts_of(target):  # one is the staging path
+            can_write = (mount := _mount_at(target)) is not None and not mount.is_read_only
+            for path in _bind_mounts_of(target) if can_write else ():  # one is the staging path
                 for saved in self._state.saved_states(name_for(path)):
                     saved.record_departure()
             device.detach_all(target)

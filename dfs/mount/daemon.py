@@ -34,6 +34,7 @@ from dfs.errors import (
 from dfs.log import configure, get_logger
 from dfs.mount import earlier_mounts, unsent
 from dfs.mount.access_key import options_for, pinned
+from dfs.mount.data.services import NO_PODS, Pods
 from dfs.mount.device import (
     ROOT,
     UNMOUNT_WAIT_S,
@@ -163,16 +164,13 @@ def new_supervisor(
     held: Held,
     ready: Callable[[], None],
     prepare: Callable[[MountClient, Task], None],
-    is_superseded: Callable[[MountClient, int], bool] = lambda _client, _written_ns: False,
+    pods_for: Callable[[MountClient], Pods] = lambda _client: NO_PODS,
 ) -> Supervisor:
-    """Return a supervisor of these daemons. The first one calls `prepare` before it mounts, and `ready` after.
-
-    `is_superseded` is that of `Filesystem`, with the daemon's client.
-    """
+    """Return a supervisor of these daemons. The first one calls `prepare` before it mounts, and `ready` after."""
 
     def work(held: Held) -> None:
         try:
-            _serve(task, held, ready, prepare, is_superseded)
+            _serve(task, held, ready, prepare, pods_for)
         except Exception:
             if not held.is_first:  # standard error is /dev/null by now
                 log.exception("mount_server_failed")
@@ -205,7 +203,7 @@ def _serve(
     held: Held,
     ready: Callable[[], None],
     prepare: Callable[[MountClient, Task], None],
-    is_superseded: Callable[[MountClient, int], bool],
+    pods_for: Callable[[MountClient], Pods],
 ) -> None:
     """Run one daemon: the first one, which mounts, or a successor, which takes over."""
     gc.disable()  # restoring the handover state creates no garbage, and collections would dominate its time
@@ -248,7 +246,7 @@ def _serve(
                 handover=handover,
                 features=features,
                 sizes=InodeSizes(fd, mount_point),
-                is_superseded=partial(is_superseded, client),
+                pods=pods_for(client),
             )
             server = (
                 Server(fd, filesystem)  # other processes hold its device too

@@ -19,6 +19,7 @@ from dfs.mount.cache.stale_retries import StaleRetries
 from dfs.mount.data.content import Content
 from dfs.mount.data.memory import Memory
 from dfs.mount.data.object_metadata import ObjectMetadata
+from dfs.mount.data.services import NO_PODS, Pods
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes
@@ -90,15 +91,12 @@ class Filesystem:
         handover: HandoverState | None = None,
         features: k.Feature = k.WANTED,
         sizes: InodeSizes | None = None,
-        is_superseded: Callable[[int], bool] = lambda _written_ns: False,
+        pods: Pods = NO_PODS,
     ) -> None:
         """Raise `NotFound` or `InvalidArgument` unless `path` is a directory of the cluster.
 
         A successor takes everything from `handover`, including the `features` negotiated by INIT, so it can start
         while the cluster is unreachable. If `is_hard` is None, the cluster's setting applies.
-
-        `is_superseded` gets the time of the last write to a closed file whose commit has failed, and returns whether
-        its changes go to the trash instead of being retried (dfs.mount.succession).
         """
         handover = handover or HandoverState()
         inherited = handover.mount_info()
@@ -119,8 +117,7 @@ class Filesystem:
         self._feed = ChangeFeed(client, self._nodes, notify)
         self._write_back = client.write_back
         if is_async and not info.is_append_only:
-            must_reject = handover.is_unmounted and is_superseded(0)
-            self._enable_write_back(client, handover, info, memory_size, must_reject=must_reject)
+            self._enable_write_back(client, handover, info, memory_size, pods)
         metadata, retries = ObjectMetadata(client, self._nodes, handover.calls), StaleRetries(handover)
         names = Names(
             client,
@@ -144,7 +141,7 @@ class Filesystem:
             handover=handover,
             is_async=is_async,
             has_close_to_open=has_close_to_open,
-            is_superseded=is_superseded,
+            pods=pods,
             has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
             is_append_only=info.is_append_only,
         )
@@ -182,12 +179,12 @@ class Filesystem:
         self._holder.start()
 
     def _enable_write_back(
-        self, client: MountClient, handover: HandoverState, info: MountNote, memory_size: int, *, must_reject: bool
+        self, client: MountClient, handover: HandoverState, info: MountNote, memory_size: int, pods: Pods
     ) -> None:
         rejections = Rejections(handover, self._nodes)
         sender = Sender(client.core, handover, rejections, info.chunk_size, self._feed.invalidate)
-        if must_reject:
-            sender.reject_queue()
+        if handover.is_unmounted:
+            sender.reject_queue_before(pods.last_start_ns())
         credentials = Credentials() if info.owners is None else Credentials(is_key=True, owner=info.owners.owner)
         self._write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
 

@@ -21,6 +21,7 @@ from dfs.client import ClusterAccess
 from dfs.log import get_logger
 from dfs.mount import earlier_mounts, succession, unsent
 from dfs.mount.daemon import new_supervisor
+from dfs.mount.data.services import Pods
 from dfs.mount.device import is_connected
 from dfs.mount.handover.saved import MOUNTED, SavedState, copies_directory
 from dfs.mount.remote.client import MountClient
@@ -102,12 +103,16 @@ def _prepare(client: MountClient, _task: Task) -> None:
 def _supervise(task: Task, held: Held, saved: SavedState, mounted: Callable[[], None] = lambda: None) -> int:
     supervisor = os.getpid()
 
-    def is_superseded(client: MountClient, written_ns: int) -> bool:
-        if found := succession.is_superseded(client, task, saved, written_ns):
+    def has_left(written_ns: int) -> bool:
+        """The mount cannot tell its pods apart, so any that has left since the write counts as the writer."""
+        if is_earlier := written_ns < saved.departure_ns:
             unsent.start_report(saved, task)
-        return found
+        return is_earlier
 
-    status = new_supervisor(task, held, lambda: None, _prepare, is_superseded).run(mounted=mounted)
+    def pods_for(client: MountClient) -> Pods:
+        return Pods(has_left, lambda: succession.last_start_ns(client, task, saved))
+
+    status = new_supervisor(task, held, lambda: None, _prepare, pods_for).run(mounted=mounted)
     if os.getpid() != supervisor:
         return status
     if not status or held.is_first:

@@ -1,10 +1,14 @@
-"""Keeps the unstored changes of a departed pod from arriving after another pod has started on its volume.
+"""Keeps the unstored changes of a departed pod from arriving after those of other pods.
 
-Before a pod that can write starts, the node plugin stores the ID of the pod's hosted mount (dfs.mount.hosted) in
-`MOUNT_XATTR` of the mounted directory. A mount that finds another ID there has a *successor*, and moves what its
-departed pods have left to the trash. A pod on another node counts even if it started first, as in a rolling update.
+Before a pod that can write starts, the node plugin stores the ID of the pod's hosted mount (dfs.mount.hosted) and the
+time in `MOUNT_XATTR` of the mounted directory. What a departed pod has left goes to the trash:
 
-Pods of the same mount need no order: they see each other's unstored changes, as on a local disk.
+1. in all files, if a pod has since started on another mount;
+2. in each file that another client has since changed.
+
+The second rule also covers pods that were already running, starts that a later one on this mount hides, keys that can
+only append and therefore record nothing, and nodes whose clocks differ. Pods of the same mount need no rule: they see
+each other's unstored changes, as on a local disk.
 
 A sender of saved changes holds the directory's lock, so no pod starts between its check and its commits. A running
 mount only checks before each retry. Neither is fenced, and a commit that was already sent is not recalled.
@@ -12,12 +16,14 @@ mount only checks before each retry. Neither is fenced, and a commit that was al
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
 from dfs.client import DfsClient
-from dfs.errors import Conflict, FileLocked, NoAttribute, ReadOnly
+from dfs.errors import Conflict, FileLocked, ReadOnly
+from dfs.mount.data.services import Pods
 from dfs.mount.handover.saved import SavedState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE
@@ -30,50 +36,35 @@ WAIT_S: Final = 30.0  # for the directory's lock
 
 def record_start(client: DfsClient, path: str, mount_id: bytes) -> None:
     """Record that a pod is about to write to the directory `path` through a mount."""
-    if _recorded_id(client, path) == mount_id or not _can_record(client):
+    client.stat(path)  # `lock` would create a file in place of a deleted directory
+    if not client.keys.own().rights & KeyRights.WRITE:
         return
     try:
-        with suppress(ReadOnly), client.lock(path, timeout_s=WAIT_S):  # nobody writes to a snapshot or a mirror
-            client.setxattr(path, MOUNT_XATTR, mount_id)
+        with suppress(ReadOnly), client.lock(path, shared=True, timeout_s=WAIT_S):  # no pod writes to a snapshot
+            client.setxattr(path, MOUNT_XATTR, b"%s %d" % (mount_id, time.time_ns()))
     except FileLocked:
-        raise Conflict("the changes of an earlier pod are being stored") from None
+        raise Conflict("the volume is locked, probably while the changes of an earlier pod are stored") from None
 
 
-def is_superseded(client: MountClient, task: Task, saved: SavedState, written_ns: int) -> bool:
-    """Return whether the failed changes of a closed file on a running mount must not be applied any more.
-
-    The mount cannot tell its pods apart, so any pod that has left it since the last write counts as the writer.
-    """
-    if written_ns < saved.departure_ns:
-        with suppress(*GONE):
-            return _has_successor(client, dict(client.xattrs(task.path)).get(MOUNT_XATTR), saved)
-    return False
+def last_start_ns(client: MountClient, task: Task, saved: SavedState) -> int:
+    """Return when the last pod has started, or 0 if that was on this mount."""
+    with suppress(*GONE):
+        return _foreign_start_ns(client.xattrs(task.path), saved)
+    return 0
 
 
 @contextmanager
-def delaying_pods(task: Task, saved: SavedState) -> Iterator[bool]:
-    """Yield whether the saved changes of a mount are superseded. If not, no other pod starts during the block."""
+def delaying_pods(task: Task, saved: SavedState) -> Iterator[Pods]:
+    """Keep pods from starting while the saved changes of a mount are sent. All pods of that mount have left."""
     with DfsClient(task.access, timeout_s=task.options.timeout_s) as client:
         if not client.exists(task.path):
-            yield False
-        elif _has_successor(client, _recorded_id(client, task.path), saved):
-            yield True
-        else:
-            with client.lock(task.path, shared=True, timeout_s=WAIT_S):
-                yield _has_successor(client, _recorded_id(client, task.path), saved)
+            yield Pods(lambda _written_ns: True, lambda: 0)
+            return
+        with client.lock(task.path, timeout_s=WAIT_S):
+            start_ns = _foreign_start_ns(client.stat(task.path, with_xattrs=True).xattrs, saved)
+            yield Pods(lambda _written_ns: True, lambda: start_ns)
 
 
-def _has_successor(client: DfsClient | MountClient, recorded_id: bytes | None, saved: SavedState) -> bool:
-    """Without a record, no pod has started since release 0.6.0, or the key cannot record that, and one may have."""
-    return not _can_record(client) if recorded_id is None else recorded_id != saved.mount_id
-
-
-def _can_record(client: DfsClient | MountClient) -> bool:
-    return bool(client.keys.own().rights & KeyRights.WRITE)
-
-
-def _recorded_id(client: DfsClient, path: str) -> bytes | None:
-    try:
-        return client.getxattr(path, MOUNT_XATTR)
-    except NoAttribute:
-        return None
+def _foreign_start_ns(xattrs: Iterable[tuple[str, bytes]], saved: SavedState) -> int:
+    mount_id, _, start_ns = dict(xattrs).get(MOUNT_XATTR, b"").partition(b" ")
+    return int(start_ns) if mount_id != saved.mount_id and start_ns.isdigit() else 0

@@ -24,6 +24,7 @@ from typing import Final, NoReturn
 from dfs.errors import DfsError
 from dfs.log import LineFormatter, configure, get_logger
 from dfs.mount.access_key import pinned
+from dfs.mount.data.services import NO_PODS
 from dfs.mount.earlier_mounts import sender_log
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.handover.saved import SavedState
@@ -173,7 +174,7 @@ def _send_once(task: Task, held: Held, saved: SavedState | None, *, is_outdated:
         identity = handover.cluster_identity()
         client = MountClient(task.access, timeout_s=options.timeout_s, journal=handover.calls, identity=identity)
         client.cluster_status()  # if the masters cannot be used, the saved state remains current
-        is_superseded = held.is_hosted and saved is not None and stack.enter_context(delaying_pods(task, saved))
+        pods = stack.enter_context(delaying_pods(task, saved)) if held.is_hosted and saved is not None else NO_PODS
         if saved is not None and saved.has_state:
             saved.set_outdated(is_outdated=True)
             start_report(saved, task)
@@ -184,9 +185,9 @@ def _send_once(task: Task, held: Held, saved: SavedState | None, *, is_outdated:
             notify=lambda _parts: None,
             is_async=options.is_async,
             handover=handover,
-            is_superseded=lambda _written_ns: is_superseded,
+            pods=pods,
         )
-        if is_superseded:
+        if pods.last_start_ns():
             filesystem.commit_quietly()  # before the release of a lost lock discards what was written under it
         filesystem.close()
         if paths := filesystem.unsent_paths():

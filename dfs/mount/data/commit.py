@@ -130,6 +130,7 @@ class Commit:
         self._mergeable = NO_VERSION  # the latest version that is known not to conflict with the failed changes
         self._is_outdated = False  # the inherited changes may be committed already; see `HandoverState`
         self._is_unmounted = services.handover.is_unmounted
+        self._inherited_ns = 0  # no later than the last write that an earlier daemon has received
 
     # --- state ----------------------------------------------------------------------------------------------
 
@@ -180,6 +181,7 @@ class Commit:
         self.base.tail_serial, self._appends.uncertain = record.tail_serial, record.uncertain
         self.clears_set_ids, self._own_version = record.clears_set_ids, record.own_version
         self._is_outdated = self._services.handover.is_outdated
+        self._inherited_ns = (record.mtime_us or record.status.ctime_us) * 1000
 
     def resume_stale(self) -> None:
         """Become stale, for a handle that was so under the previous daemon."""
@@ -295,10 +297,31 @@ class Commit:
         ranges = self._layers.frozen or self._layers.dirty
         is_partial = ranges.is_dirty and ranges.kept > 0 and ranges.written < ranges.size
         own = None if self.history.truncated is None else self.history.truncated.status
-        if self._is_unmounted or self.history.is_guarded or (ranges.is_whole and own is None):
-            is_overtaken = self._is_unmounted and self.history.is_overtaken
+        is_orphaned = self._is_unmounted or self._has_pod_left()
+        if is_orphaned or self.history.is_guarded or (ranges.is_whole and own is None):
+            is_overtaken = is_orphaned and self.history.is_overtaken
             return Yielding(is_overtaken=is_overtaken, is_partial=is_partial, own=own)
         return Yielding(Footprint.of(ranges), is_partial=is_partial) if self._is_rewrite() else None
+
+    @property
+    def _written_ns(self) -> int:
+        return self._inherited_ns if self._is_unmounted else self._layers.mtime_ns
+
+    def _has_pod_left(self) -> bool:
+        is_closed = self._is_unmounted or self.state is State.LATE
+        return is_closed and self._layers.is_dirty and self._services.pods.has_left(self._written_ns)
+
+    def _is_behind_other_pods(self) -> bool:
+        """Apply the rules of dfs.mount.succession. Writes other than appends yield to a later version as they commit.
+
+        Appends compare sizes, because sealing a tail changes the version. One in flight may have changed the size.
+        """
+        if self._written_ns < self._services.pods.last_start_ns():
+            return True
+        if self._layers.has_ranges or self.is_in_flight or not self._layers.appended.data:
+            return False
+        now = self._client.committer.facts(self._node.path, self._layers.base).now
+        return now is not None and now.size != self._layers.base.size
 
     def _is_rewrite(self) -> bool:
         """Whether these and earlier commits write the whole content. The caller holds the layers' lock."""
@@ -390,8 +413,7 @@ class Commit:
 
     def _run(self, access: NewAttributes | None) -> bool:
         layers, self.is_first = self._layers, False
-        is_closed = self._is_unmounted or self.state is State.LATE
-        if is_closed and layers.is_dirty and self._services.is_superseded(layers.mtime_ns):
+        if self._has_pod_left() and self._is_behind_other_pods():
             self._set_aside(is_superseded=True)
             return False
         if self._is_outdated and layers.is_dirty and not self.base.has_version(version_of(layers.base)):

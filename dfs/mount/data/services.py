@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Final, NamedTuple, Protocol
 
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.abandoned import AbandonedFiles
@@ -19,6 +19,16 @@ from dfs.mount.remote.fencing import Scope
 
 class Scoped(Protocol):
     scope: Scope
+
+
+class Pods(NamedTuple):
+    """What the mount of a Kubernetes volume knows about its pods (dfs.mount.succession)."""
+
+    has_left: Callable[[int], bool]  # whether the pod that last wrote to a closed file at this time may have left
+    last_start_ns: Callable[[], int]  # of a pod on another mount, or 0; it may ask the masters
+
+
+NO_PODS: Final = Pods(lambda _written_ns: False, lambda: 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,5 +47,5 @@ class Services:
     on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
     on_new_attributes: Callable[[Node], object]  # a commit has changed them without the kernel's knowledge
     has_writers: Callable[[Node], bool]
-    is_superseded: Callable[[int], bool]  # as in `Filesystem`
+    pods: Pods
     failed: set[Scoped] = field(default_factory=set)

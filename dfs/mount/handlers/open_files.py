@@ -30,7 +30,7 @@ from dfs.mount.data.copies import Copies
 from dfs.mount.data.memory import Memory
 from dfs.mount.data.page_cache import PageFollower
 from dfs.mount.data.prefetch import Prefetcher
-from dfs.mount.data.services import Services
+from dfs.mount.data.services import Pods, Services
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import (
     CAP_FSETID,
@@ -129,7 +129,7 @@ class OpenFiles:
         is_async: bool,
         has_direct_writes: bool,
         has_close_to_open: bool,
-        is_superseded: Callable[[int], bool],
+        pods: Pods,
         is_append_only: bool = False,
     ) -> None:
         """`contents` is the table of open files, which only this class modifies. `notify` sends a notification to the
@@ -164,7 +164,7 @@ class OpenFiles:
             self._detach,
             on_new_attributes=lambda node: notify(k.invalidate_inode(node.id, with_pages=False)),
             has_writers=lambda node: (content := contents.get(node)) is not None and bool(self._writers(content)),
-            is_superseded=is_superseded,
+            pods=pods,
         )
         self._metadata = names.metadata
         self._pages = PageFollower(nodes.freshness, notify)

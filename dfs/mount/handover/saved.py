@@ -141,7 +141,10 @@ class SavedState:
     @property
     def departure_ns(self) -> int:
         """When a pod has last left the hosted mount, or else when that began."""
-        return os.stat(MOUNTED, dir_fd=self._fd).st_mtime_ns
+        try:
+            return os.stat(MOUNTED, dir_fd=self._fd).st_mtime_ns
+        except FileNotFoundError:  # the user has removed the directory
+            return 0
 
     def record_departure(self) -> None:
         now_ns = time.time_ns()  # the file system's own clock can be behind that of the last write

@@ -69,10 +69,13 @@ class Sender:
             self.delegate = Delegate(msgspec.msgpack.decode(record.body, type=DelegateNote), record.slot)
             self.delegate.is_ending, self.delegate.pace.queue_size_max = True, QUEUE_SIZE_MIN  # the link may be slow
 
-    def reject_queue(self) -> None:
-        """Before `resume`, make the masters forget the delegate. They then move the data of its queue to the trash."""
-        if (delegate := self.delegate) is not None:
-            self._return(delegate)
+    def reject_queue_before(self, time_ns: int) -> None:
+        """Have the masters reject the whole queue if it began before a time. Call this before `resume`.
+
+        They move the data of a delegate that they have forgotten to the trash.
+        """
+        if self.delegate is not None and self.queue and self.queue.changes[0].change.time_us * 1000 < time_ns:
+            self._return(self.delegate)
 
     def resume(self) -> None:
         """Finish the work of the previous daemon, if any."""

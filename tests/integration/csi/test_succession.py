@@ -155,9 +155,11 @@ def test_a_successor_on_the_same_mount_continues_after_the_refused_changes(new_n
 def test_a_pod_that_is_still_running_keeps_its_refused_changes(new_node, client, tmp_path):
     volume, first = Volume(client, tmp_path.name), new_node()
     volume.start(first, "earlier")
+    volume.start(first, "reader", readonly=True)
     pod = volume.start(first, "running")
     volume.leave(first, "earlier", is_last=False)
     volume.refuse(pod)
+    volume.leave(first, "reader", is_last=False)
     volume.start(new_node(), "other")
     volume.expand()
     assert shell(pod, "sync log page")
@@ -165,10 +167,46 @@ def test_a_pod_that_is_still_running_keeps_its_refused_changes(new_node, client,
 
 
 @FULL
-@pytest.mark.parametrize("rights", ["read,list,write", "read,list,append"])
-def test_a_full_static_volume_leaves_the_copies_on_the_node(rights, new_node, client, tmp_path):
+@pytest.mark.parametrize("rights", ["", "read,list,append"])
+def test_changes_are_stored_if_no_pod_has_started_since_they_were_made(rights, new_node, client, tmp_path):
+    volume, first, second = Volume(client, tmp_path.name, rights=rights), new_node(), new_node()
+    old = volume.start(first, "old")
+    volume.start(second, "job")
+    volume.refuse(old)
+    volume.leave(first, "old")
+    first.wait_metric("saved_changes", 1)
+    volume.expand()
+    first.wait_metric("saved_changes", 0)
+    assert (volume.read("log"), volume.read("page"), report_of(first)) == (b"1\n2\n", b"old\n", "")
+
+
+@FULL
+@pytest.mark.parametrize("has_peer", [False, True])
+@pytest.mark.parametrize("rights", ["", "read,list,append"])
+def test_a_file_that_a_running_pod_has_changed_gets_nothing_of_a_departed_one(
+    rights, has_peer, new_node, client, tmp_path
+):
+    """The other pod has started first, as a standby does. The old pod's node is paused while that one writes."""
+    volume, first = Volume(client, tmp_path.name, rights=rights), new_node()
+    standby = volume.start(new_node(), "standby")
+    if has_peer:
+        volume.start(first, "peer")
+    volume.refuse(volume.start(first, "old"))
+    volume.leave(first, "old", is_last=not has_peer)
+    with client.lock(volume.path, shared=True):  # so that no sender is paused in the middle of an attempt
+        os.killpg(first.pid("mounts"), signal.SIGSTOP)
+    volume.expand()
+    assert append(standby, "log", "3")
+    assert append(standby, "page", "new")
+    os.killpg(first.pid("mounts"), signal.SIGCONT)
+    wait_for_report(first, 2)
+    assert (volume.read("log"), volume.read("page")) == (b"1\n3\n", b"new\n")
+
+
+@FULL
+def test_a_full_static_volume_leaves_the_copies_on_the_node(new_node, client, tmp_path):
     """Its key reaches no directory outside the quota."""
-    volume, node = Volume(client, tmp_path.name, rights=rights), new_node()
+    volume, node = Volume(client, tmp_path.name, rights="read,list,write"), new_node()
     volume.refuse(volume.start(node, "old"))
     volume.leave(node, "old")
     new = volume.start(node, "new")
