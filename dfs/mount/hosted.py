@@ -104,7 +104,6 @@ def _supervise(task: Task, held: Held, saved: SavedState, mounted: Callable[[], 
     supervisor = os.getpid()
 
     def has_left(written_ns: int) -> bool:
-        """The mount cannot tell its pods apart, so any that has left since the write counts as the writer."""
         if is_earlier := written_ns < saved.departure_ns:
             unsent.start_report(saved, task)
         return is_earlier

@@ -8,7 +8,7 @@ time in `MOUNT_XATTR` of the mounted directory. What a departed pod has left goe
 
 The second rule also covers pods that were already running, starts that a later one on this mount hides, keys that can
 only append and therefore record nothing, and nodes whose clocks differ. Pods of the same mount need no rule: they see
-each other's unstored changes, as on a local disk.
+each other's unstored changes, as on a local disk, and one that writes to such a file takes them over.
 
 A sender of saved changes holds the directory's lock, so no pod starts between its check and its commits. A running
 mount only checks before each retry. Neither is fenced, and a commit that was already sent is not recalled.

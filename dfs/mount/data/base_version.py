@@ -62,7 +62,7 @@ class BaseVersion:
         return now is not None and version_of(now) == version
 
     def save_changes(self, *, is_superseded: bool) -> None:
-        """Save a copy of the uncommitted data of a stale file.
+        """Save a copy of the uncommitted data.
 
         `is_superseded`: another pod has the volume. The copy is then made beside the volume if the key reaches there,
         where that pod does not see it, and the volume's quota does not refuse it.

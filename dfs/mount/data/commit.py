@@ -34,6 +34,7 @@ from dfs.errors import (
     Retry,
 )
 from dfs.log import get_logger
+from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.access import may_join_commit, without_set_ids
 from dfs.mount.changes.changes import NO_HISTORY, Changes, History
@@ -292,12 +293,14 @@ class Commit:
 
     def _yielding(self) -> Yielding | None:
         """The caller holds the layers' lock, unless the ranges are frozen."""
-        if self.state is State.NORMAL or not (self._is_unmounted or self.state is State.LATE):
+        if self.state is State.NORMAL:
+            return None
+        is_orphaned = self._is_unmounted or self._has_pod_left()
+        if not (is_orphaned or self.state is State.LATE):
             return None
         ranges = self._layers.frozen or self._layers.dirty
         is_partial = ranges.is_dirty and ranges.kept > 0 and ranges.written < ranges.size
         own = None if self.history.truncated is None else self.history.truncated.status
-        is_orphaned = self._is_unmounted or self._has_pod_left()
         if is_orphaned or self.history.is_guarded or (ranges.is_whole and own is None):
             is_overtaken = is_orphaned and self.history.is_overtaken
             return Yielding(is_overtaken=is_overtaken, is_partial=is_partial, own=own)
@@ -308,8 +311,11 @@ class Commit:
         return self._inherited_ns if self._is_unmounted else self._layers.mtime_ns
 
     def _has_pod_left(self) -> bool:
-        is_closed = self._is_unmounted or self.state is State.LATE
-        return is_closed and self._layers.is_dirty and self._services.pods.has_left(self._written_ns)
+        """A mount cannot tell its pods apart. A writer that has ended counts as part of any that has left since."""
+        services, is_unmounted = self._services, self._is_unmounted
+        if not self._layers.is_dirty or (self.state is State.NORMAL and not is_unmounted):
+            return False
+        return services.pods.has_left(self._written_ns) and (is_unmounted or not services.is_writer_running(self._node))
 
     def _is_behind_other_pods(self) -> bool:
         """Apply the rules of dfs.mount.succession. Writes other than appends yield to a later version as they commit.
@@ -414,8 +420,7 @@ class Commit:
     def _run(self, access: NewAttributes | None) -> bool:
         layers, self.is_first = self._layers, False
         if self._has_pod_left() and self._is_behind_other_pods():
-            self._set_aside(is_superseded=True)
-            return False
+            self._give_way()
         if self._is_outdated and layers.is_dirty and not self.base.has_version(version_of(layers.base)):
             self._set_aside()
             return False
@@ -601,7 +606,7 @@ class Commit:
         if not self._node.is_in_snapshot and self.base.outcome().is_stale:
             self._set_aside()
 
-    def _set_aside(self, *, is_superseded: bool = False) -> None:
+    def _set_aside(self) -> None:
         """Save a copy of the changes, and become stale."""
         node, layers = self._node, self._layers
         with self.lock:
@@ -610,7 +615,7 @@ class Commit:
                     return
                 self._enter(State.STALE)
             try:
-                self.base.save_changes(is_superseded=is_superseded)
+                self.base.save_changes(is_superseded=False)
             except BaseException:  # keep the changes; the next use of the file finds the loss again
                 self._enter(before)
                 raise
@@ -620,6 +625,17 @@ class Commit:
                 self.discard()
                 self._reader.file = None
             self._services.on_stale(node)
+
+    def _give_way(self) -> None:
+        """Move a departed pod's changes to the trash, unless another pod writes on. Its handles remain usable."""
+        node, layers, count = self._node, self._layers, self._layers.change_count
+        self.base.save_changes(is_superseded=True)
+        with layers.lock:
+            if layers.change_count == count:
+                self.discard()
+                self._reader.file = None
+                node.cached_version, node.kernel_version, node.pages_s = NO_VERSION, NO_VERSION, NEVER
+        self._services.on_new_attributes(node)
 
     # --- ranges ---------------------------------------------------------------------------------------------
 

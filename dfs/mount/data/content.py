@@ -72,6 +72,7 @@ class Content:
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
         # Maintained by `OpenFiles`
         self.user_count = 0
+        self.last_writer = 0, UNKNOWN  # the handle and the session of the last write that this daemon has received
         self.is_writable = False  # it was opened for writing; a mapping can write after the close
         self.is_created = False  # the last open has created it for writing
         self.is_appended = False  # it was opened with O_APPEND

@@ -24,7 +24,7 @@ class Scoped(Protocol):
 class Pods(NamedTuple):
     """What the mount of a Kubernetes volume knows about its pods (dfs.mount.succession)."""
 
-    has_left: Callable[[int], bool]  # whether the pod that last wrote to a closed file at this time may have left
+    has_left: Callable[[int], bool]  # whether a pod that could write has left the mount since this time
     last_start_ns: Callable[[], int]  # of a pod on another mount, or 0; it may ask the masters
 
 
@@ -47,5 +47,6 @@ class Services:
     on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
     on_new_attributes: Callable[[Node], object]  # a commit has changed them without the kernel's knowledge
     has_writers: Callable[[Node], bool]
+    is_writer_running: Callable[[Node], bool]
     pods: Pods
     failed: set[Scoped] = field(default_factory=set)

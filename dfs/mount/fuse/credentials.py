@@ -41,6 +41,14 @@ def is_owner_or_root(caller: Header, owner: int) -> bool:
     return _is_user(caller, owner) or (_is_user(caller, 0) and _host_id(caller, "uid_map", owner) is not None)
 
 
+def is_in_container(pid: int) -> bool:
+    """Return whether a process exists, and has another PID namespace than the daemon."""
+    try:
+        return not Path(f"/proc/{pid}/ns/pid").samefile("/proc/self/ns/pid")
+    except OSError:
+        return False
+
+
 def is_kernel_thread(caller: Header) -> bool:
     """Return whether the caller is visible and has no address space."""
     return bool(_status_field(caller.pid, "Pid")) and not _status_field(caller.pid, "VmSize")

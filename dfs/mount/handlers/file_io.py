@@ -103,7 +103,8 @@ class FileIo:
         handle, offset, data, write_flags, flags = body  # the current `flags`, which F_SETFL can change
         file, request = self._files.by_handle(handle), header.unique & ~k.RESENT
         if not write_flags & k.WRITE_FROM_CACHE:  # the descriptor may have been passed to another session
-            file.content.add_writer(session_of(header.pid))
+            file.content.add_writer(session := session_of(header.pid))
+            file.content.last_writer = handle, session
         if write_flags & k.WRITE_KILL_SUIDGID:
             self._files.drop_privileges(header, file.node)
             if not file.content.is_current:  # another client may have set some

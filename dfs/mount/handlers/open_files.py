@@ -36,6 +36,7 @@ from dfs.mount.fuse.credentials import (
     CAP_FSETID,
     SET_IDS,
     has_capability,
+    is_in_container,
     is_kernel_thread,
     is_owner_or_root,
     without_privileges,
@@ -165,6 +166,7 @@ class OpenFiles:
             on_new_attributes=lambda node: notify(k.invalidate_inode(node.id, with_pages=False)),
             has_writers=lambda node: (content := contents.get(node)) is not None and bool(self._writers(content)),
             pods=pods,
+            is_writer_running=self._is_writer_running,
         )
         self._metadata = names.metadata
         self._pages = PageFollower(nodes.freshness, notify)
@@ -539,6 +541,13 @@ class OpenFiles:
     def _writers(self, content: Content) -> dict[int, OpenFile]:
         """Return the writable handles of a content. This visits all handles."""
         return {key: file for key, file in tuple(self._files.items()) if file.content is content and file.is_writable}
+
+    def _is_writer_running(self, node: Node) -> bool:
+        """Return whether the last writer of a file still has it open, or its container is still running."""
+        if (content := self._contents.get(node)) is None:
+            return False
+        handle, session = content.last_writer
+        return (handle in self._files or is_in_container(session)) if handle else bool(self._writers(content))
 
     def _flush(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Commit at close. `echo x > f` closes a descriptor before it writes, so its truncation waits for the data."""

@@ -92,6 +92,20 @@ def shell(directory, script):
     return not subprocess.run(command, timeout=WAIT_S, check=False).returncode
 
 
+@contextlib.contextmanager
+def running(directory, script, *launcher, then="true"):
+    """Run a script in a session that lasts until the end of the block, and then runs a command that must succeed."""
+    command = [*launcher, "sh", "-c", f'cd "$1"; {script}; echo; read _; {then}', "sh", directory]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True) as process:
+        process.stdout.readline()
+        yield
+    assert process.returncode == 0
+
+
+def shown(file):
+    return subprocess.run(["cat", file], capture_output=True, timeout=WAIT_S, check=True).stdout
+
+
 def append(pod, name, line):
     return shell(pod, f"echo {line} | dd of={name} oflag=append conv=notrunc,fsync status=none")
 
@@ -164,6 +178,34 @@ def test_a_pod_that_is_still_running_keeps_its_refused_changes(new_node, client,
     volume.expand()
     assert shell(pod, "sync log page")
     assert (volume.read("log"), volume.read("page"), report_of(first)) == (b"1\n2\n", b"old\n", "")
+
+
+@FULL
+def test_a_running_container_keeps_its_refused_changes_while_other_pods_come_and_go(new_node, client, tmp_path):
+    volume, first = Volume(client, tmp_path.name), new_node()
+    volume.start(first, "job")
+    pod = volume.start(first, "running")
+    volume.refuse(pod)
+    with running(pod, "echo 2b | dd of=log oflag=append conv=notrunc", "unshare", "--pid", "--fork", "setsid"):
+        volume.leave(first, "job", is_last=False)
+        volume.start(new_node(), "other")
+        volume.expand()
+        assert shell(pod, "sync log")
+    assert volume.read("log") == b"1\n2\n2b\n"
+
+
+@FULL
+def test_a_peer_that_has_the_file_open_neither_keeps_the_changes_nor_gets_an_error(new_node, client, tmp_path):
+    volume, first = Volume(client, tmp_path.name), new_node()
+    then = "echo 4 | dd conv=fsync status=none >&3"
+    with running(volume.start(first, "peer"), "exec 3>>log", then=then):
+        volume.refuse(volume.start(first, "old"))
+        volume.leave(first, "old", is_last=False)
+        new = volume.start(new_node(), "new")
+        volume.expand()
+        assert append(new, "log", "3")
+        wait_for_report(first, 2)
+    assert volume.read("log") == shown(first.base / "peer/log") == b"1\n3\n4\n"
 
 
 @FULL
