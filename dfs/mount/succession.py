@@ -4,7 +4,7 @@ Before a pod that can write starts, the node plugin stores the ID of the pod's h
 time in `MOUNT_XATTR` of the mounted directory. What a departed pod has left goes to the trash:
 
 1. in all files, if a pod has since started on another mount;
-2. in each file that another client has since changed.
+2. in each file that another client has since changed, except that a complete rewrite still fills an empty file.
 
 The second rule also covers pods that were already running, starts that a later one on this mount hides, keys that can
 only append and therefore record nothing, and nodes whose clocks differ. Pods of the same mount need no rule: they see

@@ -13,6 +13,7 @@ from dfs.errors import DfsError, LimitExceeded
 from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.changes.outcome import is_changed
 from dfs.mount.data.appenders import LogFile
 from dfs.mount.data.base_version import BaseVersion
 from dfs.mount.data.layers import Layers
@@ -65,6 +66,22 @@ class AppendSender:
             return
         with self._calls.recording(self._journal.commit_key), changing(self._scope):
             self._append_once(data)
+
+    def is_overtaken(self) -> bool:
+        """Return whether another client has certainly changed the file since the base of the appended data."""
+        appended, base = self._layers.appended, self._layers.base
+        if not appended.data or (now := self._client.committer.facts(self._node.path, base).now) is None:
+            return False
+        # Sealing a tail changes the version, but not the size.
+        if now.size == base.size and (self._base.tail_serial or not is_changed(base, now)):
+            return False
+        if appended.record is not None:
+            return not self._services.appenders.has_record(self._log_file(), *appended.record)
+        return not appended.sending_size  # an unanswered append may itself be the change
+
+    def _log_file(self) -> LogFile:
+        base = self._layers.base
+        return LogFile(self._node.path, base.inode, max(base.version, self._base.tail_serial))
 
     def _append_once(self, data: bytes) -> None:
         layers, node, asked_s = self._layers, self._node, time.monotonic()
@@ -148,7 +165,7 @@ class AppendSender:
                 layers.appended.record = identity, sequence
                 self._journal.save_state()
 
-        file = LogFile(self._node.path, layers.base.inode, max(layers.base.version, self._base.tail_serial))
+        file = self._log_file()
         self._client.write_back.flush()  # records bypass the masters, and must not overtake earlier changes
         if self._base.is_rejected:
             raise lost_error(self._node.shown_path)

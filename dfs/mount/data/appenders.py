@@ -125,6 +125,14 @@ class Appenders:
             offset = appender.append(data).result()
             return StoredRecord(offset, appender.tail_serial)
 
+    def has_record(self, file: LogFile, identity: bytes, number: int) -> bool:
+        """Return whether the record with this identity and sequence number is stored."""
+        appender = self._client.appender_to(*file, identity)
+        try:
+            return appender.last_sequence >= number
+        finally:
+            appender.abandon()  # the masters would forget a closed identity, which `append_again` needs
+
     def close_idle(self, idle_s: float = IDLE_S) -> None:
         """Close the appenders that have been idle for `idle_s`, and the oldest ones beyond `APPENDERS_MAX`."""
         now_s, closing = time.monotonic(), []

@@ -318,16 +318,10 @@ class Commit:
         return services.pods.has_left(self._written_ns) and (is_unmounted or not services.is_writer_running(self._node))
 
     def _is_behind_other_pods(self) -> bool:
-        """Apply the rules of dfs.mount.succession. Writes other than appends yield to a later version as they commit.
-
-        Appends compare sizes, because sealing a tail changes the version. One in flight may have changed the size.
-        """
-        if self._written_ns < self._services.pods.last_start_ns():
-            return True
-        if self._layers.has_ranges or self.is_in_flight or not self._layers.appended.data:
-            return False
-        now = self._client.committer.facts(self._node.path, self._layers.base).now
-        return now is not None and now.size != self._layers.base.size
+        """Apply the rules of dfs.mount.succession. Dirty ranges yield to a later version as they commit."""
+        with self._preparing():
+            has_successor = self._written_ns < self._services.pods.last_start_ns()
+            return has_successor or (not self._layers.has_ranges and self._appends.is_overtaken())
 
     def _is_rewrite(self) -> bool:
         """Whether these and earlier commits write the whole content. The caller holds the layers' lock."""
@@ -627,12 +621,16 @@ class Commit:
             self._services.on_stale(node)
 
     def _give_way(self) -> None:
-        """Move a departed pod's changes to the trash, unless another pod writes on. Its handles remain usable."""
+        """Move a departed pod's changes to the trash, unless another pod writes on.
+
+        Open handles remain usable, but report an error once, because their data may have been among the changes.
+        """
         node, layers, count = self._node, self._layers, self._layers.change_count
         self.base.save_changes(is_superseded=True)
         with layers.lock:
             if layers.change_count == count:
                 self.discard()
+                self.record_loss(DfsError(f"unstored changes of {node.shown_path!r} were moved to the trash"))
                 self._reader.file = None
                 node.cached_version, node.kernel_version, node.pages_s = NO_VERSION, NO_VERSION, NEVER
         self._services.on_new_attributes(node)

@@ -68,6 +68,15 @@ class Volume:
     def expand(self):
         self.client.quotas.set(self.path, stored_size=8 * MIB)
 
+    @contextlib.contextmanager
+    def expanded_behind(self, node):
+        """Expand the volume, and pause a node's mounts during the block."""
+        with self.client.lock(self.path, shared=True):  # so that no sender is paused in the middle of an attempt
+            os.killpg(node.pid("mounts"), signal.SIGSTOP)
+        self.expand()
+        yield
+        os.killpg(node.pid("mounts"), signal.SIGCONT)
+
     def read(self, name):
         return self.client.read_file(f"{self.path}/{name}")[1]
 
@@ -195,9 +204,9 @@ def test_a_running_container_keeps_its_refused_changes_while_other_pods_come_and
 
 
 @FULL
-def test_a_peer_that_has_the_file_open_neither_keeps_the_changes_nor_gets_an_error(new_node, client, tmp_path):
+def test_a_peer_that_has_the_file_open_does_not_keep_the_changes_and_gets_one_error(new_node, client, tmp_path):
     volume, first = Volume(client, tmp_path.name), new_node()
-    then = "echo 4 | dd conv=fsync status=none >&3"
+    then = "! dd conv=fsync </dev/null >&3 && echo 4 | dd conv=fsync status=none >&3"
     with running(volume.start(first, "peer"), "exec 3>>log", then=then):
         volume.refuse(volume.start(first, "old"))
         volume.leave(first, "old", is_last=False)
@@ -228,21 +237,46 @@ def test_changes_are_stored_if_no_pod_has_started_since_they_were_made(rights, n
 def test_a_file_that_a_running_pod_has_changed_gets_nothing_of_a_departed_one(
     rights, has_peer, new_node, client, tmp_path
 ):
-    """The other pod has started first, as a standby does. The old pod's node is paused while that one writes."""
+    """The other pod has started first, as a standby does."""
     volume, first = Volume(client, tmp_path.name, rights=rights), new_node()
     standby = volume.start(new_node(), "standby")
     if has_peer:
         volume.start(first, "peer")
     volume.refuse(volume.start(first, "old"))
     volume.leave(first, "old", is_last=not has_peer)
-    with client.lock(volume.path, shared=True):  # so that no sender is paused in the middle of an attempt
-        os.killpg(first.pid("mounts"), signal.SIGSTOP)
-    volume.expand()
-    assert append(standby, "log", "3")
-    assert append(standby, "page", "new")
-    os.killpg(first.pid("mounts"), signal.SIGCONT)
+    with volume.expanded_behind(first):
+        assert append(standby, "log", "3")
+        assert append(standby, "page", "new")
     wait_for_report(first, 2)
     assert (volume.read("log"), volume.read("page")) == (b"1\n3\n", b"new\n")
+
+
+@FULL
+def test_a_rewrite_of_the_same_size_supersedes_an_append(new_node, client, tmp_path):
+    volume, first = Volume(client, tmp_path.name), new_node()
+    standby = volume.start(new_node(), "standby")
+    volume.refuse(volume.start(first, "old"))
+    volume.leave(first, "old")
+    with volume.expanded_behind(first):
+        assert shell(standby, "echo 3 >log")
+    wait_for_report(first, 1)
+    assert volume.read("log") == b"3\n"
+
+
+@FULL
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_the_last_record_of_a_long_journal_is_stored_once_or_superseded(is_overtaken, new_node, client, tmp_path):
+    """The mount sends such a journal by record append, and does not know whether the refused record is stored."""
+    volume, first = Volume(client, tmp_path.name), new_node()
+    standby = volume.start(new_node(), "standby")
+    fill = "dd if=/dev/zero of=log bs=4000 oflag=append,sync conv=notrunc status=none"
+    assert not shell(volume.start(first, "old"), fill)
+    volume.leave(first, "old")
+    stored = volume.read("log")
+    with volume.expanded_behind(first):
+        assert not is_overtaken or append(standby, "log", "3")
+    first.wait_metric("saved_changes", 0)
+    assert volume.read("log") == stored + (b"3\n" if is_overtaken else bytes(4000))
 
 
 @FULL
