@@ -34,6 +34,9 @@ settings.load_profile("any machine")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# gRPC's fork handler can deadlock when a test with a mount starts a program, which it does without vfork.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+
 # Without this, daemons whose home directory is on the same mount as their data would write their records to /var/tmp.
 os.environ.setdefault("TMPDIR", tempfile.gettempdir())
 
