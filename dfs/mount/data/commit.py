@@ -380,6 +380,14 @@ class Commit:
         self._layers.clear()
         self._mark_succeeded()
 
+    def fail_changes(self, error: DfsError) -> None:
+        """Discard the changes and the cached pages, and report `error` once per handle. The caller holds both locks."""
+        self.discard()
+        self.record_loss(error)
+        self._reader.file = None
+        self._node.cached_version = self._node.kernel_version = NO_VERSION
+        self._node.pages_s = NEVER
+
     # --- starting a commit ----------------------------------------------------------------------------------
 
     def run(self, access: NewAttributes | None = None) -> bool:
@@ -625,15 +633,12 @@ class Commit:
 
         Open handles remain usable, but report an error once, because their data may have been among the changes.
         """
-        node, layers, count = self._node, self._layers, self._layers.change_count
+        count = self._layers.change_count
         self.base.save_changes(is_superseded=True)
-        with layers.lock:
-            if layers.change_count == count:
-                self.discard()
-                self.record_loss(DfsError(f"unstored changes of {node.shown_path!r} were moved to the trash"))
-                self._reader.file = None
-                node.cached_version, node.kernel_version, node.pages_s = NO_VERSION, NO_VERSION, NEVER
-        self._services.on_new_attributes(node)
+        with self._layers.lock:
+            if self._layers.change_count == count:
+                self.fail_changes(DfsError(f"unstored changes of {self._node.shown_path!r} were moved to the trash"))
+        self._services.on_new_attributes(self._node)
 
     # --- ranges ---------------------------------------------------------------------------------------------
 

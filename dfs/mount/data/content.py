@@ -798,11 +798,7 @@ class Content:
                 return
             log.error("mount_changes_discarded", path=self.node.shown_path, reason=error.message)
             commit.record_abandoned(is_late=self.is_late)
-            commit.discard()
-            commit.record_loss(error)
-            self._reader.file = None
-            self.node.cached_version = self.node.kernel_version = NO_VERSION
-            self.node.pages_s = NEVER
+            commit.fail_changes(error)
 
     def close(self) -> None:
         """Release the memory after the last handle is closed. Changes that are still dirty are lost."""
