@@ -40,12 +40,6 @@ def cluster(tmp_path_factory):
 
 
 @pytest.fixture
-def client(cluster):
-    with cluster.client() as client:
-        yield client
-
-
-@pytest.fixture
 def root():
     return next(_roots)
 

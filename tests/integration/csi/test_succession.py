@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.testing.cluster import ClusterUnderTest, wait_until
+from dfs.testing.cluster import wait_until
 from tests.support.csi.client import MIB, pairs
 from tests.support.csi.driver import ROOT, WAIT_S, running_driver
 from tests.support.mount.fuse_mounts import why_not_mountable
@@ -20,20 +20,6 @@ from tests.support.mount.fuse_mounts import why_not_mountable
 REASON = "bind mounts need root" if os.geteuid() else why_not_mountable()
 pytestmark = pytest.mark.skipif(bool(REASON), reason=REASON)
 FULL = pytest.mark.full
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("csi")
-    with ClusterUnderTest(folder, masters=1, chunk_servers=1, settings={"replication": "1"}) as running:
-        running.wait_settled()
-        yield running
-
-
-@pytest.fixture
-def client(cluster):
-    with cluster.client() as client:
-        yield client
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from dfs.mount.device import Mount, detach_all
 from dfs.mount.fuse.credentials import CAP_FSETID, has_capability, is_owner_or_root, may_control_mount, may_keep_setgid
 from dfs.mount.fuse.protocol import NO_ID, Header
 from dfs.net.parts import NewAttributes
-from dfs.testing.cluster import ClusterUnderTest, wait_until
+from dfs.testing.cluster import wait_until
 from tests.support.csi import pod
 from tests.support.csi.driver import ROOT, WAIT_S, running_driver
 from tests.support.mount.fuse_mounts import why_not_mountable
@@ -39,26 +39,6 @@ def _mappable_disk(tmp_path_factory):
     done = subprocess.run(command, input="", capture_output=True, text=True, timeout=WAIT_S, check=False)
     if done.returncode:
         pytest.skip(f"a local directory cannot be ID-mapped either: {done.stderr.splitlines()[-1]}")
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("csi")
-    with ClusterUnderTest(folder, masters=1, chunk_servers=1, settings={"replication": "1"}) as running:
-        running.wait_settled()
-        yield running
-
-
-@pytest.fixture
-def client(cluster):
-    with cluster.client() as client:
-        yield client
-
-
-@pytest.fixture
-def driver(cluster):
-    with running_driver(cluster.access, "node", "mounts") as driver:
-        yield driver
 
 
 def new_volume(client, name, *, has_cases=False):
