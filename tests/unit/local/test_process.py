@@ -74,8 +74,11 @@ def test_down_fails_while_a_thread_outlives_the_main_thread(tmp_path: Path, monk
     monkeypatch.setattr("dfs.local.cluster.KILL_WAIT_S", 0.1)
     local = LocalCluster(parse_config(DEFAULT_CONFIG.read_text("utf-8"), tmp_path / "cluster.ini"))
     local.config.run_dir.mkdir(parents=True)
-    code = "import ctypes, threading; threading.Timer(60, print).start(); ctypes.CDLL(None).pthread_exit(0)"
-    stuck = spawn([sys.executable, "-c", code], {}, local.log_path("c1"))
+    os.mkfifo(started := tmp_path / "started")  # `spawn` fails if the main thread has already exited
+    code = "import ctypes, sys, threading; open(sys.argv[1]); threading.Timer(60, print).start()"
+    command = [sys.executable, "-c", f"{code}; ctypes.CDLL(None).pthread_exit(0)", str(started)]
+    stuck = spawn(command, {}, local.log_path("c1"))
+    started.write_bytes(b"")
     try:
         stuck.save(local.pid_path("c1"))
         ProcessIdentity(stuck.pid, 0, "an earlier boot").save(local.pid_path("m1"))
