@@ -257,7 +257,7 @@ class MainGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        name, *rest = args
+        name, *rest = args[1:] if args[:2] == ["minio", "server"] else args  # MinIO's image accepts both commands
         if name[:1] == "-" and is_command(name[1:]):
             name = name[1:]
         if name in ALIASES:

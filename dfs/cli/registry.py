@@ -134,11 +134,12 @@ HIDDEN: Final[dict[str, Entry]] = _section(
     "Other names",
     ("moveFromLocal", "transfer.put", "Upload files and remove the local originals."),
     ("getmerge", "transfer.get", "Download files, concatenated into one."),
+    ("server", "server", "Run `dfs serve` with MinIO's command line and variables."),
 )
 
 # Every other command works on Linux, macOS and Windows.
 NEED_LINUX: Final = frozenset(
-    {"serve", "up", "down", "install", "mount", "umount", "master", "chunk"}
+    {"serve", "server", "up", "down", "install", "mount", "umount", "master", "chunk"}
     | {"admin recover", "admin restore", "admin import", "chaos plan", "chaos run", "chaos undo"}
 )
 NEED_UNIX: Final = frozenset({"init", "s3", "web", "chaos report"})

@@ -18,7 +18,7 @@ from dfs.cli.group import command
 from dfs.cli.s3 import WORKERS_MAX, s3_command
 from dfs.cli.web import browser_origin, login_link, web_command
 from dfs.errors import ConfigError, DfsError
-from dfs.formatting import shell_quote
+from dfs.formatting import rough_duration, shell_quote
 from dfs.net.sockets import listening_socket
 
 if TYPE_CHECKING:
@@ -76,6 +76,7 @@ def serve_command(
     workers: int,
     accept_copy: bool,
     no_create: bool,
+    replaces_minio: bool = False,
     **options: Any,
 ) -> None:
     """Run a cluster, its S3 gateway and its dashboard until SIGTERM, and keep all data in DIR.
@@ -117,8 +118,12 @@ def serve_command(
 
         def announce(client: DfsClient) -> None:
             chown_root(client, os.geteuid(), os.getegid())
-            link = login_link(client.access, web_listen, origin)
+            # MinIO's log grants no access, so its users may send it anywhere.
+            link = "" if replaces_minio else login_link(client.access, web_listen, origin)
             text = [*_summary(config, endpoint, origin, link, has_credentials=bool(choices), is_new=is_new)]
+            if replaces_minio and config.trash_keep_s:
+                keep = rough_duration(int(config.trash_keep_s * 1000))
+                text.append(f"Unlike in MinIO, deleted objects use space in the trash for {keep} (`dfs trash ls`).")
             with contextlib.suppress(DfsError):  # the gateway has logged them too
                 text += (f"S3 credentials are refused, because {why}." for why in refusals(client, choices))
             click.echo("\n".join(map(output.escape_controls, text)), err=True)
@@ -177,8 +182,9 @@ def _summary(
     yield "dfs is ready"
     yield f"  S3 endpoint   {endpoint}"
     yield f"  dashboard     {origin}"
-    yield f"  login link    {link}"
-    yield f"                (for the operator; works once within {LINK_LIFETIME_S // 60} minutes)"
+    if link:
+        yield f"  login link    {link}"
+        yield f"                (for the operator; works once within {LINK_LIFETIME_S // 60} minutes)"
     yield f"  commands      export DFS_CONFIG={shell_quote(str(config.source))}"
     yield "                then `dfs status`, or `dfs web --link` for a new login link"
     if is_new:
@@ -188,6 +194,8 @@ def _summary(
         yield f"No S3 credentials are set. Restart with {ID_VARIABLE} and"
         yield f"{SECRET_VARIABLE}, or create them with:"
         yield "  dfs key create NAME --path / --rights read,list,write --env"
+        if name := next(filter(os.environ.get, ("MINIO_ROOT_USER", "MINIO_ROOT_USER_FILE", "MINIO_ACCESS_KEY")), ""):
+            yield f"`dfs serve` ignores {name}. To use MinIO's variables, run `dfs server`."
     if min(config.replication, len(config.chunk_servers)) <= 1:
         yield "Only one copy of the data is kept, so it is lost if this disk fails. Back it up,"
         yield "or add machines (see `dfs help one-machine`)."

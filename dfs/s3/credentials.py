@@ -73,7 +73,7 @@ class Credential:
 
 def read_choices(file: Path | None, environ: Mapping[str, str]) -> list[Choice]:
     """Return the credentials in a file and in the environment; raise `ConfigError`."""
-    choices = [*(() if file is None else parse_credentials(_read(file), str(file))), *_from_environment(environ)]
+    choices = [*(() if file is None else parse_credentials(_read(file), str(file))), *from_environment(environ)]
     first: dict[str, Choice] = {}
     for choice in choices:
         if (other := first.setdefault(choice.access_key_id, choice)) is not choice:
@@ -140,8 +140,10 @@ def _read(file: Path) -> bytes:
     return data
 
 
-def _from_environment(environ: Mapping[str, str]) -> list[Choice]:
-    names = ID_VARIABLE, SECRET_VARIABLE
+def from_environment(
+    environ: Mapping[str, str], names: tuple[str, str] = (ID_VARIABLE, SECRET_VARIABLE)
+) -> list[Choice]:
+    """Return the credentials in these two variables, if either is set; raise `ConfigError`."""
     return [_checked("the environment", environ, names, "")] if any(map(environ.get, names)) else []
 
 

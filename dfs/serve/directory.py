@@ -141,20 +141,25 @@ def _check_disks(machine: Machine, *, creates: bool) -> None:
     refuse_missing_disks(machine.config, machine.nodes)
 
 
+def refuse_minio_data(directory: Path) -> None:
+    if os.path.lexists(directory / _MINIO):
+        raise ConfigError(
+            f"{directory} holds MinIO's data, which dfs cannot read in place; use an empty directory, and copy the "
+            "objects (see `dfs help from-minio`)"
+        )
+
+
 def _create(directory: Path) -> None:
     make_directory(directory)
     names = {entry.name for entry in directory.iterdir()}
     if CONFIG_NAME in names:  # another `dfs serve` was faster
         return
-    if _MINIO in names:
-        raise ConfigError(
-            f"{directory} holds MinIO's data, which dfs cannot read in place; use an empty directory, and copy the "
-            "objects (see `dfs help from-minio`)"
-        )
+    refuse_minio_data(directory)
     if others := [name for name in names - _NO_DATA if not name.startswith(".")]:
         raise ConfigError(
             f"{directory} contains {min(others)!r} but no {CONFIG_NAME}. If it held a cluster, restore that file. "
-            "Otherwise use an empty directory: dfs stores data in its own format, and `dfs put -r` imports files"
+            "Otherwise use an empty directory: dfs stores data in its own format, and `dfs put -r` imports files. "
+            "Create buckets with --bucket, or with MINIO_DEFAULT_BUCKETS for `dfs server`"
         )
     _require_access(directory, os.W_OK, directory)
     with contextlib.suppress(FileExistsError):

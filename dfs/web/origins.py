@@ -14,7 +14,9 @@ from dfs.web.errors import WebError
 _AUTHORITY: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::([0-9]{1,5}))?")
 _PRIVATE_DOMAINS: Final = (".localhost", ".local", ".internal", ".home.arpa", ".lan", ".svc")  # not in the public DNS
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
-_URL_ADVICE: Final = "give its address to `dfs web --url` or `dfs serve --web-url`"
+_URL_ADVICE: Final = (
+    "give its address to `dfs web --url` or `dfs serve --web-url`, or set MINIO_BROWSER_REDIRECT_URL for `dfs server`"
+)
 
 
 def public_origin(url: str) -> str:

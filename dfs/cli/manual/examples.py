@@ -130,6 +130,7 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
     "trash empty": {"Permanently delete entry 7 of `dfs trash ls`": "dfs trash empty 7"},
     "expunge": {"Permanently delete entries 7 and 8 of `dfs trash ls`": "dfs expunge 7 8"},
     "serve": {"Serve the bucket `photos`, with the data in ~/storage": "dfs serve ~/storage --bucket photos"},
+    "server": {"With MINIO_ROOT_USER and MINIO_ROOT_PASSWORD set": "dfs server /data --console-address :9001"},
     "up": {"Start all nodes that are not running": "dfs up", "Start one node": "dfs up c1"},
     "down": {"Stop all nodes": "dfs down", "Restart one node": "dfs down c1 && dfs up c1"},
     "init": {"Configure three machines": "dfs init --masters host1,host2,host3 --chunk-servers host1,host2,host3"},
@@ -348,7 +349,7 @@ _COMMANDS_BY_TOPIC: Final = {
     "cluster": ["init", "install", "master", "chunk"],
     "s3-gateway": ["s3"],
     "s3-clients": ["s3"],
-    "from-minio": ["s3-check"],
+    "from-minio": ["server", "s3-check"],
     "dashboard": ["web"],
     "monitor": ["status", "fsck", "explain", "doctor", "admin report", "chaos"],
     "recovery": [

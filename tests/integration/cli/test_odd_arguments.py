@@ -25,7 +25,7 @@ from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.timeout(400)
 CALLS = 300  # a random sample of command lines; set SEED for another one
-DAEMONS = frozenset({"up", "down", "init", "install", "master", "chunk", "chaos", "s3", "web", "serve"})
+DAEMONS = frozenset({"up", "down", "init", "install", "master", "chunk", "chaos", "s3", "web", "serve", "server"})
 WRITERS = frozenset({"get", "getmerge", "sync", "admin"})  # commands that write local files
 MOUNTS = frozenset({"mount", "umount"})  # as root, an argument such as "/" would mount over a real directory
 NUMBERS = ("-1", "0", "1", "007", "1e3", "nan", "inf", "-inf", "1e999", "9" * 25, "٣", "²", "½", "0x10", "1_000", "+1")
