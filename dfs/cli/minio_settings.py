@@ -41,7 +41,8 @@ def _directory(text: str) -> list[str]:
 
 
 def _address(text: str) -> list[str]:
-    address = _all_addresses() + text if text.startswith(":") else text
+    """Return an address to listen on. Unlike MinIO, dfs does not also listen on localhost if a host is named."""
+    address = re.sub(r"^(0\.0\.0\.0)?(?=:)", _all_addresses(), text)
     split_bind_address(address)
     return [address]
 
@@ -140,7 +141,6 @@ def translate(directories: Sequence[str], options: Mapping[str, str], environ: M
             values[setting.target] = _parse(setting, source, usable.get(source, setting.default))
     if not values["DIR"]:
         raise ConfigError("name the directory that holds the data, as in `dfs server /data`")
-    values["--server-name"] = [f"minio.{domain}" for domain in values["--domain"]]  # never a bucket in MinIO either
 
     translated = [f"{target}={value}" for target in values if target.startswith("--") for value in values[target]]
     return Translation(

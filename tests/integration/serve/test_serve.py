@@ -138,3 +138,11 @@ def test_deleted_objects_give_way_and_a_full_disk_still_serves_reads_and_deletes
         assert s3.get_object(Bucket="data", Key="kept")["Body"].read() == DATA
         s3.delete_object(Bucket="data", Key="kept")
         assert s3.list_objects_v2(Bucket="data")["KeyCount"] == 0
+
+
+@pytest.mark.full
+def test_summary_names_the_credentials_of_minio_that_it_ignores(tmp_path, monkeypatch):
+    monkeypatch.setenv("MINIO_ROOT_USER", "root-user")
+    with running_serve(tmp_path / "data", credentials=None) as serve:
+        serve.wait_for("dfs is ready")
+        assert "`dfs serve` ignores MINIO_ROOT_USER" in serve.log
