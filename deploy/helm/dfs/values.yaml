@@ -84,7 +84,10 @@ s3:
   replicas: 2
   workers: 2 # processes in each pod
   root: /buckets # the directory whose subdirectories are the buckets
-  buckets: [] # created if they are missing when a gateway starts
+  # Created if they are missing when a gateway starts. An entry is a name, or {name: assets, policy: download}, which
+  # replaces the bucket's policy at each start: none (the default), download, upload or public, as in `mc anonymous set`.
+  # Removing such an entry ends its anonymous access. With `helm template` or `helm rollback`, set it to none first.
+  buckets: []
   # Credentials with all rights on the root. Without them, create credentials with `dfs key create`.
   credentials:
     accessKeyId: ""

@@ -26,7 +26,7 @@ class Release:
         self.values["s3"] |= {
             "credentials": {"accessKeyId": "administrator", "secretAccessKey": "an-unused-secret"},
             "users": [user | {"rights": "read,list,write", "bucket": load.BUCKET}],
-            "buckets": [load.BUCKET],
+            "buckets": [load.BUCKET, {"name": "assets", "policy": "download"}],
             "ingress": {"host": "s3.example.com"},  # the API server validates it, but there is no controller
             "extraVolumes": [{"name": "extra", "emptyDir": {}}],
             "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],

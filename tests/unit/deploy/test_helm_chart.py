@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -20,10 +19,10 @@ from dfs.csi.__main__ import roles
 from dfs.net.security.secret_file import secret_mode_for
 from dfs.s3.credentials import parse_credentials
 from tests.support.kubernetes.api_server import running_api_server
+from tests.support.kubernetes.chart import CHART, helm, needs_helm, pods_of, render
 
-pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed; run `make programs`")
+pytestmark = needs_helm
 
-CHART = Path(__file__).parents[3] / "deploy/helm/dfs"
 EVERY_OPTION = {
     "clusterSecret": {"existingSecret": "own"},
     "config": {"chunk_size": "16 MiB", "balance": False, "disk_reserve": 10 << 30, "repair_rate": 2 << 20},
@@ -33,7 +32,7 @@ EVERY_OPTION = {
     "chunkServers": {"persistence": {"storageClass": "-"}, "tolerations": [{"operator": "Exists"}]},
     "s3": {
         "root": "/it's: a `dir`",
-        "buckets": ["photos", "a.b"],
+        "buckets": ["photos", {"name": "a.b", "policy": "download"}],
         "credentials": {"accessKeyId": "admin", "secretAccessKey": "a \"b\": 'c' $(d)"},
         "tlsSecret": "s3-tls",
         "extraArgs": ["--domain=s3.example.com"],
@@ -59,33 +58,6 @@ EVERY_OPTION = {
 CSI = {"csi": {"enabled": True}}
 CRITICAL, NO_CLASS = "system-cluster-critical", {"priorityClassName": ""}
 OWN_SECRET = {"clusterSecret": {"existingSecret": "own"}}
-
-
-def helm(*arguments, values, server=None):
-    """Without an API server, `lookup` finds nothing."""
-    command = ["helm", *arguments, CHART, "--namespace=storage", "--values=-"]
-    environment = os.environ | {"KUBECONFIG": os.devnull}
-    if server is not None:
-        command += ["--dry-run=server", "--disable-openapi-validation", "--take-ownership"]
-        environment |= {"KUBECONFIG": str(server.write_kubeconfig()), "KUBECACHEDIR": str(server.client.account)}
-    return subprocess.run(
-        command, input=json.dumps(values), env=environment, capture_output=True, text=True, check=False
-    )
-
-
-def render(values, server=None):
-    """Return the objects by `KIND/NAME`."""
-    result = helm("template", "dfs", values=values, server=server)
-    assert result.returncode == 0, result.stderr
-    documents = yaml.load_all(result.stdout, yaml.CSafeLoader)
-    return {f"{it['kind']}/{it['metadata']['name']}": it for it in documents if it}
-
-
-def pods_of(objects):
-    """Return the pod templates by component."""
-    specs = [it["spec"].get("jobTemplate", it)["spec"] for it in objects.values() if "spec" in it]
-    pods = [spec["template"] for spec in specs if "template" in spec]
-    return {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod for pod in pods}
 
 
 def config_of(objects):
@@ -215,6 +187,12 @@ def test_generated_secret_is_neither_deleted_nor_replaced(default):
         ({"config": {"encrypt": False}}, "encrypt"),
         ({"config": {"trash_keep": "1 d\nfsync = no"}}, "/config/trash_keep"),
         ({"s3": {"buckets": ["../etc"]}}, "/s3/buckets/0"),
+        ({"s3": {"buckets": [{"name": "../etc"}]}}, "/s3/buckets/0/name"),
+        ({"s3": {"buckets": [{"policy": "public"}]}}, "missing property 'name'"),
+        ({"s3": {"buckets": [{"name": "abc", "policy": "custom"}]}}, "/s3/buckets/0/policy"),
+        ({"s3": {"buckets": [{"name": "abc", "purge": True}]}}, "purge"),
+        ({"s3": {"buckets": [{"name": "abc"}, {"name": "abc", "policy": "public"}]}}, "two policies for abc"),
+        ({"s3": {"buckets": [{"name": "abc", "policy": "public"}, {"name": "abc"}]}}, "two policies for abc"),
         ({"s3": {"credentials": {"accessKeyId": "admin"}}}, "set both"),
         ({"csi": {"bytesPerInode": "16Ki"}}, "/csi/bytesPerInode"),
         ({"paused": ["dfs-chunk-3"]}, "not a master or chunk server pod"),
@@ -356,6 +334,14 @@ def test_an_upgrade_adds_neither_a_priority_nor_a_parameter(server):
     assert new_defaults_of(render(reused, server)) == (None, None, None)
     result = helm("template", "dfs", values={"csi": {"enabled": True, "bytesPerInode": 4096}}, server=server)
     assert "first run `kubectl delete storageclass dfs`" in result.stderr
+
+
+def test_only_a_change_of_the_policies_restarts_the_gateways():
+    pods = [
+        pods_of(render({"s3": {"buckets": [{"name": "abc", "policy": policy}]}}))["s3"]
+        for policy in ("none", "private", "download")
+    ]
+    assert pods[0] == pods[1] != pods[2]
 
 
 def test_adding_the_driver_restarts_no_pod(server, default):

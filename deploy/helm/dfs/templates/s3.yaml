@@ -30,6 +30,18 @@ data:
   credentials: {{ include "dfs.usersFile" . | b64enc | quote }}
 ---
 {{ end -}}
+{{ $policies := include "dfs.policies" . -}}
+{{ with $policies -}}
+# A pod of an earlier revision reads this too, so its restart cannot publish a bucket again.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "dfs.metadata" (dict "root" $ "component" "s3-policies") | nindent 2 }}
+  annotations: {helm.sh/resource-policy: keep} # the policies outlive the release too
+data:
+  {{- . | nindent 2 }}
+---
+{{ end -}}
 {{ include "dfs.httpService" $s3 }}
 ---
 {{ include "dfs.disruptionBudget" $s3 }}
@@ -51,6 +63,9 @@ spec:
     metadata:
       {{- include "dfs.podMetadata" $s3 | nindent 6 }}
         {{- include "dfs.credentialsChecksum" . | nindent 8 }}
+        {{- with $policies }}
+        checksum/policies: {{ sha256sum . | quote }}
+        {{- end }}
     spec:
       # After the drain, the gateway gives requests in progress 20 seconds.
       terminationGracePeriodSeconds: {{ add .Values.s3.drainSeconds 30 }}
@@ -69,9 +84,27 @@ spec:
           args:
             - {{ quote .Values.s3.root }}
             {{- range .Values.s3.buckets }}
-            - {{ printf "%s/%s" (trimSuffix "/" $.Values.s3.root) . | quote }}
+            - {{ printf "%s/%s" (trimSuffix "/" $.Values.s3.root) (kindIs "map" . | ternary . (dict "name" .)).name | quote }}
             {{- end }}
           {{- include "dfs.container" $s3 | nindent 10 }}
+        {{- if $policies }}
+        - name: policies
+          command:
+            - sh
+            - -ec
+            # Access is removed first, so a failure leaves none open. The gateway takes an empty attribute as no policy.
+            - |
+              trap 'exit 1' TERM
+              keys=$(dfs key ls --json)
+              for key in $(printf %s "$keys" | grep -Eo '"chart-policy\.[a-z0-9.-]+\.[0-9a-f]{8}"' | tr -d '"' | grep -Fvx "$KEYS"); do
+                dfs key revoke "$key" || [ $? = 3 ] # another pod has revoked it
+              done
+              for bucket in $PRIVATE_BUCKETS; do dfs setfattr -n trusted.dfs.s3.policy -v '' "$ROOT/$bucket"; done
+              apply() { printf %s "$SETTINGS" | dfs admin settings apply --allow-public --recreate-revoked --yes --key-dir "$(mktemp -d)" -; }
+              [ -z "$KEYS" ] || apply || apply # another pod may have created a key at the same time
+          envFrom: [configMapRef: {name: {{ $name }}-policies}]
+          {{- include "dfs.container" $s3 | nindent 10 }}
+        {{- end }}
       containers:
         - name: s3
           command: [dfs, s3]
