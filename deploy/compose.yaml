@@ -4,7 +4,7 @@
 #     export DFS_S3_ACCESS_KEY_ID=admin DFS_S3_SECRET_ACCESS_KEY=...
 #     docker compose --file deploy/compose.yaml up --detach
 #
-# To replace MinIO, copy the service into your own file, under the name that your applications use as the host name.
+# To replace MinIO, change only the image of its service; see docs/guide/from-minio.md.
 name: dfs
 
 services:
