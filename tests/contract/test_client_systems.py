@@ -1,6 +1,7 @@
 """The client behaves alike on Linux, on a simulated macOS and, with `make windows`, on Windows under Wine.
 
 The cluster runs on Linux and requires TLS. The user has an access key, unless a test needs the secret.
+`make test-client` instead tests the wheel on the system that runs pytest, against a cluster in the process of pytest.
 """
 
 from __future__ import annotations
@@ -19,12 +20,22 @@ import pytest
 
 from dfs.cli.registry import NEED_LINUX, NEED_UNIX
 from dfs.config import MIB
+from dfs.system.files import Sync, publish_file
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from tests.support.frontends.client_systems import PORTABLE_NAMES, WINDOWS_VARIABLE, Pc, wine_server
+from tests.support.frontends.client_systems import (
+    IS_NATIVE,
+    PORTABLE_NAMES,
+    THIS_SYSTEM,
+    WINDOWS_VARIABLE,
+    Pc,
+    wine_server,
+)
 
 pytestmark = pytest.mark.timeout(600)
 SYSTEMS = ["windows"] if WINDOWS_VARIABLE in os.environ else ["macos", pytest.param("linux", marks=pytest.mark.full)]
-on_windows = pytest.mark.skipif(WINDOWS_VARIABLE not in os.environ, reason="run `make windows`")
+SYSTEMS = [THIS_SYSTEM] if IS_NATIVE else SYSTEMS
+on_windows = pytest.mark.skipif(SYSTEMS != ["windows"], reason="it needs Windows; run `make windows`")
+with_daemons = pytest.mark.skipif(IS_NATIVE, reason="it needs server processes, and this cluster is in memory")
 TRAPS = b"line\nline\r\n\x1a\x00\xff\r"  # what a text mode would change or stop at
 LARGE = TRAPS + random.Random(1).randbytes(3 * MIB)
 TREE = {"empty": b"", "small": TRAPS, "large": LARGE, "Grüße/日本語 🙂.txt": TRAPS, "a/b/%PATH% ~ [1]": b"odd"}
@@ -37,7 +48,10 @@ def _wine():
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
+def cluster(request, tmp_path_factory):
+    if IS_NATIVE:
+        yield request.getfixturevalue("memory_cluster")
+        return
     settings = {"encrypt": "yes", "replication": "1"}
     with ClusterUnderTest(tmp_path_factory.mktemp("systems"), masters=1, chunk_servers=1, settings=settings) as running:
         yield running
@@ -57,8 +71,7 @@ def pc(request, tmp_path):
 @pytest.fixture
 def remote(cluster, key, pc):
     """A Linux client. The PC uses the key, and its current directory is the empty /home/t."""
-    (pc.home / "key").write_bytes(key)
-    (pc.home / "key").chmod(0o600)
+    publish_file(pc.home / "key", key, Sync.NONE)
     (pc.home / "metadata.json").write_text(json.dumps({"cwd": "/home/t", "key_file": pc.path(pc.home / "key")}))
     with cluster.client() as client:
         client.make_directory("/home/t")
@@ -67,9 +80,8 @@ def remote(cluster, key, pc):
 
 
 def create_key(cluster: ClusterUnderTest) -> bytes:
-    done = cluster.run_cli("key", "create", "pc", "--path", "/home", "--rights", "read,list,write")
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    with cluster.client() as client:
+        return client.keys.key_file(client.keys.create("pc", "/home", "read,list,write")).to_text().encode()
 
 
 def write_tree(root: Path, files: dict[str, bytes]) -> None:
@@ -79,7 +91,7 @@ def write_tree(root: Path, files: dict[str, bytes]) -> None:
 
 
 def read_tree(root: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
+    return {path.relative_to(root).as_posix(): path.read_bytes() for path in root.rglob("*") if path.is_file()}
 
 
 def test_basic_commands(pc, key):
@@ -195,10 +207,11 @@ def test_hostile_names_stay_in_the_target_and_apart(pc, remote, line):
     for name in names:
         remote.put(name.encode(), f"/home/t/tree/{name}", parents=True)
     (pc.home / "out").mkdir()
-    said = pc.dfs(line, code=int(pc.system == "windows"))
+    ignores_case = pc.system == "windows" or (pc.home / "OUT").exists()
+    said = pc.dfs(line, code=int(ignores_case))
     stored = read_tree(pc.home / "out")
     assert all(path == f"in/{content.decode()}" for path, content in stored.items())
-    assert len(stored) == (3 if pc.system == "windows" else len(names))
+    assert len(stored) == (3 if pc.system == "windows" else len(names) - ignores_case)
     assert pc.system != "windows" or all(name in said for name in (b"C:x", b"CON", b"dot."))
     pc.dfs("sync --delete out/in dfs:/home/t/tree")
     assert [remote.read_file(f"/home/t/tree/{name}")[1].decode() for name in names] == names
@@ -353,8 +366,12 @@ def test_attributes_have_safe_values(pc, remote):
 def test_key_files_are_private(pc, key):
     pc.dfs("login -", stdin=key)
     (saved,) = pc.home.glob("metadata.keys/*")
-    assert not saved.stat().st_mode & (0o007 if pc.system == "windows" else 0o077)  # Wine maps SYSTEM to the group
-    saved.chmod(0o644)  # Wine presents this as an ACL that admits Everyone
+    if pc.system == "windows" and not pc.is_wine:
+        pc.dfs("ls")
+        pc.run("icacls", str(saved), "/grant", "*S-1-1-0:R")  # Everyone
+    else:
+        assert not saved.stat().st_mode & (0o007 if pc.is_wine else 0o077)  # Wine maps SYSTEM to the group
+        saved.chmod(0o644)  # Wine presents this as an ACL that admits Everyone
     assert (b"run: icacls" if pc.system == "windows" else b"run: chmod 6") in pc.dfs("ls", code=6)
     pc.dfs("logout")
     assert not saved.exists()
@@ -387,6 +404,7 @@ visit(cli, click.Context(cli))
     assert b"dfs put" in pc.dfs("help tutorial")
 
 
+@pytest.mark.skipif(SYSTEMS == ["linux"], reason="it needs another system than Linux")
 @pytest.mark.parametrize("names", [["up"], pytest.param(sorted(NEED_LINUX), marks=pytest.mark.full)], ids=len)
 @pytest.mark.parametrize("pc", SYSTEMS[:1], indirect=True)
 def test_commands_that_need_linux_say_so_and_start_nothing(pc, names, isolated_home):
@@ -398,6 +416,7 @@ def test_commands_that_need_linux_say_so_and_start_nothing(pc, names, isolated_h
     assert not [*pc.home.iterdir(), *isolated_home.iterdir()]
 
 
+@with_daemons
 @pytest.mark.full
 def test_other_commands_work_with_the_secret(pc, cluster):
     pc.environ["DFS_CONFIG"] = pc.path(cluster.config_path)
@@ -445,6 +464,7 @@ def test_killed_transfers_resume(pc, remote):
     assert read_tree(pc.home / "down") == dict.fromkeys(("large", "whole"), 4 * LARGE)
 
 
+@pytest.mark.skipif(THIS_SYSTEM == "windows", reason="Windows cannot send Ctrl-C to a single process")
 @pytest.mark.full
 def test_interrupted_upload_stores_nothing(pc, remote):
     # A test run in the background of a shell ignores SIGINT, and the command would inherit that.
@@ -472,6 +492,7 @@ def test_watch_prints_each_event_at_once(pc, remote):
             process.kill()
 
 
+@with_daemons
 @pytest.mark.full
 def test_upload_survives_a_killed_leader(pc, tmp_path):
     with ClusterUnderTest(tmp_path, chunk_servers=3, settings={"encrypt": "yes"}) as cluster:
@@ -484,6 +505,7 @@ def test_upload_survives_a_killed_leader(pc, tmp_path):
         assert pc.dfs("cat file") == LARGE * 4
 
 
+@with_daemons
 @pytest.mark.full
 def test_file_above_4_gib(pc, tmp_path):
     offsets, size = (0, 2**31 - 9, 2**32 - 9, 2**32 + 8 * MIB), 2**32 + 8 * MIB + len(LARGE)

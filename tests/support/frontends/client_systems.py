@@ -1,4 +1,4 @@
-"""Run the command line and programs as a user of Linux, of a simulated macOS, or of Windows under Wine."""
+"""Run the command line and programs as a user of Linux, of a simulated macOS, of Wine, or of this system."""
 
 from __future__ import annotations
 
@@ -7,11 +7,15 @@ import os
 import shlex
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
 WINDOWS_VARIABLE = "TEST_WINDOWS_DIRECTORY"  # set by `make windows`
+NATIVE_VARIABLE = "TEST_NATIVE_CLIENT"  # set by `make test-client`
+IS_NATIVE = NATIVE_VARIABLE in os.environ
+THIS_SYSTEM = {"win32": "windows", "darwin": "macos"}.get(sys.platform, "linux")
 WITHOUT_LINUX = Path(__file__).with_name("without_linux.py")
 
 # What the client may use of these modules outside dfs/system. A contract test looks for each name on each system.
@@ -66,10 +70,13 @@ class Pc:
 
     def __init__(self, system: str, home: Path) -> None:
         self.system, self.home = system, home
+        self.is_wine = system == "windows" and not IS_NATIVE
         self.environ = {"DFS_SETTINGS": self.path(home / "metadata.json")}
         self.python = [sys.executable, "-P", *([str(WITHOUT_LINUX)] if system == "macos" else [])]
         self.command = self.python if system == "macos" else [*self.python, "-m", "dfs"]
-        if system == "windows":
+        if IS_NATIVE:
+            self.python, self.command = [sys.executable, "-P"], [str(Path(sysconfig.get_path("scripts"), "dfs"))]
+        elif self.is_wine:
             directory = Path(os.environ[WINDOWS_VARIABLE])
             self.environ |= wine_environment(directory)
             self.python = ["wine", str(directory / "python" / "python.exe"), "-P"]
@@ -77,7 +84,7 @@ class Pc:
 
     def path(self, path: Path) -> str:
         """Return an absolute path as this system writes it."""
-        return "Z:" + str(path).replace("/", "\\") if self.system == "windows" else str(path)
+        return "Z:" + str(path).replace("/", "\\") if self.is_wine else str(path)
 
     def start(self, *command: str) -> subprocess.Popen[bytes]:
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
