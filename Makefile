@@ -85,6 +85,10 @@ tools: $(VENV)/.run ## as root, run the manual's recipes for exports, restic, rc
 windows: $(VENV)/.dev ## install Wine, a Windows Python and the wheel, and run the client's contract tests with them
 	@$(BIN)/python -m tests.support.windows $(VENV)/windows $(ARGS)
 
+.PHONY: test-client
+test-client: ## install the wheel and run the client's contract tests on this system: Linux, macOS or Windows
+	@$(PYTHON) -m tests.support.native_client $(VENV)/client $(ARGS)
+
 fuzz: $(VENV)/.run ## run coverage-guided fuzzing on every parser for SECONDS=60 each, or only TARGET=frames
 	@$(INSTALL) -e '.[fuzz]'
 	@$(BIN)/python -m tests.support.fuzz.run $(or $(TARGET),all) $(or $(SECONDS),60)
