@@ -57,8 +57,8 @@ def main() -> None:
             "CONTAINERS_STORAGE_CONF": f"{scratch}/storage.conf",
         }
         unshare = ["unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc"]
-        scenarios = Path(__file__).with_name("scenarios.py")
-        pytest = [sys.executable, "-m", "pytest", "-v", f"--basetemp={scratch}/tests", scenarios, *sys.argv[1:]]
+        scenarios = sorted(Path(__file__).parent.glob("*scenarios.py"))
+        pytest = [sys.executable, "-m", "pytest", "-v", f"--basetemp={scratch}/tests", *scenarios, *sys.argv[1:]]
         command = [*unshare, "sh", "-c", ENTER, "sh", scratch, *pytest]
         sys.exit(subprocess.run(command, env=environment, check=False).returncode)
 

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import io
-import json
 import os
-import random
 import re
 import shutil
 import socket
@@ -16,49 +13,34 @@ import urllib.request
 from pathlib import Path
 from urllib.parse import urlsplit
 
-import boto3
 import pytest
-from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
 from dfs.testing.cluster import wait_until
 from tests.support.container.image import ROOT
+from tests.support.container.podman import (
+    OBJECTS,
+    SECRET,
+    WAIT_S,
+    client,
+    contents,
+    inspect,
+    is_healthy,
+    processes,
+    shell,
+    stop,
+    store,
+    wait_healthy,
+)
 from tests.support.deployment.guide import blocks
 
 GUIDE = ROOT / "docs/admin/one-machine.md"
-KEY_ID, SECRET = "admin", "choose-a-long-secret"  # those of the guide
-WAIT_S = 120
-SOCKET = Path("/run/podman.sock")
-# The largest object is uploaded in parts.
-OBJECTS = {f"dir/ü {size}": random.Random(size).randbytes(size) for size in (0, 100, 300_000, 20_000_000)}
 
 pytestmark = pytest.mark.timeout(600)
 
 
-def shell(script: str, *, check: bool = True) -> str:
-    """Return the stdout and stderr of a script, in which `docker` is podman."""
-    command = ["bash", "-euo", "pipefail", "-c", f'docker() {{ podman --log-level=fatal "$@"; }}\n{script}']
-    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
-    assert not (check and done.returncode), f"{script}\n{done.stdout}"
-    return done.stdout.strip()
-
-
 def documented(anchor: str, index: int = 0) -> str:
     return "\n".join(blocks(anchor, GUIDE)[index])
-
-
-def inspect(name: str = "dfs") -> dict:
-    return json.loads(shell(f"docker container inspect {name}"))[0]
-
-
-def is_healthy(name: str = "dfs") -> bool:
-    """Run the container's health check. Without systemd, podman does not schedule it."""
-    assert inspect(name)["State"]["Running"], shell(f"docker logs {name}")
-    return subprocess.run(["podman", "healthcheck", "run", name], capture_output=True, check=False).returncode == 0
-
-
-def wait_healthy(name: str = "dfs") -> None:
-    wait_until(lambda: is_healthy(name), WAIT_S, "the container is healthy", interval_s=0.3)
 
 
 def start(options: str = "", volume: str = "dfs-data") -> None:
@@ -73,58 +55,6 @@ def refusal(volume: Path | str) -> str:
     output = shell(f"! docker run --rm --timeout {WAIT_S} --volume {volume}:/data dfs")
     assert "Traceback" not in output
     return output
-
-
-def stop(name: str = "dfs") -> None:
-    """Stop the container, which must exit without SIGKILL and log no error."""
-    shell(f"docker stop {name}")
-    log = shell(f"docker logs {name}")
-    assert inspect(name)["State"]["ExitCode"] == 0, log
-    assert not re.search(r"Traceback|\bERROR\b|child_killed", log), log
-
-
-def client(secret: str = SECRET, url: str = "http://127.0.0.1:9000", **options):
-    config = Config(signature_version="s3v4", retries={"total_max_attempts": 1})
-    return boto3.client(
-        "s3",
-        "us-east-1",
-        endpoint_url=url,
-        aws_access_key_id=KEY_ID,
-        aws_secret_access_key=secret,
-        config=config,
-        **options,
-    )
-
-
-def store(s3, bucket: str = "photos", *, create: bool = True) -> None:
-    if create:
-        s3.create_bucket(Bucket=bucket)
-    for key, content in OBJECTS.items():
-        s3.upload_fileobj(io.BytesIO(content), bucket, key)
-    assert contents(s3, bucket) == OBJECTS
-
-
-def contents(s3, bucket: str = "photos") -> dict[str, bytes]:
-    keys = s3.get_paginator("list_objects_v2").paginate(Bucket=bucket).search("Contents[].Key")
-    return {key: s3.get_object(Bucket=bucket, Key=key)["Body"].read() for key in keys}
-
-
-def processes() -> dict[int, str]:
-    """Return the command line of each process of the container, including zombies."""
-    rows = (line.split(maxsplit=1) for line in shell("docker top dfs pid args").splitlines()[1:])
-    return {int(pid): command for pid, command in rows}
-
-
-@pytest.fixture(autouse=True)
-def engine(tmp_path, monkeypatch):
-    """Start each test without containers and volumes, in an empty directory, with the credentials exported."""
-    assert "CONTAINERS_STORAGE_CONF" in os.environ, "run these tests with `make container`"
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("DFS_S3_ACCESS_KEY_ID", KEY_ID)
-    monkeypatch.setenv("DFS_S3_SECRET_ACCESS_KEY", SECRET)
-    yield
-    print(shell("for id in $(docker ps --all --quiet); do docker logs --tail 50 $id; done"))
-    shell("docker rm --all --force --time 0; docker pod rm --all; docker volume rm --all; docker network prune --force")
 
 
 def test_objects_and_credentials_outlive_the_container():
@@ -291,6 +221,7 @@ def test_tls_and_its_health_check():
         chown -R 10001 tls""")
     shell(documented("serve-https"))
     wait_healthy()
+    shell("docker exec dfs dfs-healthcheck && docker exec dfs mc ready local --insecure")
     store(client(url="https://localhost:9000", verify="tls/certificate.pem"))
     stop()
 
@@ -311,17 +242,6 @@ def test_packages_have_the_versions_of_the_constraints():
     (unpinned,) = installed - normalised((ROOT / "constraints.txt").read_text().splitlines())
     assert unpinned.startswith("dfs-raft==")
     assert any(name.startswith("uvloop==") for name in installed)
-
-
-@pytest.fixture
-def docker_api(monkeypatch):
-    """Serve podman's implementation of the Docker API."""
-    monkeypatch.setenv("DOCKER_HOST", f"unix://{SOCKET}")
-    with subprocess.Popen(["podman", "system", "service", "--time=0", f"unix://{SOCKET}"]) as service:
-        wait_until(SOCKET.exists, WAIT_S, "podman listens")
-        yield
-        service.terminate()
-    SOCKET.unlink(missing_ok=True)
 
 
 @pytest.mark.parametrize("program", ["docker-compose", "podman-compose"])
