@@ -2,6 +2,9 @@
 
 The Debian mirror, the package index and its CA certificates are those that the machine is configured with. They are
 mounted or passed during the build, and the image does not record them.
+
+A release is built with `--pull`, on the Containerfile's default base. Unlike the one from debootstrap, that base has
+Debian's security updates, and the apt sources that a derived image needs.
 """
 
 from __future__ import annotations
@@ -70,37 +73,58 @@ def mirror_options(scratch: Path) -> list[str]:
     return options
 
 
-def build_base(cache: Path) -> str:
+def native_architecture() -> str:
+    return output_of("dpkg", "--print-architecture")
+
+
+def build_base(cache: Path, architecture: str) -> str:
     """Return the name of a minimal Debian image, which is created if the cache does not have it."""
     suite = debian_suite()
-    name = f"localhost/debian-base:{suite}"
+    name = f"localhost/debian-base:{suite}-{architecture}"
     if name in output_of(*buildah(cache), "images", "--format={{.Name}}:{{.Tag}}").split():
         return name
     with tempfile.TemporaryDirectory(dir=cache) as scratch:
         root = Path(scratch, "root")
         # In a mount namespace, so that an interrupted debootstrap leaves nothing mounted.
-        output_of("unshare", "--mount", "debootstrap", "--variant=minbase", suite, root, debian_mirror())
+        debootstrap = ("unshare", "--mount", "debootstrap", "--variant=minbase", f"--arch={architecture}")
+        output_of(*debootstrap, suite, root, debian_mirror())
         (root / "etc/apt/sources.list").write_text("")
         (root / "etc/dpkg/dpkg.cfg.d/slim").write_text("".join(f"path-exclude {pattern}\n" for pattern in SLIM))
         unwanted = (*SLIM, "/var/cache/apt/*", "/var/lib/apt/lists/*", "/var/log/bootstrap.log", "/dev/*")
         from_machine = ("/etc/hostname", "/etc/resolv.conf")
         output_of("rm", "-rf", *(path for pattern in (*unwanted, *from_machine) for path in root.glob(pattern[1:])))
         container = output_of(*buildah(cache), "from", "scratch")
+        output_of(*buildah(cache), "config", f"--arch={architecture}", container)
         output_of(*buildah(cache), "add", "--quiet", container, root, "/")
         output_of(*buildah(cache), "commit", "--quiet", "--rm", container, name)
     return name
 
 
-def build(archive: Path, *, name: str = NAME, transport: str = "oci-archive", cache: Path = CACHE) -> Path:
+def build(
+    archive: Path,
+    *,
+    name: str = NAME,
+    transport: str = "oci-archive",
+    cache: Path = CACHE,
+    architecture: str | None = None,
+    pull: bool = False,
+) -> Path:
     """Build the image from the working tree, write it to the tar file `archive` under `name`, and return that path.
 
     The OCI format has no health check; the transport `docker-archive` keeps it. `cache` keeps the base and the layers.
+    Another `architecture` than the machine's needs qemu-user-static.
     """
+    architecture = architecture or native_architecture()
     cache.mkdir(parents=True, exist_ok=True)
     with (cache / "lock").open("w") as lock, tempfile.TemporaryDirectory() as scratch:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        options = ["--layers", "--format=docker", "--isolation=chroot", "--pull-never", *mirror_options(Path(scratch))]
-        options += [f"--build-arg=BASE={build_base(cache)}", f"--file={CONTAINERFILE}", f"--tag={name}"]
+        options = ["--format=docker", "--isolation=chroot", f"--arch={architecture}"]
+        options += [f"--file={CONTAINERFILE}", f"--tag={name}"]
+        if pull:
+            options.append("--pull-always")
+        else:
+            options += ["--layers", "--pull-never", f"--build-arg=BASE={build_base(cache, architecture)}"]
+            options += mirror_options(Path(scratch))
         subprocess.run([*buildah(cache), "build", *options, ROOT], check=True)
         archive.unlink(missing_ok=True)
         output_of(*buildah(cache), "push", "--quiet", "--disable-compression", name, f"{transport}:{archive}:{name}")
@@ -109,12 +133,15 @@ def build(archive: Path, *, name: str = NAME, transport: str = "oci-archive", ca
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("archive", type=Path, help="the OCI archive to write")
+    parser.add_argument("archive", type=Path, help="the archive to write")
     parser.add_argument("--name", default=NAME, help="the name of the image (default: %(default)s)")
+    parser.add_argument("--transport", choices=("oci-archive", "docker-archive"), default="oci-archive")
+    parser.add_argument("--architecture", choices=("amd64", "arm64"), help="default: that of this machine")
+    parser.add_argument("--pull", action="store_true", help="pull the Containerfile's default base from its registry")
     arguments = parser.parse_args()
     if os.geteuid():
         sys.exit(__doc__)
-    build(arguments.archive.absolute(), name=arguments.name)
+    build(**vars(arguments))
 
 
 if __name__ == "__main__":

@@ -2,6 +2,8 @@
 
 Podman runs in private mount, network and PID namespaces, so it sees none of the machine's containers, and all that it
 starts ends with the run. It leaves only its empty cgroup, libpod_parent. Arguments are passed to pytest.
+
+If IMAGE_ARCHIVE names a Docker archive of localhost/dfs:latest, that image is tested, and none is built.
 """
 
 from __future__ import annotations
@@ -44,7 +46,10 @@ def main() -> None:
         sys.exit(__doc__)
     with tempfile.TemporaryDirectory(prefix="dfs-container-") as name:
         scratch = Path(name)
-        image.build(scratch / "image.tar", name="localhost/dfs:latest", transport="docker-archive")
+        if archive := os.environ.get("IMAGE_ARCHIVE"):
+            shutil.copy(archive, scratch / "image.tar")
+        else:
+            image.build(scratch / "image.tar", name="localhost/dfs:latest", transport="docker-archive")
         (scratch / "lib").mkdir()
         (scratch / "containers.conf").write_text(CONTAINERS_CONF)
         (scratch / "storage.conf").write_text(
