@@ -18,9 +18,10 @@ PYTEST = $(BIN)/python -m pytest -q --dist loadscope --no-loadscope-reorder \
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-long test-full durations programs compat flaky sim sim-raft chaos swarm deployment container kubernetes tools windows fuzz report check format docs bench performance newest clean
+.PHONY: check-workflows release-wheel release-image release-chart release-registry release-github
 
 help: ## list the targets
-	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-11s %s\n' "$$word" "$$text"; done
+	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r word text; do printf '  make %-16s %s\n' "$$word" "$$text"; done
 
 demo: $(VENV)/.run ## store real files in a temporary cluster, kill the leader, verify every byte (3 minutes)
 	@$(BIN)/python -m bench.demo
@@ -39,10 +40,10 @@ durations: $(VENV)/.dev ## update tests/durations.txt from the reports of comple
 	@$(if $(ARGS),$(PYTEST) -n $(or $(JOBS),4) --junitxml=$(JUNIT)/$@.xml $(ARGS))
 	@$(BIN)/python -m tests.support.durations $(JUNIT)/$(if $(ARGS),$@,*).xml
 
-programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm, promtool and the AWS SDK for JavaScript for the tests, with micromamba, apt and npm
-	@if ! command -v micromamba >/dev/null; then echo 'micromamba is not installed: skipping MinIO, mc, s5cmd and Helm'; else \
+programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm, actionlint, promtool and the AWS SDK for JavaScript for the tests, with micromamba, apt and npm
+	@if ! command -v micromamba >/dev/null; then echo 'micromamba is not installed: skipping MinIO, mc, s5cmd, Helm and actionlint'; else \
 		micromamba create --quiet --yes --prefix $(abspath $(VENV))/programs --override-channels --channel conda-forge \
-			minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41 s5cmd=2.3.0 kubernetes-helm=4.2.0; fi
+			minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41 s5cmd=2.3.0 kubernetes-helm=4.2.0 actionlint=1.7.12; fi
 	@# Only unpacked, because Debian 12 has promtool in the package of the server, which would start it.
 	@command -v promtool >/dev/null || ( mkdir -p $(VENV)/programs && cd $(VENV)/programs && \
 		{ apt-get download -qq promtool || apt-get download -qq prometheus; } 2>/dev/null && \
@@ -102,12 +103,16 @@ report: $(VENV)/.run ## regenerate docs/reference/reliability.md: chaos for MINU
 		--commit "$$(git rev-parse --short HEAD) of $$(git log -1 --format=%cs)" > docs/reference/reliability.md
 	@echo 'wrote docs/reference/reliability.md'
 
-check: $(VENV)/.dev ## check formatting, lint, types, import contracts and documentation
+check: $(VENV)/.dev check-workflows ## check formatting, lint, types, import contracts, documentation and workflows
 	@$(BIN)/ruff format --check --quiet . || { echo 'not formatted; run: make format'; exit 1; }
 	@$(BIN)/ruff check --quiet .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
 	@$(BIN)/python -m pytest -q $(STATIC_TESTS)
+
+check-workflows:
+	@PATH="$(abspath $(VENV))/programs/bin:$$PATH"; if command -v actionlint >/dev/null; then actionlint .github/workflows/*.yml; \
+		else echo 'actionlint is not installed: skipping the workflows; run: make programs'; fi
 
 format: $(VENV)/.dev ## format the code and sort the imports
 	@$(BIN)/ruff check --quiet --fix --select I,RUF022 .
@@ -123,6 +128,23 @@ bench: $(VENV)/.run ## benchmark dfs against cp, the disk and the network: QUICK
 performance: $(VENV)/.run ## regenerate the library sections of docs/reference/performance.md on an idle machine, as root
 	@$(INSTALL) -e '.[bench]'
 	@$(BIN)/python -m bench $(if $(QUICK),--preset quick) --page $(or $(PAGE),docs/reference/performance.md) $(ARGS)
+
+# .ci/release describes the variables of these targets.
+release-wheel: $(VENV)/.run ## build the sdist and the wheel of TAG=v1.2.3 in dist/python, and test them outside the checkout
+	@$(INSTALL) twine
+	@.ci/release wheel
+
+release-image: $(VENV)/.dev ## as root, build the image of TAG in dist and test it; NO_REGISTRY=1 takes the base from debootstrap
+	@.ci/release image $(ARGS)
+
+release-chart: ## package the chart of TAG in dist, with the image of REGISTRY=HOST/OWNER, and test it
+	@.ci/release chart
+
+release-registry: ## publish the images and the chart in dist to REGISTRY
+	@.ci/release registry
+
+release-github: ## publish dist/python as the GitHub release of TAG
+	@.ci/release github
 
 newest: ## try the newest dependency versions in .venv-newest, and pin them if all checks and tests pass
 	@$(MAKE) --no-print-directory check test test-long test-full VENV=.venv-newest LOCK=/dev/null
