@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -55,11 +54,7 @@ SERVICES = {
 # This entry point delays the start until `release` is called. The shell remains PID 1.
 HELD = ["sh", "-c", 'until [ -e /dev/shm/released ]; do sleep 0.1; done; dfs "$$@"; exit', "sh"]
 
-pytestmark = [
-    pytest.mark.timeout(600),
-    pytest.mark.usefixtures("docker_api"),
-    pytest.mark.skipif(not shutil.which("docker-compose"), reason="needs docker-compose"),
-]
+pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("docker_api")]
 
 
 def up(**changes) -> None:
@@ -146,6 +141,20 @@ def test_bind_mount_of_root_is_refused_with_the_remedy():
     shell("docker-compose down; chown -R 10001:10001 data")
     up(volumes=["./data:/data"])
     wait_healthy("minio")
+
+
+@pytest.mark.parametrize("target", ["/root/.minio/certs", "/root/.minio"])
+def test_mounted_certificates_are_refused(target):
+    Path("root/.minio/certs").mkdir(parents=True)
+    Path("root/.minio/certs/public.crt").touch()
+    assert "HTTP must not replace HTTPS" in refusal(volumes=["objects:/data", f".{target}:{target}:ro"])
+
+
+def test_shell_can_start_the_server_under_the_name_minio():
+    up(entrypoint="sh", command=["-c", "exec minio server /data"], healthcheck=CURL)
+    wait_healthy("minio")
+    store(client())
+    stop("minio")
 
 
 def test_volume_of_minio_is_refused_and_unchanged():
