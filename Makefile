@@ -74,7 +74,7 @@ swarm: $(VENV)/.dev ## test random combinations of interfaces, features and faul
 deployment: $(VENV)/.run ## as root, deploy on machines made of namespaces, change the masters under load and follow the recovery guide
 	@$(BIN)/python -m tests.support.deployment.run $(ARGS)
 
-container: $(VENV)/.dev ## as root, build the container image with buildah and test it with podman, without a registry
+container: $(VENV)/.dev $(VENV)/compose ## as root, build the container image with buildah and test it with podman, without a registry
 	@$(BIN)/python -m tests.support.container.run $(ARGS)
 
 kubernetes: $(VENV)/.dev ## as root, test the Helm chart and the CSI driver on a one-node Kubernetes in namespaces; ARGS=--keep leaves it running
@@ -134,7 +134,7 @@ release-wheel: $(VENV)/.run ## build the sdist and the wheel of TAG=v1.2.3 in di
 	@$(INSTALL) twine
 	@.ci/release wheel
 
-release-image: $(VENV)/.dev ## as root, build the image of TAG in dist and test it; NO_REGISTRY=1 takes the base from debootstrap
+release-image: $(VENV)/.dev $(VENV)/compose ## as root, build the image of TAG in dist and test it; NO_REGISTRY=1 takes the base from debootstrap
 	@.ci/release image $(ARGS)
 
 release-chart: ## package the chart of TAG in dist, with the image of REGISTRY=HOST/OWNER, and test it
@@ -173,3 +173,7 @@ $(VENV)/.dev: $(VENV)/.run
 	@$(INSTALL) -e '.[dev]' || { echo 'installation failed; if a tool does not support this Python version yet, use an older one:' \
 		'make clean, then make test PYTHON=/path/to/python3.14'; exit 1; }
 	@touch $@
+
+# Debian 12 has only version 1 of Docker Compose, which refuses current files.
+$(VENV)/compose: | $(VENV)/.pip
+	@micromamba create --quiet --yes --prefix $(abspath $@) --override-channels --channel conda-forge docker-compose=5.5.1

@@ -27,9 +27,8 @@ jobs:
           command -v make || choco install make --yes --no-progress
           git config --global core.autocrlf false
           git config --global core.symlinks true
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
+      - uses: actions/checkout@v6
+        with: {persist-credentials: false}
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"

@@ -39,7 +39,9 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with: {persist-credentials: false}
-      - run: .ci/prepare-container buildah podman runc containernetworking-plugins iptables debootstrap docker-compose podman-compose
+      - uses: mamba-org/setup-micromamba@v3
+        with: {init-shell: none}
+      - run: .ci/prepare-container buildah podman runc containernetworking-plugins iptables debootstrap podman-compose
       - run: make release-image
       - uses: actions/upload-artifact@v7
         with: {name: "image-${{ runner.arch }}", path: dist, if-no-files-found: error}

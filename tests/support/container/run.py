@@ -1,4 +1,4 @@
-"""Build the image and run scenarios.py. This needs root, buildah, debootstrap, podman, runc, iptables and CNI plugins.
+"""Build the image and run its scenarios. This needs root, buildah, debootstrap, podman, runc, iptables and CNI plugins.
 
 Podman runs in private mount, network and PID namespaces, so it sees none of the machine's containers, and all that it
 starts ends with the run. It leaves only its empty cgroup, libpod_parent. Arguments are passed to pytest.
@@ -18,6 +18,7 @@ from pathlib import Path
 from tests.support.container import image
 
 PROGRAMS = ("buildah", "debootstrap", "ip", "iptables", "podman", "runc", "unshare")
+COMPOSE = Path(sys.prefix, "compose/bin")  # `make container` installs Docker Compose there
 # Podman's defaults fail where the limits cannot be raised, and where systemd does not run.
 CONTAINERS_CONF = """\
 [containers]
@@ -56,7 +57,8 @@ def main() -> None:
             f'[storage]\ndriver = "overlay"\ngraphroot = "{scratch}/storage"\nrunroot = "/run/containers"\n'
         )
         environment = {
-            "PATH": os.environ["PATH"],  # nothing else, so that no variable selects another engine or a proxy
+            # Nothing else is inherited, so that no variable selects another engine or a proxy.
+            "PATH": f"{COMPOSE}:{os.environ['PATH']}",
             "HOME": name,
             "CONTAINERS_CONF": f"{scratch}/containers.conf",
             "CONTAINERS_STORAGE_CONF": f"{scratch}/storage.conf",
