@@ -18,7 +18,6 @@ from tests.compat.releases import last_release_at, source_of
 from tests.support.frontends.minio import PROGRAM as MINIO
 from tests.support.frontends.minio import running_minio
 from tests.support.frontends.s3 import Gateway, new_credentials, running_gateway
-from tests.support.kubernetes.api_server import running_api_server
 from tests.support.kubernetes.chart import needs_helm, pods_of, render
 
 pytestmark = [needs_helm, pytest.mark.full]
@@ -62,14 +61,13 @@ def run_init_containers(cluster, objects, *, pod=None):
 
 
 class Installation:
-    """A release whose gateway keeps running, as the old pods do during an upgrade."""
+    """A release of `helm template`, whose gateway keeps running, as the old pods do during an upgrade."""
 
-    def __init__(self, cluster, client, gateway, server):
-        self.cluster, self.client, self.gateway, self._server = cluster, client, gateway, server
+    def __init__(self, cluster, client, gateway):
+        self.cluster, self.client, self.gateway = cluster, client, gateway
 
     def upgrade(self, *buckets, root=ROOT, pod_count=1):
-        objects = render({"s3": {"root": root, "buckets": buckets}}, self._server)
-        self._server.store(*objects.values())
+        objects = render({"s3": {"root": root, "buckets": buckets}})
         with ThreadPoolExecutor(pod_count) as pool:
             for done in pool.map(run_init_containers, [self.cluster] * pod_count, [objects] * pod_count):
                 assert done.returncode == 0, done.stdout + done.stderr
@@ -94,12 +92,11 @@ def cluster(tmp_path_factory):
 
 
 @pytest.fixture
-def release(cluster, tmp_path):
-    with cluster.client() as client, running_api_server(tmp_path) as server:
+def release(cluster):
+    with cluster.client() as client:
         client.make_directory(ROOT, parents=True)
-        server.declare_kinds(render({}).values())
         with running_gateway(cluster, "--root", ROOT) as gateway:
-            yield Installation(cluster, client, gateway, server)
+            yield Installation(cluster, client, gateway)
 
 
 def bucket(name, policy):
@@ -139,14 +136,24 @@ def test_an_upgrade_narrows_a_policy(release):
         release.expect("n" * 63, requests)
 
 
-def test_a_policy_set_by_hand_stays_unless_the_entry_has_one(release):
-    names = ("plain", "unlisted", "formerly", "closed", "narrowed")
-    release.upgrade(*(bucket(name, "download") if name == "formerly" else name for name in names))
-    for name in names:
+def test_a_policy_set_by_hand_stays_unless_the_entry_has_or_had_one(release):
+    expected = {"narrowed": DOWNLOAD, "closed": set(), "formerly": set(), "plain": PUBLIC, "unlisted": PUBLIC}
+    release.upgrade(*(bucket(name, "download") if name == "formerly" else name for name in expected))
+    for name in expected:
         release.publish_by_hand(name)
     release.upgrade("plain", "formerly", bucket("closed", "none"), bucket("narrowed", "download"))
-    for name, requests in zip(reversed(names), (DOWNLOAD, set(), PUBLIC, PUBLIC, PUBLIC), strict=True):
+    for name, requests in expected.items():
         release.expect(name, requests)
+
+
+def test_a_removed_policy_leaves_no_statement_that_mc_would_add_to(release):
+    release.upgrade(bucket("shop", "download"))
+    release.upgrade("shop")
+    credentials = new_credentials(release.client, "reader")
+    assert release.gateway.send_signed(credentials, "GET", "/shop?policy")[0] == 404
+    release.publish_by_hand("shop")
+    release.upgrade("shop")
+    release.expect("shop", PUBLIC)
 
 
 def test_pods_can_start_at_once(release):

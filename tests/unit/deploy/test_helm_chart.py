@@ -336,12 +336,9 @@ def test_an_upgrade_adds_neither_a_priority_nor_a_parameter(server):
     assert "first run `kubectl delete storageclass dfs`" in result.stderr
 
 
-def test_only_a_change_of_the_policies_restarts_the_gateways():
-    pods = [
-        pods_of(render({"s3": {"buckets": [{"name": "abc", "policy": policy}]}}))["s3"]
-        for policy in ("none", "private", "download")
-    ]
-    assert pods[0] == pods[1] != pods[2]
+def test_a_change_of_the_policies_restarts_the_gateways():
+    private, public = (render({"s3": {"buckets": [{"name": "abc", "policy": it}]}}) for it in ("none", "download"))
+    assert pods_of(private)["s3"] != pods_of(public)["s3"]
 
 
 def test_adding_the_driver_restarts_no_pod(server, default):

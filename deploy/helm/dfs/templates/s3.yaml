@@ -30,18 +30,22 @@ data:
   credentials: {{ include "dfs.usersFile" . | b64enc | quote }}
 ---
 {{ end -}}
-{{ $policies := include "dfs.policies" . -}}
-{{ with $policies -}}
+{{ $policies := dict -}}
+{{ range .Values.s3.buckets -}}
+  {{ if kindIs "map" . -}}
+    {{ if hasKey $policies .name }}{{ fail (printf "s3.buckets has two policies for %s" .name) }}{{ end -}}
+    {{ $_ := set $policies .name (.policy | default "none") -}}
+  {{ end -}}
+{{ end -}}
 # A pod of an earlier revision reads this too, so its restart cannot publish a bucket again.
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  {{- include "dfs.metadata" (dict "root" $ "component" "s3-policies") | nindent 2 }}
-  annotations: {helm.sh/resource-policy: keep} # the policies outlive the release too
+  {{- include "dfs.metadata" (dict "root" . "component" "s3-policies") | nindent 2 }}
 data:
-  {{- . | nindent 2 }}
+  ROOT: {{ quote .Values.s3.root }}
+  POLICIES: {{ toJson $policies | quote }}
 ---
-{{ end -}}
 {{ include "dfs.httpService" $s3 }}
 ---
 {{ include "dfs.disruptionBudget" $s3 }}
@@ -63,9 +67,7 @@ spec:
     metadata:
       {{- include "dfs.podMetadata" $s3 | nindent 6 }}
         {{- include "dfs.credentialsChecksum" . | nindent 8 }}
-        {{- with $policies }}
-        checksum/policies: {{ sha256sum . | quote }}
-        {{- end }}
+        checksum/policies: {{ toJson $policies | sha256sum | quote }}
     spec:
       # After the drain, the gateway gives requests in progress 20 seconds.
       terminationGracePeriodSeconds: {{ add .Values.s3.drainSeconds 30 }}
@@ -87,24 +89,14 @@ spec:
             - {{ printf "%s/%s" (trimSuffix "/" $.Values.s3.root) (kindIs "map" . | ternary . (dict "name" .)).name | quote }}
             {{- end }}
           {{- include "dfs.container" $s3 | nindent 10 }}
-        {{- if $policies }}
-        - name: policies
+        - name: policies # also without public buckets, because earlier values may have had some
           command:
-            - sh
-            - -ec
-            # Access is removed first, so a failure leaves none open. The gateway takes an empty attribute as no policy.
+            - python3
+            - -Pc
             - |
-              trap 'exit 1' TERM
-              keys=$(dfs key ls --json)
-              for key in $(printf %s "$keys" | grep -Eo '"chart-policy\.[a-z0-9.-]+\.[0-9a-f]{8}"' | tr -d '"' | grep -Fvx "$KEYS"); do
-                dfs key revoke "$key" || [ $? = 3 ] # another pod has revoked it
-              done
-              for bucket in $PRIVATE_BUCKETS; do dfs setfattr -n trusted.dfs.s3.policy -v '' "$ROOT/$bucket"; done
-              apply() { printf %s "$SETTINGS" | dfs admin settings apply --allow-public --recreate-revoked --yes --key-dir "$(mktemp -d)" -; }
-              [ -z "$KEYS" ] || apply || apply # another pod may have created a key at the same time
+              {{- .Files.Get "files/apply_policies.py" | nindent 14 }}
           envFrom: [configMapRef: {name: {{ $name }}-policies}]
           {{- include "dfs.container" $s3 | nindent 10 }}
-        {{- end }}
       containers:
         - name: s3
           command: [dfs, s3]
