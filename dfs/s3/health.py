@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from dfs.client import DfsClient
@@ -18,6 +18,7 @@ from dfs.health.observation import is_running
 from dfs.http.messages import Request, Response
 from dfs.log import get_logger
 from dfs.net.health_checks import LIVE_PATH, READY_PATH, check_result
+from dfs.net.parts import ServerStatus
 from dfs.s3.context import Settings
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.host_names import HostNames
@@ -40,21 +41,30 @@ class Readiness:
 
     def __init__(self, node: DfsClient, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._node, self._monotonic = node, monotonic
-        self._last = -math.inf, False  # when the leader answered, and whether a chunk server was running
+        self._last = -math.inf, ""  # when the leader answered, and the problem of the chunk servers
 
     def run_once(self) -> None:
         try:
             servers = self._node.cluster_status().servers
         except DfsError:
             return
-        self._last = self._monotonic(), any(map(is_running, servers))
+        self._last = self._monotonic(), _storage_problem(servers)
 
     def problem(self) -> str:
         """Return why the gateway is not ready, or "". Anyone can read the text, so it names no node."""
-        answered_s, has_server = self._last
+        answered_s, problem = self._last
         if self._monotonic() - answered_s > ANSWER_AGE_MAX_S:
             return "no leader answers"
-        return "" if has_server else "no chunk server is running"
+        return problem
+
+
+def _storage_problem(servers: Sequence[ServerStatus]) -> str:
+    """Return why no chunk server can serve data, or "". A full disk still serves reads and deletions."""
+    running = list(filter(is_running, servers))
+    if not running:
+        return "no chunk server is running"
+    states = {disk.state for server in running for disk in server.disks}
+    return "all disks have failed" if states == {"failed"} else ""
 
 
 class Health:

@@ -20,8 +20,14 @@ def request(target, method="GET", **headers):
     return Request(method, path, query, {"host": "s3.example.com", **headers}, iter(()))
 
 
-def status(*states):
-    return SimpleNamespace(servers=[SimpleNamespace(state=state) for state in states])
+def status(*servers):
+    """Each server is its state, followed by those of its disks."""
+    return SimpleNamespace(
+        servers=[
+            SimpleNamespace(state=state, disks=[SimpleNamespace(state=disk) for disk in disks])
+            for state, *disks in map(str.split, servers)
+        ]
+    )
 
 
 @pytest.mark.parametrize(
@@ -54,6 +60,8 @@ def test_readiness_follows_the_cluster_but_outlasts_an_election():
         (ANSWER_AGE_MAX_S, NoQuorum("election"), ""),
         (1, NoQuorum("down"), "no leader answers"),
         (1, status("alive"), ""),
+        (1, status("alive failed failed", "dead ok"), "all disks have failed"),
+        (1, status("alive failed", "alive failed full"), ""),
         (1, status("dead", "late"), "no chunk server is running"),
     ]:
         now_s += elapsed_s
