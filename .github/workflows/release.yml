@@ -17,6 +17,9 @@ jobs:
   ci:
     uses: ./.github/workflows/ci.yml
 
+  clients:
+    uses: ./.github/workflows/clients.yml
+
   packages:
     runs-on: ubuntu-24.04 # has Python and Helm
     timeout-minutes: 20
@@ -47,7 +50,7 @@ jobs:
         with: {name: "image-${{ runner.arch }}", path: dist, if-no-files-found: error}
 
   registry:
-    needs: [ci, packages, image]
+    needs: [ci, clients, packages, image]
     runs-on: ubuntu-24.04 # has buildah and Helm
     timeout-minutes: 20
     permissions: {contents: read, packages: write}
