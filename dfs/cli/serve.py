@@ -68,6 +68,7 @@ _log = log.get_logger(__name__)
     envvar="DFS_NO_CREATE",
     help="Fail if DIR holds no cluster, as when a container lacks its volume. DFS_NO_CREATE=1 does the same.",
 )
+@click.option("--refuse-minio-variables", is_flag=True, hidden=True)  # for the default command of the container image
 def serve_command(
     directory: str,
     buckets: tuple[str, ...],
@@ -76,6 +77,7 @@ def serve_command(
     workers: int,
     accept_copy: bool,
     no_create: bool,
+    refuse_minio_variables: bool = False,
     replaces_minio: bool = False,
     **options: Any,
 ) -> None:
@@ -103,6 +105,8 @@ def serve_command(
     choices, is_tls = read_choices(options["credentials_file"], os.environ), bool(options["certificate"])
     with contextlib.ExitStack() as stack:
         path = Path(directory).absolute()
+        if refuse_minio_variables and not choices:
+            _refuse_minio_service(path)
         machine = stack.enter_context(opened(path, accepts_copy=accept_copy, creates=not no_create))
         config = machine.config
         is_new = machine.is_new and len(machine.master_directories) == len(config.masters)  # or it may join a cluster
@@ -136,6 +140,22 @@ def serve_command(
 
 
 serve_command.params += _FORWARDED.values()
+
+
+def _minio_user_variable() -> str:
+    """Return the name of a variable that is set and names MinIO's root user, or ""."""
+    return next(filter(os.environ.get, ("MINIO_ROOT_USER", "MINIO_ROOT_USER_FILE", "MINIO_ACCESS_KEY")), "")
+
+
+def _refuse_minio_service(directory: Path) -> None:
+    """Do not create a cluster that would be healthy, but refuse the only credentials that its container has."""
+    from dfs.serve.layout import CONFIG_NAME
+
+    if (name := _minio_user_variable()) and not os.path.lexists(directory / CONFIG_NAME):
+        raise ConfigError(
+            f"the container's default command ignores {name}; give it the command `server {directory}`, and mount its "
+            f"volume at {directory}"
+        )
 
 
 def _check_buckets(names: tuple[str, ...]) -> None:
@@ -194,7 +214,7 @@ def _summary(
         yield f"No S3 credentials are set. Restart with {ID_VARIABLE} and"
         yield f"{SECRET_VARIABLE}, or create them with:"
         yield "  dfs key create NAME --path / --rights read,list,write --env"
-        if name := next(filter(os.environ.get, ("MINIO_ROOT_USER", "MINIO_ROOT_USER_FILE", "MINIO_ACCESS_KEY")), ""):
+        if name := _minio_user_variable():
             yield f"`dfs serve` ignores {name}. To use MinIO's variables, run `dfs server`."
     if min(config.replication, len(config.chunk_servers)) <= 1:
         yield "Only one copy of the data is kept, so it is lost if this disk fails. Back it up,"

@@ -17,6 +17,7 @@ from dfs.formatting import shell_quote
 
 # Compose files mount certificates in the home of MinIO's user, who is root or has none.
 _MINIO_HOMES: Final = ("~", "/root", "/")
+_BITNAMI_VOLUME: Final = Path("/bitnami/minio")
 _CERTIFICATE_FILES: Final = ("public.crt", "private.key")
 
 
@@ -61,17 +62,27 @@ def server_command(
     if cli.config:
         raise ConfigError("cannot honour --config: dfs does not read this file; give the directory and set variables")
     translation = translate(directories, {"--address": address, "--console-address": console_address}, os.environ)
-    _refuse_certificates(certs_dir, config_dir)
     directory = Path(translation.directory).absolute()
+    arguments = [str(directory), *translation.options]
+    click.echo(f"equivalent command: dfs serve {' '.join(map(shell_quote, arguments))}", err=True)
+    _refuse_certificates(certs_dir, config_dir)
+    _refuse_unused_volume(directory)
     refuse_minio_data(directory)  # also beside a cluster, because MinIO may have stored objects there since
 
-    arguments = [str(directory), *translation.options]
-    click.echo(f"running: dfs serve {' '.join(map(shell_quote, arguments))}", err=True)
     if translation.ignored:
         cli.warn_once(f"these variables have no effect: {', '.join(translation.ignored)}")
     os.environ.update(translation.credentials)
     with serve_command.make_context("server", arguments, ctx.parent) as serve:
         serve.forward(serve_command, replaces_minio=True)
+
+
+def _refuse_unused_volume(directory: Path) -> None:
+    """Raise `ConfigError` if the volume is where Bitnami's image has it. The data would be lost with the container."""
+    if os.path.lexists(_BITNAMI_VOLUME) and not directory.is_relative_to(_BITNAMI_VOLUME):
+        raise ConfigError(
+            f"{_BITNAMI_VOLUME} exists, but the data would be stored in {directory}; remove that mount, and mount a "
+            f"new volume at {directory}"
+        )
 
 
 def _refuse_certificates(certs_dir: str | None, config_dir: str | None) -> None:

@@ -122,6 +122,28 @@ def test_mc_ready_waits_while_the_chunk_server_is_paused():
         assert check.wait(WAIT_S) == 0
 
 
+def test_service_is_unhealthy_once_its_disk_has_failed():
+    up(**SERVICES["mcli-alias"])
+    wait_healthy("minio")
+    store(client())
+    shell("docker exec minio chmod 0 /data/c1")
+    wait_until(lambda: not is_healthy("minio"), WAIT_S, "it is unhealthy", interval_s=1)
+    assert "all disks have failed" in shell("! docker exec minio dfs-healthcheck")
+
+
+def test_service_for_the_image_of_bitnami_is_refused_until_its_volume_is_used():
+    bitnami = ["objects:/bitnami/minio/data"]
+    assert "give it the command `server /data`" in refusal(command=None, volumes=bitnami)
+    shell("docker-compose down")
+    assert "mount a new volume at /data" in refusal(volumes=bitnami)
+    shell("docker-compose down")
+    up()
+    wait_healthy("minio")
+    shell("docker-compose down")
+    up(command=None)  # an existing cluster may have access keys
+    wait_healthy("minio")
+
+
 def test_job_that_needs_the_real_client_fails_and_names_its_image():
     up(**SERVICES["curl"])
     wait_healthy("minio")

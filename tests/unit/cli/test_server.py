@@ -134,3 +134,18 @@ def test_certificate_directory_that_cannot_be_checked_is_refused(refusal, tmp_pa
     (tmp_path / ".minio").mkdir()
     (tmp_path / ".minio/certs").symlink_to("certs")  # unlike a mode, a loop also stops root
     assert "cannot check" in refusal("server", "data")
+
+
+def test_refusal_of_a_certificate_follows_the_command_to_which_it_can_be_added(refusal, tmp_path):
+    (tmp_path / "public.crt").touch()
+    assert refusal("server", "--certs-dir=.", "data").startswith(f"equivalent command: dfs serve {tmp_path}/data ")
+
+
+def test_directory_outside_the_volume_of_bitnami_is_refused(refusal, tmp_path, monkeypatch):
+    (tmp_path / "bitnami").mkdir()
+    monkeypatch.setattr("dfs.cli.server._BITNAMI_VOLUME", tmp_path / "bitnami")
+    assert "mount a new volume" in refusal("server", "data")
+
+
+def test_default_command_of_the_image_creates_no_cluster_that_would_ignore_the_credentials(refusal):
+    assert "ignores MINIO_ROOT_USER" in refusal("serve", "data", "--refuse-minio-variables")
