@@ -86,7 +86,7 @@ s3:
   root: /buckets # the directory whose subdirectories are the buckets
   # Created if they are missing when a gateway starts. An entry is a name, or {name: assets, policy: download}, which
   # replaces the bucket's policy at each start: none (the default), download, upload or public, as in `mc anonymous set`.
-  # Removing a public entry makes the bucket private.
+  # Removing a public entry makes the bucket private. A rollback to chart 0.6 or older does not.
   buckets: []
   # Credentials with all rights on the root. Without them, create credentials with `dfs key create`.
   credentials:

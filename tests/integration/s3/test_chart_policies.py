@@ -146,14 +146,18 @@ def test_a_policy_set_by_hand_stays_unless_the_entry_has_or_had_one(release):
         release.expect(name, requests)
 
 
-def test_a_removed_policy_leaves_no_statement_that_mc_would_add_to(release):
-    release.upgrade(bucket("shop", "download"))
-    release.upgrade("shop")
-    credentials = new_credentials(release.client, "reader")
-    assert release.gateway.send_signed(credentials, "GET", "/shop?policy")[0] == 404
-    release.publish_by_hand("shop")
-    release.upgrade("shop")
-    release.expect("shop", PUBLIC)
+@pytest.mark.parametrize("name", ["shop", "revoked-by-hand"])
+def test_a_removed_policy_leaves_no_statement_that_mc_would_add_to(release, name):
+    release.upgrade(bucket(name, "download"))
+    for key in release.client.keys.list():
+        if name == "revoked-by-hand" and name in key.name:
+            release.client.keys.revoke(key.name)
+    release.upgrade(name)
+    credentials = new_credentials(release.client, f"reader-{name}")
+    assert release.gateway.send_signed(credentials, "GET", f"/{name}?policy")[0] == 404
+    release.publish_by_hand(name)
+    release.upgrade(name)
+    release.expect(name, PUBLIC)
 
 
 def test_pods_can_start_at_once(release):

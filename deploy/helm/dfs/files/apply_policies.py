@@ -20,6 +20,7 @@ import tempfile
 
 from dfs.client import DfsClient
 from dfs.errors import DfsError, NoAttribute, NotFound
+from dfs.s3.bucket_settings import settings_of
 from dfs.web.bucket_presets import policy_content
 
 KEY_PREFIX = "chart-policy."
@@ -32,6 +33,13 @@ def key_name(path: str) -> str:
     return f"{KEY_PREFIX}{posixpath.basename(path)[:40]}.{hashlib.sha256(path.encode()).hexdigest()[:8]}"
 
 
+def policy_key_id(client: DfsClient, path: str) -> bytes | None:
+    try:
+        return settings_of(client.stat(path, with_xattrs=True))["policy"].key_id
+    except (NotFound, KeyError):
+        return None
+
+
 def remove_policy(client: DfsClient, path: str) -> None:
     with contextlib.suppress(NotFound, NoAttribute):
         client.removexattr(path, POLICY_ATTRIBUTE)
@@ -41,10 +49,14 @@ def unpublish(public: dict[str, str], private: list[str]) -> None:
     wanted = set(map(key_name, public))
     with DfsClient.connect() as client:
         for key in client.keys.list():
-            if key.name.startswith(KEY_PREFIX) and key.name not in wanted and key.status(0) != "revoked":
+            if not key.name.startswith(KEY_PREFIX) or key.name in wanted:
+                continue
+            if key.status(0) != "revoked":
                 remove_policy(client, key.root)  # first, so that the next start retries after a failure
                 with contextlib.suppress(NotFound):  # another pod has revoked it
                     client.keys.revoke(key.name)
+            elif policy_key_id(client, key.root) == key.key_id:  # an administrator has revoked it
+                remove_policy(client, key.root)
         for path in private:
             remove_policy(client, path)
 
