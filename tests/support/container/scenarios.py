@@ -238,7 +238,7 @@ def test_packages_have_the_versions_of_the_constraints():
         return {line.lower().replace("_", "-") for line in lines}
 
     script = 'import importlib.metadata as m; print(*(f"{it.name}=={it.version}" for it in m.distributions()))'
-    installed = normalised(shell(f"docker run --rm --entrypoint python3 dfs -c '{script}'").split())
+    installed = normalised(shell(f"docker run --rm --entrypoint python3 dfs -c '{script}' 2>/dev/null").split())
     (unpinned,) = installed - normalised((ROOT / "constraints.txt").read_text().splitlines())
     assert unpinned.startswith("dfs-raft==")
     assert any(name.startswith("uvloop==") for name in installed)
