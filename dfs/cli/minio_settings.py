@@ -24,7 +24,7 @@ from dfs.s3.protocol.request import is_dns_compatible
 from dfs.web.origins import public_origin
 
 SECRETS_DIRECTORY: Final = Path("/run/secrets")
-_OFF: Final = frozenset({"off", "false", "0", "disabled", "ec:0"})
+_OFF: Final = frozenset({"off", "false", "0", "no", "disabled", "ec:0", "http"})
 _PRIVATE_ADDRESS: Final = "127.0.0.1:0"
 _DIRECTORY_VARIABLES: Final = ("MINIO_ARGS", "MINIO_VOLUMES", "MINIO_ENDPOINTS")
 _OLD_CREDENTIALS: Final = ("MINIO_ACCESS_KEY", "MINIO_SECRET_KEY")
@@ -104,6 +104,8 @@ SETTINGS: Final = (
         "dfs has no external users or policies; see `dfs help users`",
     ),
     Refused(("MINIO_STORAGE_CLASS_STANDARD", "MINIO_STORAGE_CLASS_RRS"), "one directory has no parity"),
+    Refused(("MINIO_DISTRIBUTED_MODE_ENABLED",), "each server would keep its own data; see `dfs help cluster`"),
+    Refused(("MINIO_SCHEME",), "HTTP must not replace HTTPS; see 'Serve HTTPS' in `dfs help one-machine`"),
     Refused(("MINIO_WORM",), "create the buckets with object lock"),
     Refused(("MINIO_INTERFACE",), "give the interface's address to --address"),
     Refused(("MINIO_CONFIG", "MINIO_CONFIG_ENV_FILE"), "dfs does not read this file; set the variables themselves"),
@@ -149,6 +151,12 @@ def translate(directories: Sequence[str], options: Mapping[str, str], environ: M
         _credentials(values, sources, environ),
         sorted(name for name in given if name in variables and name not in sources.values()),
     )
+
+
+def honoured_variables(environ: Mapping[str, str]) -> list[str]:
+    """Return the names of the variables that are set, and that only `dfs server` honours."""
+    names = (name for setting in SETTINGS if isinstance(setting, Honoured) for name in setting.names)
+    return [name for name in names if name.startswith("MINIO_") and environ.get(name)]
 
 
 def _check_refused(given: Mapping[str, str]) -> None:

@@ -105,8 +105,8 @@ def serve_command(
     choices, is_tls = read_choices(options["credentials_file"], os.environ), bool(options["certificate"])
     with contextlib.ExitStack() as stack:
         path = Path(directory).absolute()
-        if refuse_minio_variables and not choices:
-            _refuse_minio_service(path)
+        if refuse_minio_variables:
+            _refuse_minio_service(path, has_credentials=bool(choices))
         machine = stack.enter_context(opened(path, accepts_copy=accept_copy, creates=not no_create))
         config = machine.config
         is_new = machine.is_new and len(machine.master_directories) == len(config.masters)  # or it may join a cluster
@@ -142,20 +142,20 @@ def serve_command(
 serve_command.params += _FORWARDED.values()
 
 
-def _minio_user_variable() -> str:
-    """Return the name of a variable that is set and names MinIO's root user, or ""."""
-    return next(filter(os.environ.get, ("MINIO_ROOT_USER", "MINIO_ROOT_USER_FILE", "MINIO_ACCESS_KEY")), "")
-
-
-def _refuse_minio_service(directory: Path) -> None:
-    """Do not create a cluster that would be healthy, but refuse the only credentials that its container has."""
+def _refuse_minio_service(directory: Path, *, has_credentials: bool) -> None:
+    """Do not create a cluster that would be healthy, but ignore the credentials or the volume of its container."""
+    from dfs.cli.minio_settings import honoured_variables
+    from dfs.serve.directory import refuse_unused_volume
     from dfs.serve.layout import CONFIG_NAME
 
-    if (name := _minio_user_variable()) and not os.path.lexists(directory / CONFIG_NAME):
+    if os.path.lexists(directory / CONFIG_NAME):
+        return
+    if not has_credentials and (names := honoured_variables(os.environ)):
         raise ConfigError(
-            f"the container's default command ignores {name}; give it the command `server {directory}`, and mount its "
-            f"volume at {directory}"
+            f"the container's default command ignores {', '.join(names)}; give it the command `server {directory}`, "
+            f"and mount its volume at {directory}"
         )
+    refuse_unused_volume(directory)
 
 
 def _check_buckets(names: tuple[str, ...]) -> None:
@@ -196,6 +196,7 @@ def _arguments(server: click.Command, options: Mapping[str, Any]) -> Iterator[st
 def _summary(
     config: ClusterConfig, endpoint: str, origin: str, link: str, *, has_credentials: bool, is_new: bool
 ) -> Iterator[str]:
+    from dfs.cli.minio_settings import honoured_variables
     from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE
     from dfs.web.links import LINK_LIFETIME_S
 
@@ -214,8 +215,8 @@ def _summary(
         yield f"No S3 credentials are set. Restart with {ID_VARIABLE} and"
         yield f"{SECRET_VARIABLE}, or create them with:"
         yield "  dfs key create NAME --path / --rights read,list,write --env"
-        if name := _minio_user_variable():
-            yield f"`dfs serve` ignores {name}. To use MinIO's variables, run `dfs server`."
+        if names := honoured_variables(os.environ):
+            yield f"`dfs serve` ignores {', '.join(names)}. To use MinIO's variables, run `dfs server`."
     if min(config.replication, len(config.chunk_servers)) <= 1:
         yield "Only one copy of the data is kept, so it is lost if this disk fails. Back it up,"
         yield "or add machines (see `dfs help one-machine`)."

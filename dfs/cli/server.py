@@ -17,7 +17,6 @@ from dfs.formatting import shell_quote
 
 # Compose files mount certificates in the home of MinIO's user, who is root or has none.
 _MINIO_HOMES: Final = ("~", "/root", "/")
-_BITNAMI_VOLUME: Final = Path("/bitnami/minio")
 _CERTIFICATE_FILES: Final = ("public.crt", "private.key")
 
 
@@ -56,7 +55,7 @@ def server_command(
     It needs credentials and one directory without MinIO's data. A setting that dfs cannot honour prevents the start.
     Other MINIO_* variables are ignored with a warning.
     """
-    from dfs.serve.directory import refuse_minio_data
+    from dfs.serve.directory import refuse_minio_data, refuse_unused_volume
 
     cli = ctx.ensure_object(Cli)
     if cli.config:
@@ -66,7 +65,7 @@ def server_command(
     arguments = [str(directory), *translation.options]
     click.echo(f"equivalent command: dfs serve {' '.join(map(shell_quote, arguments))}", err=True)
     _refuse_certificates(certs_dir, config_dir)
-    _refuse_unused_volume(directory)
+    refuse_unused_volume(directory)
     refuse_minio_data(directory)  # also beside a cluster, because MinIO may have stored objects there since
 
     if translation.ignored:
@@ -74,15 +73,6 @@ def server_command(
     os.environ.update(translation.credentials)
     with serve_command.make_context("server", arguments, ctx.parent) as serve:
         serve.forward(serve_command, replaces_minio=True)
-
-
-def _refuse_unused_volume(directory: Path) -> None:
-    """Raise `ConfigError` if the volume is where Bitnami's image has it. The data would be lost with the container."""
-    if os.path.lexists(_BITNAMI_VOLUME) and not directory.is_relative_to(_BITNAMI_VOLUME):
-        raise ConfigError(
-            f"{_BITNAMI_VOLUME} exists, but the data would be stored in {directory}; remove that mount, and mount a "
-            f"new volume at {directory}"
-        )
 
 
 def _refuse_certificates(certs_dir: str | None, config_dir: str | None) -> None:

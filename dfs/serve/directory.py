@@ -55,6 +55,7 @@ INITIALIZED_FILE: Final = "initialized"
 # All that a new directory may hold.
 _NO_DATA: Final = frozenset({"lost+found", NEW_DISK_FILE, STAMP_FILE, RUN_DIRECTORY, SECRET_NAME})
 _MINIO: Final = ".minio.sys"
+_BITNAMI_VOLUME: Final = Path("/bitnami/minio")
 
 log = get_logger(__name__)
 
@@ -139,6 +140,15 @@ def _check_disks(machine: Machine, *, creates: bool) -> None:
             if path.is_relative_to(os.path.normpath(directory)):
                 forget_mounts(path)
     refuse_missing_disks(machine.config, machine.nodes)
+
+
+def refuse_unused_volume(directory: Path) -> None:
+    """Raise `ConfigError` if the volume is where Bitnami's image has it. The data would be lost with the container."""
+    if os.path.lexists(_BITNAMI_VOLUME) and not directory.is_relative_to(_BITNAMI_VOLUME):
+        raise ConfigError(
+            f"{_BITNAMI_VOLUME} exists, but the data would be stored in {directory}; remove that mount, and mount a "
+            f"new volume at {directory}"
+        )
 
 
 def refuse_minio_data(directory: Path) -> None:

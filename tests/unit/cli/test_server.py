@@ -15,6 +15,7 @@ from dfs.errors import ConfigError
 
 ROOT = {"MINIO_ROOT_USER": "root-user", "MINIO_ROOT_PASSWORD": "root-password"}
 CHOSEN = {"DFS_S3_ACCESS_KEY_ID": "root-user", "DFS_S3_SECRET_ACCESS_KEY": "root-password"}
+DEFAULT_COMMAND = ["serve", "--refuse-minio-variables"]
 REFUSED = [pattern.replace("*", "X") for it in SETTINGS if isinstance(it, Refused) for pattern in it.patterns]
 
 
@@ -141,11 +142,19 @@ def test_refusal_of_a_certificate_follows_the_command_to_which_it_can_be_added(r
     assert refusal("server", "--certs-dir=.", "data").startswith(f"equivalent command: dfs serve {tmp_path}/data ")
 
 
-def test_directory_outside_the_volume_of_bitnami_is_refused(refusal, tmp_path, monkeypatch):
+@pytest.mark.parametrize("command", [["server"], DEFAULT_COMMAND], ids=" ".join)
+def test_directory_outside_the_volume_of_bitnami_is_refused(refusal, tmp_path, monkeypatch, command):
     (tmp_path / "bitnami").mkdir()
-    monkeypatch.setattr("dfs.cli.server._BITNAMI_VOLUME", tmp_path / "bitnami")
-    assert "mount a new volume" in refusal("server", "data")
+    monkeypatch.setattr("dfs.serve.directory._BITNAMI_VOLUME", tmp_path / "bitnami")
+    os.environ.update(CHOSEN)
+    assert "mount a new volume" in refusal(*command, "data")
 
 
-def test_default_command_of_the_image_creates_no_cluster_that_would_ignore_the_credentials(refusal):
-    assert "ignores MINIO_ROOT_USER" in refusal("serve", "data", "--refuse-minio-variables")
+@pytest.mark.parametrize("name", ["MINIO_ROOT_PASSWORD", "MINIO_ACCESS_KEY_FILE", "MINIO_DEFAULT_BUCKETS"])
+def test_default_command_of_the_image_creates_no_cluster_that_would_ignore_a_variable(refusal, name):
+    os.environ.update(dict.fromkeys(ROOT, ""), **{name: "value"})
+    assert f"ignores {name};" in refusal(*DEFAULT_COMMAND, "data")
+
+
+def test_defaults_of_bitnami_are_accepted():
+    assert translated(MINIO_SCHEME="http", MINIO_DISTRIBUTED_MODE_ENABLED="no").options == translated().options
