@@ -24,6 +24,7 @@ from tests.support.frontends.client_systems import PORTABLE_NAMES
 PACKAGE = Path(__file__).parents[3] / "dfs"
 CLIENT = ("*.py", *(f"{name}/**/*.py" for name in ("cli", "client", "fsspec", "health", "mirror", "net", "sync")))
 LINUX_ONLY = (
+    "cli/minio_settings.py",  # only `dfs serve` and `dfs server` import it
     "client/workers/",  # children of a master
     "net/aio/",  # the servers' transport
     *{f"{COMMANDS[name].module.removeprefix('dfs.').replace('.', '/')}.py" for name in NEED_LINUX if name in COMMANDS},
