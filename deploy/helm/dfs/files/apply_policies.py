@@ -20,11 +20,12 @@ import tempfile
 
 from dfs.client import DfsClient
 from dfs.errors import DfsError, NoAttribute, NotFound
+from dfs.net.parts import BUCKET_XATTRS
 from dfs.s3.bucket_settings import settings_of
 from dfs.web.bucket_presets import policy_content
 
 KEY_PREFIX = "chart-policy."
-POLICY_ATTRIBUTE = "trusted.dfs.s3.policy"
+POLICY_ATTRIBUTE = BUCKET_XATTRS + "policy"
 PRIVATE = ("none", "private")
 
 
