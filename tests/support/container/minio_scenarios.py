@@ -19,6 +19,7 @@ from tests.support.container.podman import (
     contents,
     inspect,
     is_healthy,
+    printed_words,
     processes,
     shell,
     stop,
@@ -183,4 +184,4 @@ def test_volume_of_minio_is_refused_and_unchanged():
     run = "docker run --rm --user 0 --volume objects:/data --entrypoint"
     shell(f"{run} mkdir dfs /data/.minio.sys /data/photos")
     assert "dfs help from-minio" in refusal()
-    assert shell(f"{run} ls dfs -A /data").split() == [".minio.sys", "photos"]
+    assert printed_words(f"{run} ls dfs -A /data") == [".minio.sys", "photos"]

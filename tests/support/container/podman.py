@@ -27,6 +27,11 @@ def shell(script: str, *, check: bool = True) -> str:
     return done.stdout.strip()
 
 
+def printed_words(command: str) -> list[str]:
+    """Return the words of a command's stdout. The engine and its helpers print warnings to stderr."""
+    return shell(f"{command} 2>/dev/null").split()
+
+
 def inspect(name: str = "dfs") -> dict:
     return json.loads(shell(f"docker container inspect {name}"))[0]
 

@@ -26,6 +26,7 @@ from tests.support.container.podman import (
     contents,
     inspect,
     is_healthy,
+    printed_words,
     processes,
     shell,
     stop,
@@ -211,7 +212,7 @@ def test_bind_mount_of_another_user_is_refused_with_the_remedy(tmp_path):
 def test_volume_of_minio_is_refused_and_unchanged():
     shell("docker run --rm --user 0 --volume old:/data --entrypoint mkdir dfs /data/.minio.sys /data/photos")
     assert "dfs help from-minio" in refusal("old")
-    assert shell("docker run --rm --volume old:/data --entrypoint ls dfs -A /data").split() == [".minio.sys", "photos"]
+    assert printed_words("docker run --rm --volume old:/data --entrypoint ls dfs -A /data") == [".minio.sys", "photos"]
 
 
 def test_tls_and_its_health_check():
@@ -238,7 +239,7 @@ def test_packages_have_the_versions_of_the_constraints():
         return {line.lower().replace("_", "-") for line in lines}
 
     script = 'import importlib.metadata as m; print(*(f"{it.name}=={it.version}" for it in m.distributions()))'
-    installed = normalised(shell(f"docker run --rm --entrypoint python3 dfs -c '{script}' 2>/dev/null").split())
+    installed = normalised(printed_words(f"docker run --rm --entrypoint python3 dfs -c '{script}'"))
     (unpinned,) = installed - normalised((ROOT / "constraints.txt").read_text().splitlines())
     assert unpinned.startswith("dfs-raft==")
     assert any(name.startswith("uvloop==") for name in installed)
