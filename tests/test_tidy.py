@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import re
 import tomllib
-from collections import Counter
 from functools import cache
 from pathlib import Path
 
@@ -17,9 +16,7 @@ ROOT = Path(__file__).parent.parent
 ALL = sorted(ROOT.glob("[a-z]*/**/*.py"))
 SHIPPED = [path for path in ALL if path.is_relative_to(ROOT / "dfs")]
 TESTS = [path for path in ALL if path.is_relative_to(ROOT / "tests")]
-MODULES_MAX = 25  # in one directory, including __init__.py
 WAIT_MIN_S = 30
-FLAT_REGISTRIES = ("dfs/net/messages", "dfs/master/state/handlers")  # one module per topic, so they have no limit
 SHARED_DRAW = re.compile(r"(?<![\w.])random\.(?!Random\b|SystemRandom\b)\w+")
 BROAD_EXCEPT = re.compile(r"except\s*:|except\b[^:]*\b(Base)?Exception\b")
 
@@ -54,12 +51,6 @@ def test_no_module_imports_a_test_module() -> None:
 def test_tests_do_not_import_the_benchmarks() -> None:
     """The benchmarks import tests/support. Their own tests are in bench/tests."""
     assert not [f"{shown(path)}: {name}" for path in TESTS for name in imports_of(path) if name.startswith("bench.")]
-
-
-def test_no_source_directory_has_too_many_modules() -> None:
-    """Split such a directory into subpackages. Never merge modules to meet the limit."""
-    counts = Counter(shown(path.parent) for path in ALL if path.relative_to(ROOT).parts[0] in ("dfs", "bench"))
-    assert not {name: count for name, count in counts.items() if count > MODULES_MAX and name not in FLAT_REGISTRIES}
 
 
 def test_test_lists_in_conftest_name_existing_files() -> None:

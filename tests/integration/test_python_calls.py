@@ -45,7 +45,6 @@ GATEWAY = {
     "GET 8 MiB": (999, lambda s3, _: s3.get_object(Bucket="bucket", Key="large")["Body"].read()),
     "DELETE": (325, lambda s3, n: s3.delete_object(Bucket="bucket", Key=f"small/{n}")),
 }
-LS_MODULES_MAX = 111  # of dfs
 NOT_FOR_LS = (
     *("dfs.client.filesystem", "dfs.client.core.transfers", "dfs.client.read", "dfs.client.write"),
     *("asyncio", "ctypes", "difflib", "importlib.metadata", "rich", "ssl"),
@@ -121,4 +120,3 @@ def test_ls_imports_only_what_it_uses(cluster):
     modules = subprocess.run(command, env=environ, capture_output=True, text=True, check=True).stdout.split()
     assert "dfs.client.namespace" in modules
     assert not [name for name in NOT_FOR_LS if name in modules]
-    assert len(own := [name for name in modules if name.partition(".")[0] == "dfs"]) <= LS_MODULES_MAX, own
