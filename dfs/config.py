@@ -29,6 +29,7 @@ from typing import Final, Literal, TypeVar, get_args
 from dfs.errors import ConfigError
 from dfs.formatting import count_text
 from dfs.paths import configured_path, to_local
+from dfs.rules.addresses import NOT_IN_ADDRESS, RACK_UNSET, is_one_machine, split_address
 
 # Three masters and four chunk servers on loopback. In the repository, this is a symbolic link to cluster.ini.
 DEFAULT_CONFIG: Final = Path(__file__).with_name("config_default.ini")  # the template for `dfs up`
@@ -55,7 +56,6 @@ TYPO_LIKENESS = 0.8  # the difflib similarity above which a word counts as a typ
 ELECTION_TIMEOUT_MIN_S = 0.05  # a shorter timeout causes endless elections on a busy machine
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # of a cluster, a node, a rack
-RACK_UNSET: Final = "default"  # the rack of a chunk server whose section names none
 _QUANTITY = re.compile(r"(\d{1,15}(?:\.\d{1,6})?)\s*([A-Za-z]*)", re.ASCII)
 _SIZE_UNITS = {"B": 1, "KiB": KIB, "MiB": MIB, "GiB": GIB, "TiB": 1024 * GIB}
 _DURATION_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
@@ -84,7 +84,6 @@ _SUSPICIOUS_PATHS: Final = {  # also suspicious, but in use by some clusters: ac
     "several paths or a path on another machine": r":/",
     "text with an invisible character": r"[\x00-\x1f\x7f-\xa0\xad\u200b\u200e\u200f\u2028-\u202f\u2060\ufeff]",
 }
-_NO_ADDRESS: Final = re.compile(r"[^\w.:*%\[\]-]")  # a character that is invalid in host:port
 _EVERY_ADDRESS: Final = re.compile(r"[0:]+|0+(?:\.0+)*")  # 0, 00.0.0.0, 0:0:0:0:0:0:0:0
 _THOUSANDS: Final = re.compile(r"([1-9]\d{0,2})\.(\d{3})(?=\D|$)(.*)", re.ASCII)
 _OCTAL: Final = re.compile(r"[\d.]*\b0+(?:[89]|[1-9]\d)[\d.]*", re.ASCII)  # resolvers read 010.0.0.1 as 8.0.0.1
@@ -304,55 +303,9 @@ def parse_rate(text: str) -> int:
     return rate
 
 
-def split_proxy(url: str) -> tuple[str, int]:
-    """Return the host and port of a SOCKS5 proxy, given as `socks5://HOST:PORT`; raise `ConfigError`."""
-    scheme, _, address = url.partition("://")
-    if scheme.lower() not in ("socks5", "socks5h") or "@" in address:
-        raise ConfigError("a proxy must have the form socks5://HOST:PORT, without a user name or password")
-    return split_address(address.removesuffix("/"))
-
-
-def split_address(address: str) -> tuple[str, int]:
-    """Split `host:port` or `[IPv6]:port` into host and port; raise `ConfigError` if it is malformed."""
-    host, colon, port_text = address.rpartition(":")
-    if not colon or not host:
-        raise _address_error(address, f"{address!r} is not an address; write host:port, for example 10.0.0.5:7401")
-    if host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
-    elif ":" in host:
-        raise _address_error(
-            address, f"the address {address!r} is ambiguous; write IPv6 in brackets, for example [::1]:7401"
-        )
-    if not host or any(character.isspace() or not character.isprintable() for character in host):
-        raise _address_error(address, f"the host of the address {address!r} is empty")
-    if not (port_text.isascii() and port_text.isdigit() and 1 <= int(port_text[:6]) <= 65535):
-        raise _address_error(address, f"the port of the address {address!r} is not a number from 1 to 65535")
-    return host, int(port_text)
-
-
-def host_of(address: str) -> str:
-    return split_address(address)[0]
-
-
-def is_loopback(host: str) -> bool:
-    return host in ("localhost", "::1") or host.startswith("127.")
-
-
 def way_to_start(addresses: Iterable[str], unit: str = "dfs-master@NAME") -> str:
     """Return the command to suggest for starting these nodes: `dfs up` on one machine, otherwise systemctl."""
     return "`dfs up`" if is_one_machine(addresses) else f"`systemctl start {unit}`"
-
-
-def is_one_machine(addresses: Iterable[str]) -> bool:
-    hosts = {host_of(address) for address in addresses}
-    return len(hosts) == 1 or all(map(is_loopback, hosts))
-
-
-def _address_error(address: str, reason: str) -> ConfigError:
-    """Return the error for a malformed address. An invalid character is reported in preference to `reason`."""
-    if strange := _NO_ADDRESS.search(address):
-        reason = f"the address {address!r} contains {strange[0]!r}; write one host:port only, such as 10.0.0.5:7401"
-    return ConfigError(reason)
 
 
 def _node_name(text: str) -> str:
@@ -674,7 +627,7 @@ class _Reader:
             self.odd.append(f"the address {text!r} has an octal number (010 means 8); remove the leading zero")
         elif _EVERY_ADDRESS.fullmatch(host):
             self.odd.append(f"the address {text!r} is a wildcard address; write the one to which others connect")
-        elif strange := _NO_ADDRESS.search(host):
+        elif strange := NOT_IN_ADDRESS.search(host):
             self.odd.append(f"the address {text!r} contains {strange[0]!r}, which is invalid in a host name")
         return text
 

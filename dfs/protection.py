@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import Final, NamedTuple, Protocol, TypeVar
 
-from dfs.config import RACK_UNSET, is_loopback
 from dfs.erasure import UNREADABLE, Code, losses_tolerated
 from dfs.formatting import count_text
 from dfs.ids import ServerId
+from dfs.rules.addresses import RACK_UNSET, is_loopback
 
 DOMAINS_PROMISED: Final = 1  # in a cluster with several failure domains
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import time
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +15,7 @@ from dfs.ids import ChunkHandle, ServerId
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
 from dfs.net.parts import ServerInfo, SurveyedChunk, SurveyedMember
-from dfs.net.probes import PROBE_PINGS, NodeAnswer, probe_failure
+from dfs.net.probes import PROBE_PINGS, Finding, NodeAnswer, probe_failure
 
 __all__ = ["Finding", "Findings", "Inspection", "NodeAnswer"]
 
@@ -30,15 +29,6 @@ _PER_REPLICA_ERRORS = (
     DiskFailed,
     Overloaded,
 )  # errors that say nothing about the server's other replicas
-
-
-class Finding(enum.Enum):
-    """The result of verifying one replica."""
-
-    GOOD = "good"
-    CORRUPT = "corrupt"  # the server has quarantined the replica
-    ABSENT = "absent"  # the masters list the replica, but the server does not have it
-    UNASKED = "unasked"  # the verification request failed
 
 
 Findings = dict[tuple[ChunkHandle, ServerId], Finding]

@@ -10,10 +10,10 @@ import msgspec
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller, Progress
-from dfs.config import host_of, is_loopback
 from dfs.ids import id_text
 from dfs.net import messages as m
 from dfs.net.parts import ServerStatus
+from dfs.rules.addresses import host_of, is_loopback
 
 REMOVE_TIMEOUT_S = 300.0  # removal scans the whole chunk map, which is slow in a large cluster
 

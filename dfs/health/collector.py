@@ -12,7 +12,7 @@ from typing import Final
 from dfs.client import DfsClient
 from dfs.client.versioning.locks import survey_locks
 from dfs.clock import SYSTEM_CLOCK, Deadline
-from dfs.config import ClusterConfig, host_of, is_loopback
+from dfs.config import ClusterConfig
 from dfs.errors import AccessDenied, Conflict, DfsError, NoQuorum, NotFound
 from dfs.feature_level import LEVEL_MIRRORS, LEVEL_TLS, LEVEL_VERSIONS
 from dfs.formatting import count_text, names_text
@@ -29,6 +29,7 @@ from dfs.net.members import with_members
 from dfs.net.messages import GetClusterStatusReply, TransportStatus
 from dfs.net.parts import MasterStatus
 from dfs.net.probes import PROBE_TIMEOUT_S, NodeAnswer
+from dfs.rules.addresses import host_of, is_loopback
 
 NODE_TIMEOUT_S: Final = 3.0  # per node; all nodes are queried concurrently
 TRANSPORT_TIMEOUT_S: Final = 2.0  # for the replies of all nodes

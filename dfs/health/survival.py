@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from dfs.config import RACK_UNSET, host_of
 from dfs.feature_level import LEVEL_MACHINES
 from dfs.formatting import count_text, names_text
 from dfs.health.checks.masters import is_voting
@@ -17,6 +16,7 @@ from dfs.health.observation import Observation
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import ProtectionStatus
 from dfs.protection import DOMAINS_PROMISED, Layout, Location, machines_of, quorum_losses
+from dfs.rules.addresses import RACK_UNSET, host_of
 
 # The warnings for those fatal losses of `_losses` that are not simply a disk, a machine or a rack.
 _WARNINGS: Final = {

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from dfs.clock import Deadline
-from dfs.config import ClusterConfig, MasterConfig, bind_addresses, split_address
+from dfs.config import ClusterConfig, MasterConfig, bind_addresses
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
 from dfs.formatting import shell_quote
 from dfs.local.health import masters_with_leader, wait_until_healthy, wait_until_joined
@@ -28,6 +28,7 @@ from dfs.local.progress import StartupWatch
 from dfs.log import FILE_SIZE_MAX, FILE_VARIABLE
 from dfs.net.security.auth import make_secret
 from dfs.net.sockets import AddressNotReady, listening_socket
+from dfs.rules.addresses import split_address
 from dfs.system.descriptors import lock_file
 from dfs.system.host import IS_LINUX
 

@@ -22,12 +22,13 @@ from typing import Final
 import dfs
 from dfs import config as configuration
 from dfs.clock import Deadline
-from dfs.config import ClusterConfig, decode_text, parse_config, split_address
+from dfs.config import ClusterConfig, decode_text, parse_config
 from dfs.errors import ConfigError, DfsError, Unsupported
 from dfs.local import install_plan as plans
 from dfs.local.install_plan import USER, Entry, Installation, Machine, Node, Put, Run, Service
 from dfs.net.security.secret_file import parse_secrets
 from dfs.net.sockets import is_own_address
+from dfs.rules.addresses import split_address
 from dfs.startup.data_mounts import NEW_DISK_FILE
 from dfs.system import users
 from dfs.system.files import Sync, publish_file

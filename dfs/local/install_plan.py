@@ -16,9 +16,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig, host_of
+from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig
 from dfs.errors import ConfigError, Conflict
 from dfs.local.new_cluster import STATE_DIRECTORY
+from dfs.rules.addresses import host_of
 
 Node = MasterConfig | ChunkServerConfig
 

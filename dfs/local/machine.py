@@ -15,12 +15,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from dfs.config import ClusterConfig, split_address
+from dfs.config import ClusterConfig
 from dfs.errors import DfsError
 from dfs.health.checks.machine import DirectoryFacts, MachineFacts
 from dfs.local import sync_probe
 from dfs.local.cluster import LocalCluster
 from dfs.net.sockets import NAME_WAIT_S, is_own_address, loopback_address_of
+from dfs.rules.addresses import split_address
 from dfs.startup.data_mounts import find_unmounted
 from dfs.system.host import IS_LINUX
 from dfs.system.users import HAS_OWNERS

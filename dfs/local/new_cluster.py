@@ -8,9 +8,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from dfs.config import MASTERS_MAX, NAME, is_loopback, parse_config
+from dfs.config import MASTERS_MAX, NAME, parse_config
 from dfs.errors import InvalidArgument
 from dfs.formatting import count_text
+from dfs.rules.addresses import is_loopback
 
 STATE_DIRECTORY: Final = Path("/var/lib/dfs")  # StateDirectory= of the systemd units
 SECRET_NAME: Final = "cluster.secret"  # noqa: S105 - a file name

@@ -16,9 +16,9 @@ from types import MappingProxyType
 from typing import Final
 
 from dfs.clock import random_fraction
-from dfs.config import is_loopback, split_address
 from dfs.errors import DfsError
 from dfs.formatting import count_text
+from dfs.rules.addresses import is_loopback, split_address
 
 LOOPBACK: Final = "127.0.0.1"
 PORTS = range(20_000, 32_000)  # below the ephemeral port range

@@ -7,9 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from dfs.config import MASTERS_MAX, ClusterConfig, MasterConfig, split_address
+from dfs.config import MASTERS_MAX, ClusterConfig, MasterConfig
 from dfs.errors import ConfigError, DfsError
 from dfs.net.messages import MemberList
+from dfs.rules.addresses import split_address
 
 MASTERS_HINT_KEY: Final = "masters"  # detail of a redirect: the client addresses of all masters, separated by commas
 

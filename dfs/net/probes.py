@@ -1,4 +1,4 @@
-"""Pings and probes, with which the leader and clients test the network path to a node.
+"""Pings and probes, with which the leader and clients test the network path to a node, and the results of checks.
 
 A probe is a plain ping followed by a padded one, whose padding the chunk server returns. If only the padded ping times
 out, the path drops large packets in one direction or both, typically because of an MTU mismatch. A server of an older
@@ -7,6 +7,7 @@ release ignores the padding, so only the path towards it is tested.
 
 from __future__ import annotations
 
+import enum
 from dataclasses import dataclass
 from typing import Final
 
@@ -40,3 +41,12 @@ class NodeAnswer:
     clock_offset_s: float | None = None
     clock_error_s: float = 0.0
     error: DfsError | None = None
+
+
+class Finding(enum.Enum):
+    """The result of verifying one replica."""
+
+    GOOD = "good"
+    CORRUPT = "corrupt"  # the server has quarantined the replica
+    ABSENT = "absent"  # the masters list the replica, but the server does not have it
+    UNASKED = "unasked"  # the verification request failed

@@ -7,10 +7,11 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import Enum, auto
 
-from dfs.config import MasterConfig, host_of
+from dfs.config import MasterConfig
 from dfs.formatting import shell_quote
 from dfs.net.messages import StateSummary
 from dfs.recovery.copies import MetadataCopy
+from dfs.rules.addresses import host_of
 
 
 class Supervisor(Enum):

@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from dfs.config import MasterConfig, host_of
+from dfs.config import MasterConfig
 from dfs.formatting import count_text, utc_time
 from dfs.net.messages import BackupFile, StateSummary
+from dfs.rules.addresses import host_of
 
 
 class CopyKind(StrEnum):

@@ -11,7 +11,7 @@ from typing import BinaryIO, NamedTuple, cast
 from dfs.client import DfsClient
 from dfs.client.local_files import local_error
 from dfs.clock import SYSTEM_CLOCK
-from dfs.config import ClusterConfig, host_of
+from dfs.config import ClusterConfig
 from dfs.errors import DfsError, NotFound
 from dfs.formatting import count_text, utc_time
 from dfs.master.admin.data_directory import RAFT_DIRECTORY
@@ -22,6 +22,7 @@ from dfs.master.state.queries.lineage import summarize
 from dfs.net.sockets import is_own_address
 from dfs.raft.storage.checkpoint import read_pieces, verify_checkpoint
 from dfs.raft.storage.offline import read_data_dir
+from dfs.rules.addresses import host_of
 from dfs.system.descriptor_paths import rewound_path, scratch_file
 
 

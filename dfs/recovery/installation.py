@@ -15,7 +15,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final, Protocol
 
-from dfs.config import ClusterConfig, MasterConfig, host_of
+from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import ConfigError, Conflict, DfsError, LocalError
 from dfs.formatting import count_text
 from dfs.local import backup_restore
@@ -31,6 +31,7 @@ from dfs.raft.storage.offline import keep_stopped
 from dfs.recovery.copies import MetadataCopy
 from dfs.recovery.inventory import Inventory
 from dfs.recovery.search import read_export_file, scratch_directory, take_inventory
+from dfs.rules.addresses import host_of
 
 SEE_RECOVER: Final = "`dfs admin recover` lists all copies and the steps to the newest"
 

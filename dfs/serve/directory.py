@@ -17,7 +17,7 @@ from typing import Final
 
 from dfs.chunk.master_addresses import ADDRESS_FILE
 from dfs.chunk.storage import identity
-from dfs.config import ClusterConfig, decode_text, load_config, split_address
+from dfs.config import ClusterConfig, decode_text, load_config
 from dfs.errors import ConfigError, DfsError
 from dfs.formatting import shell_quote
 from dfs.local.cluster import locked
@@ -32,6 +32,7 @@ from dfs.net.security.auth import make_secret
 from dfs.net.security.secret_file import secret_mode_for
 from dfs.net.sockets import NAME_WAIT_S, is_own_address
 from dfs.raft.storage import records
+from dfs.rules.addresses import split_address
 from dfs.serve.layout import (
     CONFIG_NAME,
     PORT_COUNT,

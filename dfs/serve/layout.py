@@ -6,9 +6,10 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from dfs.config import ClusterConfig, host_of, is_loopback
+from dfs.config import ClusterConfig
 from dfs.local.new_cluster import SECRET_NAME
 from dfs.local.ports import LOOPBACK
+from dfs.rules.addresses import host_of, is_loopback
 
 CONFIG_NAME: Final = "cluster.ini"
 RUN_DIRECTORY: Final = "run"

@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 
 from dfs import checksum
-from dfs.client.inspection import Finding, Findings, NodeAnswer
+from dfs.client.inspection import Findings, NodeAnswer
 from dfs.errors import ConnectionFailed, DfsError, NotFound
 from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import GetReportReply, SurveyFilesReply, TransportStatus
 from dfs.net.parts import HealingRules, ServerInfo, SurveyedChunk, SurveyedExtent, SurveyedFile
+from dfs.net.probes import Finding
 
 NOW_MS = 1_700_000_600_000
 RULES = HealingRules(1.0, 10.0, 60.0, 600.0, 3 * 86_400.0)

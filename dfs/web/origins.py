@@ -6,9 +6,9 @@ import ipaddress
 import re
 from typing import Final
 
-from dfs.config import is_loopback
 from dfs.errors import ConfigError
 from dfs.http.messages import Request
+from dfs.rules.addresses import is_loopback
 from dfs.web.errors import WebError
 
 _AUTHORITY: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::([0-9]{1,5}))?")

@@ -18,7 +18,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dfs.clock import Deadline
-from dfs.config import split_address
 from dfs.errors import (
     ConfigError,
     ConnectionFailed,
@@ -38,6 +37,7 @@ from dfs.net.messages import Done, ErrorReply, Ping, Pong, ReadChunkReply, Stat,
 from dfs.net.resolver import ResolvedAddress
 from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import resolve_address
+from dfs.rules.addresses import split_address
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 TIMEOUT_S = 60.0

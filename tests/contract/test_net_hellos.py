@@ -20,7 +20,6 @@ from typing import Any
 import pytest
 
 from dfs.clock import Deadline
-from dfs.config import split_address
 from dfs.errors import ConnectionFailed, DfsError, VersionMismatch
 from dfs.ids import new_server_id
 from dfs.net.aio.channel import AioChannel
@@ -30,6 +29,7 @@ from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.blocking.local import LocalChannel, LocalListener, _name
 from dfs.net.messages import Message, Ping, Pong
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.addresses import split_address
 
 ROOT = Path(__file__).parent.parent.parent
 OLD_COMMIT = "a39331f"

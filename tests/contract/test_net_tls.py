@@ -19,7 +19,6 @@ from pathlib import Path
 import pytest
 
 from dfs.clock import NOW, Deadline
-from dfs.config import split_address
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded, ProtocolError
 from dfs.feature_level import LEVEL_TLS
 from dfs.ids import new_server_id
@@ -38,6 +37,7 @@ from dfs.net.security.caller import NODE, Caller, KeyGate
 from dfs.net.security.handshake import OLD_HELLO_MAGIC, OLD_HELLO_SIZE
 from dfs.net.security.hello_formats import HelloKind
 from dfs.net.security.secret_file import Secret, SecretState, format_secrets
+from dfs.rules.addresses import split_address
 from dfs.testing.cluster import wait_until
 from tests.support.recording_relay import RecordingRelay
 

@@ -8,8 +8,8 @@ import threading
 from collections.abc import Callable
 from typing import Self
 
-from dfs.config import split_address
 from dfs.net.security.tls import ServerIdentity, TlsSession
+from dfs.rules.addresses import split_address
 
 JOIN_S = 20.0
 

@@ -21,7 +21,6 @@ from dfs.cli.operands import REMOTE
 from dfs.cli.owners import group_number, user_number
 from dfs.client.keys import parse_rights
 from dfs.clock import SYSTEM_CLOCK
-from dfs.config import host_of, is_loopback
 from dfs.documents import key_json, s3_credentials_json
 from dfs.errors import ConfigError, DfsError, InvalidArgument, LocalError, NotFound, TargetExists
 from dfs.formatting import names_text, rough_duration, shell_quote
@@ -30,6 +29,7 @@ from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.parts import TIME_MS_MAX
 from dfs.net.security.access_key import KEY_ID_SIZE
 from dfs.quantities import parse_expiry
+from dfs.rules.addresses import host_of, is_loopback
 
 AHEAD_SHOWN_MS: Final = 5_000  # a smaller difference between the clocks may be message delay
 

@@ -19,7 +19,7 @@ from dfs.client.plan import MASTERS_MAX
 from dfs.client.rpc.link import QUEUE_DELAY_S, Link
 from dfs.client.settings import Settings
 from dfs.clock import NOW, SYSTEM_CLOCK, Clock, Deadline, StallTimeout
-from dfs.config import ClusterConfig, split_proxy
+from dfs.config import ClusterConfig
 from dfs.errors import (
     IDLE_CLOSED,
     AuthenticationFailed,
@@ -39,6 +39,7 @@ from dfs.net.key_file import KeyFile
 from dfs.net.messages import PROGRESS_ID_MIN, ErrorReply, Message
 from dfs.net.security.access_key import AccessKey
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.addresses import split_proxy
 from dfs.system.host import after_fork
 
 CONNECT_TIMEOUT_S = 2.0  # for a chunk server; short, because other replicas exist

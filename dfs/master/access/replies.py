@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dfs.config import host_of, is_loopback
 from dfs.errors import RESERVES_QUOTA, RESTORING, UNSEALED_FILE, InternalError, Overloaded, QuotaExceeded
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
@@ -30,6 +29,7 @@ from dfs.net.parts import (
     saturated,
 )
 from dfs.paths import ROOT, is_below, shown
+from dfs.rules.addresses import host_of, is_loopback
 
 _QUOTA_TEXT: Final = (
     "a quota that applies to {} has too little room left; remove some files, or ask the administrator to raise it"

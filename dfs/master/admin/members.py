@@ -7,7 +7,7 @@ import contextlib
 from typing import Final, Literal
 
 from dfs.clock import Deadline
-from dfs.config import NAME, load_config, split_address
+from dfs.config import NAME, load_config
 from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument, NotLeader, Unsupported
 from dfs.feature_level import LEVEL_MEMBERS
 from dfs.log import get_logger
@@ -21,6 +21,7 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.raft.change_plan import MemberChange
 from dfs.raft.replicated_log import ReplicatedLog
+from dfs.rules.addresses import split_address
 
 WORK_S: Final = 0.5  # after this time a request reports its progress, well within a client's attempt timeout
 PING_TIMEOUT_S: Final = 0.7

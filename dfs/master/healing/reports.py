@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from dfs.clock import Deadline
-from dfs.config import DATA_DIRS_MAX, split_address
+from dfs.config import DATA_DIRS_MAX
 from dfs.errors import ConfigError, DfsError, InvalidArgument
 from dfs.feature_level import LEVEL_MACHINES
 from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
@@ -46,6 +46,7 @@ from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.queries.groups import is_backed_up
 from dfs.net import messages as m
 from dfs.net.parts import CopyReplica, GroupLayout, ReplicaReport
+from dfs.rules.addresses import split_address
 
 SLICE_S = 0.005  # work between two yields to the event loop; short enough not to delay requests noticeably
 SLICE_STEPS = 512  # handle lookups between two clock checks: about 0.5 ms

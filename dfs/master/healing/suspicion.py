@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from dfs.config import host_of
 from dfs.ids import ServerId
 from dfs.log import get_logger
 from dfs.master.component import Component, Handler, Interceptor
@@ -20,6 +19,7 @@ from dfs.master.tasks import run_periodically
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.raft.fitness import CAMPAIGN_LAST_S, Fitness
+from dfs.rules.addresses import host_of
 
 IN_USE_S: Final = 30.0  # the links are checked for this long after clients have moved data, and while one is bad
 STRANDED_AFTER_S: Final = 3.0  # a server that a follower has redirected for this long cannot reach the leader

@@ -16,7 +16,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from dfs.clock import Deadline
-from dfs.config import split_address
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, LimitExceeded, Overloaded, ProtocolError
 from dfs.net.frames import FrameHead, FrameParser, encode_frame
 from dfs.net.messages import ErrorReply, Message, decode, encode
@@ -35,6 +34,7 @@ from dfs.net.sockets import (
     tls_handshake_error,
     tune,
 )
+from dfs.rules.addresses import split_address
 
 if TYPE_CHECKING:
     from dfs.net.security.tls import TlsSession

@@ -8,8 +8,8 @@ from python_socks import ProxyConnectionError, ProxyError, ProxyTimeoutError, Pr
 from python_socks.sync import Proxy
 
 from dfs.clock import Deadline
-from dfs.config import split_address, split_proxy
 from dfs.errors import ConnectionFailed, DeadlineExceeded
+from dfs.rules.addresses import split_address, split_proxy
 
 
 def connect_through(proxy: str, address: str, deadline: Deadline) -> socket.socket:

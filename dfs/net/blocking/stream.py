@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from dfs.checksum import Buffer
 from dfs.clock import NOW, Deadline
-from dfs.config import split_address
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, DiskFailed
 from dfs.net.blocking.pacing import Bandwidth, PacedSocket
 from dfs.net.resolver import NAMES
@@ -36,6 +35,7 @@ from dfs.net.sockets import (
     tls_handshake_error,
     tune,
 )
+from dfs.rules.addresses import split_address
 from dfs.system.sockets import (
     MSG_DONTWAIT,
     MSG_MORE,

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from dfs.client.inspection import Finding
 from dfs.errors import NotFound
+from dfs.net.probes import Finding
 from tests.support.in_process.cluster import MemoryCluster
 
 

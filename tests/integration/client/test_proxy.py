@@ -15,10 +15,11 @@ import pytest
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.settings import Settings
-from dfs.config import MIB, split_address
+from dfs.config import MIB
 from dfs.errors import ConfigError, ConnectionFailed
 from dfs.local.ports import free_ports
 from dfs.net.blocking.proxy import connect_through
+from dfs.rules.addresses import split_address
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support import ssh
 from tests.support.chaos.namespaces import Namespaces, is_permitted

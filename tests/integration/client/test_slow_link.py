@@ -13,9 +13,10 @@ import pytest
 
 from dfs.client import DfsClient
 from dfs.client.read.chunks import ReplicaReader
-from dfs.config import KIB, MIB, split_address
+from dfs.config import KIB, MIB
 from dfs.errors import DfsError
 from dfs.net import messages as m
+from dfs.rules.addresses import split_address
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster

@@ -23,7 +23,6 @@ import pytest
 
 import dfs.client
 from dfs.client import ClusterAccess, DfsClient, packs
-from dfs.client.inspection import Finding
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.write.upload import Upload
 from dfs.clock import Deadline
@@ -32,6 +31,7 @@ from dfs.fsspec import DfsFileSystem
 from dfs.fsspec.clients import close_clients
 from dfs.net.blocking.channel import Channel
 from dfs.net.key_file import KeyFile
+from dfs.net.probes import Finding
 from tests.support.credentials import key_access
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.client import DfsClient
-from dfs.config import MIB, split_address
+from dfs.config import MIB
+from dfs.rules.addresses import split_address
 from dfs.testing.cluster import WAIT_S, wait_until
 
 # The seconds from one step to the next. Each loop has a directory of its name, which for S3 is the bucket.

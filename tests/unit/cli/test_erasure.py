@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from dfs.cli.cluster.explanation import Facts, explain_chunk
 from dfs.client.calls.erasure import Erasure
-from dfs.client.inspection import Finding
 from dfs.errors import InvalidArgument, Unsupported
 from dfs.health.fsck import classify_chunk
 from dfs.local.health import pending_healing
 from dfs.net import messages as m
 from dfs.net import parts as p
+from dfs.net.probes import Finding
 from dfs.protection import Layout, Topology
 
 MIB = 1 << 20

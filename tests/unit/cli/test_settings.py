@@ -25,13 +25,14 @@ from dfs.client import DfsClient, ReadRules
 from dfs.client.plan import MASTERS_MAX
 from dfs.client.rpc.outage import Outage
 from dfs.client.settings import MASTERS_MAX as SETTINGS_MASTERS_MAX
-from dfs.config import DEFAULT_CONFIG, load_config, split_address
+from dfs.config import DEFAULT_CONFIG, load_config
 from dfs.errors import AuthenticationFailed, ConfigError, ConnectionFailed
 from dfs.local.cluster import LocalCluster
 from dfs.local.ports import free_ports
 from dfs.net.parts import MasterStatus
 from dfs.net.security.auth import make_secret
 from dfs.net.sockets import listening_socket
+from dfs.rules.addresses import split_address
 from dfs.testing.memory_client import MemoryClient
 
 Run = Callable[..., Result]

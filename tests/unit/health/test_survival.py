@@ -5,11 +5,11 @@ import dataclasses
 import pytest
 from msgspec.structs import replace
 
-from dfs.config import RACK_UNSET
 from dfs.health.observation import Observation
 from dfs.health.survival import survival
 from dfs.net import messages as m
 from dfs.net.parts import MasterStatus, ProtectionStatus, ServerInfo, ServerStatus, SpaceStatus
+from dfs.rules.addresses import RACK_UNSET
 
 pytestmark = pytest.mark.guarantee("Healthy means protected")
 MACHINES = ProtectionStatus(2, 1, domain_kind="machine")

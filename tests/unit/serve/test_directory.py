@@ -17,10 +17,10 @@ import pytest
 from dfs.chunk.master_addresses import ADDRESS_FILE
 from dfs.chunk.storage.identity import claim
 from dfs.client import ClusterAccess
-from dfs.config import split_address
 from dfs.errors import ConfigError, Overloaded
 from dfs.local.cluster import node_addresses
 from dfs.net.address_file import save_addresses
+from dfs.rules.addresses import split_address
 from dfs.serve.directory import opened
 from dfs.serve.layout import with_addresses
 from dfs.system.file_handle import file_handle

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection
 
-from dfs.config import host_of, is_loopback
 from dfs.master.state.views import RegisteredServer
 from dfs.protection import Layout, Location, Topology, staying_servers
+from dfs.rules.addresses import host_of, is_loopback
 
 
 def layout_by_labels(servers: Collection[RegisteredServer]) -> Layout:

@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from dfs.config import ClusterConfig, MasterConfig, host_of
+from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import DfsError, NoQuorum, Overloaded
 from dfs.feature_level import LEVEL
 from dfs.ids import ChunkHandle, ServerId, new_session_id
@@ -29,6 +29,7 @@ from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.addresses import host_of
 from tests.support.doubles.virtual_loop import VirtualLoop
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.clients import Clients

@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from dfs.config import RACK_UNSET
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFull, NoQuorum, StaleReplica
 from dfs.feature_level import LEVEL_MACHINES
 from dfs.ids import ChunkHandle, ServerId, id_text
@@ -23,6 +22,7 @@ from dfs.net.parts import (
     ReplicaReport,
     StartProgress,
 )
+from dfs.rules.addresses import RACK_UNSET
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.deletions import SimDeletions
 from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy, Disk, Tail, report_of
