@@ -18,9 +18,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 
-from dfs.clock import Deadline
 from dfs.config import GIB, MIB
 from dfs.errors import DfsError
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 TREE_FILES_MIN = 2000

@@ -27,9 +27,9 @@ from pathlib import Path
 from typing import Final, Literal, TypeVar, get_args
 
 from dfs.errors import ConfigError
-from dfs.formatting import count_text
 from dfs.paths import configured_path, to_local
 from dfs.rules.addresses import NOT_IN_ADDRESS, RACK_UNSET, is_one_machine, split_address
+from dfs.rules.formatting import count_text
 
 # Three masters and four chunk servers on loopback. In the repository, this is a symbolic link to cluster.ini.
 DEFAULT_CONFIG: Final = Path(__file__).with_name("config_default.ini")  # the template for `dfs up`

@@ -9,8 +9,8 @@ import stat
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from dfs.formatting import utc_time
 from dfs.paths import decode_name
+from dfs.rules.formatting import utc_time
 
 if TYPE_CHECKING:
     from dfs.net.messages import (

@@ -81,7 +81,7 @@ def test_waits_are_generous() -> None:
 
 
 def test_global_random_generator_is_not_used() -> None:
-    """It belongs to the user's program (dfs/clock.py), and Hypothesis fails a test if other code uses it."""
+    """It belongs to the user's program (dfs/runtime/clock.py), and Hypothesis fails a test if other code uses it."""
     drawn = {
         shown(path): found
         for path in [*SHIPPED, *TESTS]

@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from bench.harness.signals import signals_blocked
-from dfs.chaos.journal import run_subprocess
+from dfs.admin.chaos.journal import run_subprocess
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 
 __all__ = [

@@ -18,15 +18,15 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bench.harness.machine import noise_checked
-from dfs.checksum import block_checksums, combine_blocks, crc32c
 from dfs.chunk.storage.disk import CHUNK_DIRECTORY_COUNT
 from dfs.chunk.storage.layout import encode_footer
 from dfs.chunk.storage.store import FileStore
 from dfs.client import DfsClient
-from dfs.clock import Deadline
-from dfs.ids import ChunkHandle, ServerId, id_text, new_chunk_handle
 from dfs.net.messages import REPORT_PAGE_MAX, CommitFile, StatReply
 from dfs.net.parts import NewChunk, NewExtent
+from dfs.rules.checksum import block_checksums, combine_blocks, crc32c
+from dfs.rules.ids import ChunkHandle, ServerId, id_text, new_chunk_handle
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.testing.replicas import put
 

@@ -38,17 +38,17 @@ from bench.harness.rounds import SETTINGS
 from bench.harness.signals import exit_on_signals
 from bench.scale.many_files import note
 from bench.scale.state_scale import LENGTH_MAX, START_MS, Load
-from dfs.checksum import crc32c
 from dfs.client import DfsClient, ReadRules
 from dfs.client.packs import PackItem
 from dfs.client.read.open_file import extent_at
 from dfs.config import MIB
-from dfs.erasure import Code
 from dfs.errors import DfsError
-from dfs.ids import ChunkHandle
 from dfs.master.healing.copysets import copysets
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.views import Group
+from dfs.rules.checksum import crc32c
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 CODE: Final = Code(4, 2)

@@ -21,14 +21,14 @@ from collections.abc import Callable
 from typing import Any
 
 from bench.harness.machine import noise_checked
-from dfs.clock import SYSTEM_CLOCK
-from dfs.feature_level import LEVEL
-from dfs.ids import ServerId, SessionId, new_chunk_handle
 from dfs.master.files.file_versions import FileVersions
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, RaiseLevel
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ServerId, SessionId, new_chunk_handle
+from dfs.runtime.clock import SYSTEM_CLOCK
 
 BLOCK = 4096
 BATCH = 1000  # extents per append, and samples per figure

@@ -32,15 +32,15 @@ from typing import Final
 
 from bench.harness.hard_disk import HardDisk, is_available
 from bench.harness.machine import noise_checked
-from dfs.checksum import block_checksums, crc32c
+from dfs.admin.local.ports import free_ports
 from dfs.chunk.storage.layout import encode_footer
 from dfs.chunk.storage.store import FileStore
 from dfs.client import DfsClient
 from dfs.config import GIB, MIB
-from dfs.ids import new_chunk_handle
-from dfs.local.ports import free_ports
 from dfs.net.security.auth import make_secret
-from dfs.small_data import VOLUME_CHUNK_MAX
+from dfs.rules.checksum import block_checksums, crc32c
+from dfs.rules.ids import new_chunk_handle
+from dfs.rules.small_data import VOLUME_CHUNK_MAX
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import path_of, put
 

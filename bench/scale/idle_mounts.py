@@ -28,13 +28,13 @@ from typing import Final, NamedTuple
 from bench.harness.machine import noise_checked
 from bench.harness.signals import exit_on_signals
 from dfs.client import ClusterAccess, DfsClient
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.ids import new_session_id
 from dfs.mount.feed import UNAFFECTED_PAUSE_S, WAIT_MS
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.messages.changes import coarsened
+from dfs.rules.ids import new_session_id
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest
 
 TIMEOUT_S: Final = 60.0

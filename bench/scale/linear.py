@@ -18,7 +18,7 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.harness.machine import noise_checked
-from dfs.log import configure
+from dfs.runtime.log import configure
 from tests.support.in_process.master_workloads import WORKS, Filled
 
 COUNTS = (10_000, 1_000_000)

@@ -23,12 +23,12 @@ from collections.abc import Awaitable
 from typing import TypeVar
 
 from bench.harness.machine import noise_checked
-from dfs.ids import ServerId
-from dfs.log import configure
 from dfs.master.daemon import settle_memory
 from dfs.master.state.queries.space import space_status
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
+from dfs.rules.ids import ServerId
+from dfs.runtime.log import configure
 from tests.support.in_process.masters import GENERAL_TASKS, HEALING_TASKS, MIB, FakeChunkServer, MasterTrio, tasks_of
 
 RACK_SIZE = 20

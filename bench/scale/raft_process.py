@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from dfs.errors import DfsError
-from dfs.feature_level import LEVEL_FIRST
-from dfs.log import configure
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.log import RaftLog
+from dfs.rules.feature_level import LEVEL_FIRST
+from dfs.runtime.log import configure
 
 KEY = ClusterKey.from_secret(b"bench secret of thirty-two bytes!", "bench")
 

@@ -28,7 +28,7 @@ from bench.harness.s3_client import BucketClient
 from bench.harness.signals import exit_on_signals
 from bench.scale.serve import BUCKET, process_tree, serving
 from dfs.config import MIB
-from dfs.startup.descriptor_limit import raise_descriptor_limit
+from dfs.runtime.descriptor_limit import raise_descriptor_limit
 
 OBJECT_SIZE: Final = 64 * MIB
 SMALL_SIZE: Final = 4096

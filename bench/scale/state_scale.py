@@ -29,9 +29,6 @@ from typing import Any
 from msgspec import structs
 
 from bench.harness.machine import noise_checked
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.log import configure
 from dfs.master.daemon import settle_memory
 from dfs.master.deletion.garbage import plan_garbage
 from dfs.master.raft_state import MasterState
@@ -62,6 +59,9 @@ from dfs.raft.storage.checkpoint import (
     read_pieces,
     verify_checkpoint,
 )
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
+from dfs.runtime.log import configure
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 START_MS = 1_750_000_000_000

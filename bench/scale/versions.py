@@ -41,13 +41,13 @@ from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.client.object_metadata.record import Metadata
 from dfs.config import GIB
-from dfs.feature_level import LEVEL
-from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, encode_command
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.net.stamps import LockMode
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import SessionId
 
 CONTENT: Final = memoryview(os.urandom(4096))
 FEW: Final = 10  # versions of a key, and entries of a page

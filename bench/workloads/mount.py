@@ -22,8 +22,8 @@ from bench.harness.rounds import Measure, Site
 from bench.harness.signals import signals_blocked
 from bench.harness.targets import Endpoint, Target
 from bench.workloads.calls import LARGE_SHARE, CallBenchmarks, Work, names, random_reads, small_files
-from dfs.log import FILE_VARIABLE
 from dfs.mount.device import DEVICE
+from dfs.runtime.log import FILE_VARIABLE
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 MOUNT_WAIT_S: Final = 30.0

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from bench.harness.network import Network, enter
 from bench.harness.signals import signals_blocked, unblock_signals
-from dfs.checksum import BLOCK_SIZE, crc32c
 from dfs.config import MIB
 from dfs.errors import DfsError
 from dfs.net.sockets import tune
+from dfs.rules.checksum import BLOCK_SIZE, crc32c
 
 BUFFER = MIB
 START_WAIT_S = 30.0

@@ -33,15 +33,15 @@ from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails.service import TailReports
 from dfs.config import ChunkServerConfig, ClusterConfig
 from dfs.errors import ConfigError, DfsError
-from dfs.ids import ServerId
-from dfs.log import configure, get_logger
 from dfs.net.blocking.listener import CONNECTIONS_MAX, Listener, ServeLimits, serve_forever
 from dfs.net.blocking.local import LocalListener
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
-from dfs.startup.data_mounts import find_unmounted, refuse_unmounted, remember_mounts
-from dfs.startup.descriptor_limit import raise_descriptor_limit
+from dfs.rules.ids import ServerId
+from dfs.runtime.data_mounts import find_unmounted, refuse_unmounted, remember_mounts
+from dfs.runtime.descriptor_limit import raise_descriptor_limit
+from dfs.runtime.log import configure, get_logger
 from dfs.system.allocator import limit_arenas
 from dfs.system.boot import boot_id, is_boot_id_masked
 from dfs.system.restart import restart_in_place

@@ -34,13 +34,13 @@ from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.records import read_skipping_bad_pages
 from dfs.chunk.tails.service import TailService, tail_files, tail_handle
 from dfs.errors import Conflict, DfsError, DiskFailed, DiskFull, NotFound
-from dfs.formatting import count_text, shell_quote
-from dfs.ids import ChunkHandle
-from dfs.log import get_logger
 from dfs.net import messages as m
+from dfs.rules.formatting import count_text, shell_quote
+from dfs.rules.ids import ChunkHandle
+from dfs.rules.token_bucket import TokenBucket
+from dfs.runtime.log import get_logger
 from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd, sync_directory
-from dfs.token_bucket import TokenBucket
 
 PERIOD_S: Final = 1.0  # between two passes over a draining disk
 BATCH_SIZE: Final = 8 * 1024 * 1024  # bytes of replicas per move; small replicas share its fsyncs

@@ -23,15 +23,15 @@ from dfs.chunk.master_addresses import MasterAddresses
 from dfs.chunk.replication.replicator import Replicator
 from dfs.chunk.storage.marks import MarkFiles
 from dfs.chunk.storage.replicas import ChunkStore
-from dfs.clock import SYSTEM_CLOCK, Clock, Deadline, boot_s
-from dfs.feature_level import LEVEL, LEVEL_FIRST
-from dfs.ids import ChunkHandle
-from dfs.log import get_logger, unexpected
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.net.members import hinted_masters
 from dfs.net.parts import ClientTraffic, DeleteReplica, ScrubStatus
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline, boot_s
+from dfs.runtime.log import get_logger, unexpected
 
 REPORT_TIMEOUT_S = 15.0  # per page; the leader may have to replicate thousands of corrections
 SEARCH_PAUSE_MAX_S = 0.25  # delay between leader searches; short, so that a new leader gets a heartbeat quickly
@@ -523,7 +523,7 @@ class ClusterFacts:
     """
 
     def __init__(self, clock: Clock = SYSTEM_CLOCK, count_s: Callable[[], float] = boot_s) -> None:
-        self.level = LEVEL_FIRST  # no format of a higher feature level (dfs.feature_level) is written to disk
+        self.level = LEVEL_FIRST  # no format of a higher feature level (dfs.rules.feature_level) is written to disk
         self.is_reported = False  # whether `level` has come from a leader that has chosen it
         self.has_groups = False  # whether a chunk that is not stored here may have to be decoded
         self._clock = clock

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from dfs.log import get_logger
 from dfs.net.address_file import load_addresses, save_addresses
 from dfs.net.members import valid_addresses
+from dfs.runtime.log import get_logger
 
 ADDRESS_FILE: Final = "masters.json"
 SAVE_EVERY_S: Final = 0.5

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import dfs
-from dfs.log import unexpected
-from dfs.metrics import Histogram
 from dfs.net.metrics_port import Family, counter, gauge, histogram
+from dfs.runtime.log import unexpected
+from dfs.runtime.metrics import Histogram
 
 if TYPE_CHECKING:
     from dfs.chunk.heartbeat import LeaderConnection

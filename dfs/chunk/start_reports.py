@@ -15,10 +15,10 @@ from dfs.chunk.heartbeat import LeaderConnection
 from dfs.chunk.master_addresses import MasterAddresses
 from dfs.config import ChunkServerConfig, ClusterConfig
 from dfs.errors import DfsError
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.parts import StartProgress
 from dfs.net.security.auth import ClusterKey
+from dfs.runtime.log import get_logger
 
 LOG_EVERY_S: Final = 10.0
 

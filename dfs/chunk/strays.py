@@ -13,9 +13,9 @@ from typing import Final
 from dfs.chunk.storage.replicas import ChunkStore
 from dfs.chunk.tails.service import TailService
 from dfs.errors import DfsError, InvalidArgument
-from dfs.ids import ChunkHandle
-from dfs.log import get_logger
 from dfs.net import messages as m
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime.log import get_logger
 
 DELETION_THREADS: Final = 16  # concurrent deletions of small replicas share an fsync
 

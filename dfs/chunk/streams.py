@@ -8,11 +8,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.errors import Overloaded
-from dfs.ids import ChunkHandle
-from dfs.metrics import CountersByLabel, Histogram
 from dfs.net.parts import ClientTraffic
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime.metrics import CountersByLabel, Histogram
 
 STREAMS_MAX = 64  # concurrent chunk writes; more would only slow each other down
 READS_MAX = 256  # concurrent reads; each needs a thread and a descriptor, but no buffer

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from dfs import paths
 from dfs.cli.exit_codes import Failures, report
 from dfs.errors import ConfigError, DfsError
-from dfs.formatting import shell_quote
+from dfs.rules.formatting import shell_quote
 
 if TYPE_CHECKING:
     from dfs.client import ClusterAccess, DfsClient

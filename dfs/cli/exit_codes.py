@@ -92,7 +92,7 @@ def describe(error: BaseException) -> str:
 
 def report(command: str, text: str) -> None:
     """Flush stdout, then print one error line to stderr."""
-    from dfs.log import for_stderr
+    from dfs.runtime.log import for_stderr
 
     sys.stdout.flush()
     notice(for_stderr(f"dfs: {command}: {text}" if command else f"dfs: {text}"))

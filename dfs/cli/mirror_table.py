@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 
 from dfs.cli.output import display, keyed_table
 from dfs.documents import mirror_age_s, mirror_state
-from dfs.formatting import duration_text
 from dfs.net.messages import MirrorStatus
+from dfs.rules.formatting import duration_text
 
 
 def mirror_table(mirrors: Iterable[MirrorStatus], now_ms: int) -> Iterator[str]:

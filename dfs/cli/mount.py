@@ -183,9 +183,9 @@ def mount_helper() -> NoReturn:
     -N, dfs and its configuration must be visible in that mount namespace.
     """
     from dfs.cli.main import main
-    from dfs.formatting import shell_quote
     from dfs.mount.device import enter_namespace
     from dfs.mount.options import split_source, without_unknown
+    from dfs.rules.formatting import shell_quote
 
     os.environ.pop("POSIXLY_CORRECT", None)  # mount(8) puts the options after the operands
     try:

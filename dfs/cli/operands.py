@@ -22,7 +22,7 @@ from dfs.cli.context import Cli, without_address
 from dfs.cli.exit_codes import Failures
 from dfs.cli.output import display, is_plain
 from dfs.errors import DfsError, LimitExceeded, LinkLoop, NameCollision, NotADirectory, NotFound
-from dfs.formatting import shell_quote
+from dfs.rules.formatting import shell_quote
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem

@@ -11,8 +11,8 @@ from types import FrameType
 from typing import TYPE_CHECKING
 
 from dfs.cli.output import escape_controls, notice
-from dfs.clock import PAUSES, TICK_S
-from dfs.log import for_stderr
+from dfs.runtime.clock import PAUSES, TICK_S
+from dfs.runtime.log import for_stderr
 from dfs.system.signals import ENDING, all_blocked, handled
 
 if TYPE_CHECKING:

@@ -16,8 +16,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, TextIO
 
-from dfs import documents, formatting
+from dfs import documents
 from dfs.paths import decode_name, encode_name
+from dfs.rules import formatting
 from dfs.system.host import IS_WINDOWS, calendar_time
 
 # Control characters, invisible and direction-changing format characters, line separators, lone surrogates.

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dfs.cli import output
 from dfs.errors import DfsError
-from dfs.formatting import duration_text, size_text
+from dfs.rules.formatting import duration_text, size_text
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

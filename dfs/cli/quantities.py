@@ -11,7 +11,7 @@ from typing import Any, Final
 import click
 
 from dfs.errors import ConfigError
-from dfs.quantities import SIZE_PATTERN, SIZE_UNITS, parse_size
+from dfs.rules.quantities import SIZE_PATTERN, SIZE_UNITS, parse_size
 
 COUNT_MAX: Final = (1 << 63) - 1  # the largest integer in a wire message
 RATE_MIN: Final = 1024  # bytes per second; below it, even a handshake would time out

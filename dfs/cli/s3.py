@@ -8,14 +8,14 @@ from typing import Final
 
 import click
 
-from dfs import log
 from dfs.cli.context import Cli
 from dfs.cli.group import command, pass_cli
 from dfs.cli.listen_options import Listen, credentials_option, listen_options
 from dfs.cli.output import wrap
 from dfs.config import parse_duration
 from dfs.errors import ConfigError, NotADirectory
-from dfs.formatting import shell_quote
+from dfs.rules.formatting import shell_quote
+from dfs.runtime import log
 
 WORKERS_DEFAULT_MAX: Final = 4
 WORKERS_MAX: Final = 256
@@ -85,7 +85,7 @@ def s3_command(
     To choose the credentials, set DFS_S3_ACCESS_KEY_ID and DFS_S3_SECRET_ACCESS_KEY, which get all rights on DIR, or
     use --credentials. /-/live and /-/ready answer health checks.
     """
-    from dfs.health.collector import check_keys_are_usable
+    from dfs.admin.health_collector import check_keys_are_usable
     from dfs.net.parts import Kind
     from dfs.s3 import credentials, daemon
     from dfs.s3.context import Settings

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from dfs import log
 from dfs.cli import output
 from dfs.cli.cluster.daemons import UMASK
 from dfs.cli.group import command
 from dfs.cli.s3 import WORKERS_MAX, s3_command
 from dfs.cli.web import browser_origin, login_link, web_command
 from dfs.errors import ConfigError, DfsError
-from dfs.formatting import rough_duration, shell_quote
 from dfs.net.sockets import listening_socket
+from dfs.rules.formatting import rough_duration, shell_quote
+from dfs.runtime import log
 
 if TYPE_CHECKING:
     from dfs.client import DfsClient
@@ -89,12 +89,12 @@ def serve_command(
     To choose the S3 credentials, set DFS_S3_ACCESS_KEY_ID and DFS_S3_SECRET_ACCESS_KEY. The options from --certificate
     on are those of `dfs s3` and `dfs web`.
     """
+    from dfs.admin.local.served import DASHBOARD_FILE, DashboardAddress
+    from dfs.admin.serve import daemon
+    from dfs.admin.serve.directory import opened
     from dfs.cli.cluster.local import chown_root
     from dfs.client.settings import ENVIRONMENT_KEY
-    from dfs.local.served import DASHBOARD_FILE, DashboardAddress
     from dfs.s3.credentials import read_choices, refusals
-    from dfs.serve import daemon
-    from dfs.serve.directory import opened
 
     if not directory:
         raise ConfigError("DIR is empty; name the directory that holds the data")
@@ -144,9 +144,9 @@ serve_command.params += _FORWARDED.values()
 
 def _refuse_minio_service(directory: Path, *, has_credentials: bool) -> None:
     """Do not create a cluster that would be healthy, but ignore the credentials or the volume of its container."""
+    from dfs.admin.serve.directory import refuse_unused_volume
+    from dfs.admin.serve.layout import CONFIG_NAME
     from dfs.cli.minio_settings import honoured_variables
-    from dfs.serve.directory import refuse_unused_volume
-    from dfs.serve.layout import CONFIG_NAME
 
     if os.path.lexists(directory / CONFIG_NAME):
         return

@@ -13,7 +13,7 @@ from dfs.cli.group import Command, command
 from dfs.cli.minio_settings import SETTINGS, Honoured, Refused, translate
 from dfs.cli.serve import serve_command
 from dfs.errors import ConfigError
-from dfs.formatting import shell_quote
+from dfs.rules.formatting import shell_quote
 
 # Compose files mount certificates in the home of MinIO's user, who is root or has none.
 _MINIO_HOMES: Final = ("~", "/root", "/")
@@ -55,7 +55,7 @@ def server_command(
     It needs credentials and one directory without MinIO's data. A setting that dfs cannot honour prevents the start.
     Other MINIO_* variables are ignored with a warning.
     """
-    from dfs.serve.directory import refuse_minio_data, refuse_unused_volume
+    from dfs.admin.serve.directory import refuse_minio_data, refuse_unused_volume
 
     cli = ctx.ensure_object(Cli)
     if cli.config:

@@ -12,8 +12,8 @@ from dfs.cli import output
 from dfs.client.calls.undelete import entries_below
 from dfs.client.versioning.lookup import is_same_file, resolved
 from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
-from dfs.formatting import shell_quote
 from dfs.net.parts import Kind
+from dfs.rules.formatting import shell_quote
 
 if TYPE_CHECKING:
     from dfs.client import DfsClient
@@ -49,7 +49,7 @@ def first_readable(client: DfsClient, found: Sequence[Version]) -> Version | Non
 
 def _has_lost_data(client: DfsClient, path: str) -> bool:
     from dfs.health.fsck import Problem, classify_chunk  # keeps the startup of the command line short
-    from dfs.protection import UNKNOWN_LAYOUT
+    from dfs.rules.protection import UNKNOWN_LAYOUT
 
     with suppress(DfsError):  # advice is no reason to fail a command
         for page in client.inspection.survey(path):

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
-from dfs import log
 from dfs.cli.context import Cli
 from dfs.cli.group import command, pass_cli
 from dfs.cli.listen_options import Listen, credentials_option, listen_options
 from dfs.errors import ConfigError
 from dfs.net.sockets import split_bind_address
+from dfs.runtime import log
 
 if TYPE_CHECKING:
+    from dfs.admin.local.served import DashboardAddress
     from dfs.client import ClusterAccess
-    from dfs.local.served import DashboardAddress
 
 
 @command("web")
@@ -93,7 +93,7 @@ def browser_origin(listen: str, url: str | None, *, is_tls: bool, wildcard_host:
 
 def _served_dashboard(cli: Cli) -> DashboardAddress | None:
     """Return the address of the dashboard that `dfs serve` runs for the cluster, unless --listen names one."""
-    from dfs.local.served import DashboardAddress, is_served
+    from dfs.admin.local.served import DashboardAddress, is_served
 
     is_default = click.get_current_context().get_parameter_source("listen") is ParameterSource.DEFAULT
     config = cli.client_config() if is_default else None

@@ -23,19 +23,19 @@ from functools import partial
 from itertools import repeat
 
 from dfs import errors
-from dfs.checksum import Buffer, crc32c
 from dfs.client.calls.attributes import creator
 from dfs.client.parallel import begin
 from dfs.client.plan import backoff_s, patience_s, pick
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, next_request_id
 from dfs.client.rpc.masters import Masters
-from dfs.clock import Deadline, StallTimeout, random_fraction
 from dfs.errors import DfsError
-from dfs.ids import ID_SIZE, ChunkHandle, id_text
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
 from dfs.net.parts import LocatedTail, RecordGroup, ServerInfo
+from dfs.rules.checksum import Buffer, crc32c
+from dfs.rules.ids import ID_SIZE, ChunkHandle, id_text
+from dfs.runtime.clock import Deadline, StallTimeout, random_fraction
+from dfs.runtime.log import get_logger
 
 APPEND_TIMEOUT_S = 8.0  # for a batch to become durable; longer than the timeouts between the servers of a chain
 BATCH_SIZE_MAX = m.GROUP_SIZE_MAX  # bytes in a batch of more than one record

@@ -25,10 +25,10 @@ from dfs.client.unpacking import (
     read_run,
 )
 from dfs.errors import DfsError, IsADirectory, Unsupported
-from dfs.ids import ServerId
-from dfs.log import get_logger
 from dfs.net.messages import LOCATE_FILES_MAX, LocateManyReply
 from dfs.net.parts import LocatedFile
+from dfs.rules.ids import ServerId
+from dfs.runtime.log import get_logger
 
 PATHS_SIZE_MAX: Final = 256 * 1024  # total characters of the paths in one request
 HELD_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes of content buffered before the first result is yielded

@@ -15,16 +15,19 @@ from typing import Any, Literal, overload
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.checksum import Buffer
-from dfs.client.admin import ClusterAdmin
+from dfs.client.api.admin import ClusterAdmin
+from dfs.client.api.erasure import Erasure
+from dfs.client.api.inspection import Inspection
+from dfs.client.api.keys import Keys
+from dfs.client.api.quotas import Quotas
+from dfs.client.api.servers import ServerAdmin
+from dfs.client.api.snapshots import Snapshots
+from dfs.client.api.versioning import Versioning
 from dfs.client.appender import Appender
 from dfs.client.batch_reads import ManyFetcher, ManyReader
 from dfs.client.calls.attributes import attributes_of, creator
-from dfs.client.calls.erasure import Erasure
 from dfs.client.core import PARALLEL, PARALLEL_MAX, STALE_MAX_S, Core, check_replication  # noqa: F401 - released names
 from dfs.client.core import transfers as _transfers  # noqa: F401 - now, since an upgrade may replace the files later
-from dfs.client.inspection import Inspection
-from dfs.client.keys import Keys
 from dfs.client.legacy.compaction import merge_extents
 from dfs.client.legacy.repacking import Repacking
 from dfs.client.local_files import local_error
@@ -32,27 +35,24 @@ from dfs.client.local_names import name_error, raise_skipped, refused_paths
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.objects import ObjectTree
 from dfs.client.packs import Failures, HeldItem, Packer, PackEvents, PackItem, pack_item
-from dfs.client.quotas import Quotas
 from dfs.client.read.chunks import ReadCounts
 from dfs.client.read.download import FileChecksum
 from dfs.client.read.open_file import DfsFile
 from dfs.client.repacking import RepackReport, run_compaction
 from dfs.client.rpc.cluster_search import find_access
 from dfs.client.rpc.connections import READ_RULES, ClusterAccess, ReadRules, read_rules
-from dfs.client.servers import ServerAdmin
 from dfs.client.settings import Settings, settings_path
-from dfs.client.snapshots import Snapshots
 from dfs.client.transactions import Transaction
 from dfs.client.unpacking import Unpacker, UnpackEvents, UnpackItem
-from dfs.client.versioning.api import Versioning
 from dfs.client.write.sources import Source, Target, named, opened
 from dfs.client.write.upload import NO_CALL
 from dfs.client.writer import DfsWriter, TextWriter, checked_mode
 from dfs.errors import AlreadyExists, Conflict, DfsError, InvalidArgument, IsADirectory, NotADirectory, NotFound
-from dfs.feature_level import LEVEL_COMPACTION
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, Kind, MasterStatus, NewAttributes, NewExtent
 from dfs.paths import AnyPath
+from dfs.rules.checksum import Buffer
+from dfs.rules.feature_level import LEVEL_COMPACTION
 
 WritingMode = Literal["wb", "xb", "ab"]
 

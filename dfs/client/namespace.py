@@ -28,10 +28,10 @@ from dfs.errors import (
     NotFound,
     Unsupported,
 )
-from dfs.feature_level import LEVEL_INODES
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, NewAttributes, TrashEntry
 from dfs.paths import AnyPath
+from dfs.rules.feature_level import LEVEL_INODES
 
 
 class NamespaceCalls(LockCalls, TreeCalls):

@@ -12,7 +12,6 @@ from typing import Final, NamedTuple, TypeAlias, TypeVar
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.checksum import Buffer
 from dfs.client.calls.versioning import versions_unsupported
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
@@ -21,7 +20,6 @@ from dfs.client.read.open_file import DfsFile
 from dfs.client.read.versions import opening_request
 from dfs.client.write.upload import NO_CALL
 from dfs.client.writer import DfsWriter
-from dfs.clock import Deadline
 from dfs.errors import (
     AccessDenied,
     DfsError,
@@ -33,15 +31,17 @@ from dfs.errors import (
     NotFound,
     Unsupported,
 )
-from dfs.feature_level import LEVEL_OBJECTS, LEVEL_VERSIONS
-from dfs.ids import ChunkHandle
-from dfs.key_order import common_prefix, start_after
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_directory_key
 from dfs.net.messages import ABSENT, FileRange
 from dfs.net.parts import FileFailure, FileStatus, NewAttributes
 from dfs.net.stamps import NULL_ID, LockMode, Stamp, VersionLock, stamp_of, stored_stamp
-from dfs.partial_names import is_in_saved_upload
+from dfs.rules.checksum import Buffer
+from dfs.rules.feature_level import LEVEL_OBJECTS, LEVEL_VERSIONS
+from dfs.rules.ids import ChunkHandle
+from dfs.rules.key_order import common_prefix, start_after
+from dfs.rules.partial_names import is_in_saved_upload
+from dfs.runtime.clock import Deadline
 
 __all__ = ["ABSENT", "FileRange", "KeyPage", "KeyVersion", "ObjectTree", "VersionPage"]
 

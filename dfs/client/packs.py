@@ -19,7 +19,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.checksum import Buffer
 from dfs.client.calls.attributes import attributes_of, creator, kept_time_us, with_creator
 from dfs.client.local_files import local_error
 from dfs.client.parallel import Cancellation, in_order
@@ -30,7 +29,8 @@ from dfs.client.write.upload import Upload
 from dfs.errors import Conflict, DeadlineExceeded, DfsError, InvalidArgument, Retry
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
-from dfs.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
+from dfs.rules.checksum import Buffer
+from dfs.rules.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
 from dfs.system.descriptors import NO_BLOCK, open_file, read_next
 
 CONCURRENT_PACKS: Final = 3  # overlaps storing and committing; about 20 MiB of memory with the packs being filled

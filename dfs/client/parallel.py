@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from typing import TypeVar
 
 from dfs.client.rpc.connections import ForkGuard
-from dfs.clock import Deadline
 from dfs.errors import Overloaded
 from dfs.net.blocking.channel import Channel
+from dfs.runtime.clock import Deadline
 from dfs.system.signals import result_of
 
 ABANDON_WAIT_S = 5.0  # for the threads of an abandoned transfer, which exit as soon as they see the cancellation

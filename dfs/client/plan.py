@@ -11,12 +11,12 @@ from dataclasses import dataclass, replace
 
 from msgspec.structs import astuple
 
-from dfs.checksum import BLOCK_SIZE
-from dfs.clock import Deadline
 from dfs.errors import IDLE_CLOSED, Conflict, DfsError, Retry
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import LocateReply
 from dfs.net.parts import LocatedExtent, ServerInfo
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.runtime.clock import Deadline
 
 MASTERS_MAX = 16  # master addresses a client keeps, both configured and learned from redirects
 BACKOFF_FIRST_S = 0.05

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from dfs.errors import DfsError
-from dfs.ids import ID_SIZE
 from dfs.net import messages as m
+from dfs.rules.ids import ID_SIZE
 
 
 @dataclass(frozen=True, slots=True)

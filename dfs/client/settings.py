@@ -18,8 +18,8 @@ import platformdirs
 from dfs import paths
 from dfs.config import REPLICATION_MAX, decode_text
 from dfs.errors import ConfigError, DfsError
-from dfs.formatting import shell_quote
 from dfs.rules.addresses import split_proxy
+from dfs.rules.formatting import shell_quote
 from dfs.system.files import Sync, publish_file
 
 ENVIRONMENT_KEY: Final = "DFS_SETTINGS"

@@ -8,7 +8,6 @@ from typing import Any, BinaryIO
 
 from msgspec.structs import replace
 
-from dfs.checksum import Buffer
 from dfs.client.local_files import copy_all
 from dfs.client.parallel import Cancellation
 from dfs.client.write.pack_builder import build_packs
@@ -18,7 +17,8 @@ from dfs.client.writer import DfsWriter, TextWriter
 from dfs.errors import InvalidArgument
 from dfs.net.parts import NewAttributes, NewExtent
 from dfs.paths import AnyPath
-from dfs.small_data import PACK_SIZE
+from dfs.rules.checksum import Buffer
+from dfs.rules.small_data import PACK_SIZE
 
 
 class Transaction:

@@ -15,20 +15,20 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.client.local_files import write_new
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import SERVER_BAD_S, ReadPlan, Relocate, pick, sources_of
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.requests import BlockReading, IntoMemory
 from dfs.client.write.pace import Pace
-from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError
-from dfs.ids import ServerId
-from dfs.log import get_logger
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind, LocatedChunk, LocatedExtent, LocatedFile, ServerInfo
-from dfs.small_data import PACKED_FILE_SIZE_MAX
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import ServerId
+from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 RUN_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes in one request
 GAP_MAX: Final = 256 * 1024  # largest gap between two files of a run, in bytes

@@ -9,10 +9,11 @@ from typing import Final
 
 import click
 
-from dfs import log, paths
+from dfs import paths
 from dfs.client import ClusterAccess
 from dfs.csi.state import NodeState
 from dfs.errors import DfsError
+from dfs.runtime import log
 
 _PATH: Final = click.Path(path_type=Path)
 _name = click.option("--name", required=True, help="The name of the CSIDriver.")

@@ -16,8 +16,8 @@ from dfs.csi.exclusion import Exclusion
 from dfs.csi.server import Fields, Methods, serving
 from dfs.csi.volumes import Source, Volumes
 from dfs.errors import AlreadyExists, ConfigError, DfsError, InvalidArgument
-from dfs.log import get_logger
 from dfs.net.metrics_port import MetricsPort, metrics_renderer
+from dfs.runtime.log import get_logger
 
 MAINTAIN_EVERY_S: Final = 30.0  # the nodes get a rotated key this much later, plus the kubelet's delay
 RETRY_EVERY_S: Final = 3.0

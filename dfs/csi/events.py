@@ -18,9 +18,9 @@ from dfs.csi import publications
 from dfs.csi.kubernetes_api import KubernetesApi
 from dfs.csi.state import NodeState, name_for
 from dfs.errors import AlreadyExists, DfsError, NotFound
-from dfs.log import get_logger
 from dfs.mount import device
 from dfs.mount.handover.saved import REPORT
+from dfs.runtime.log import get_logger
 from dfs.system.files import Sync, publish_file
 
 SCAN_EVERY_S: Final = 10.0

@@ -15,9 +15,9 @@ from dfs.csi import channel
 from dfs.csi.channel import Message
 from dfs.csi.state import NodeState
 from dfs.errors import Conflict, DfsError
-from dfs.log import get_logger
 from dfs.mount.hosted import HostedMount
 from dfs.mount.supervisor import python
+from dfs.runtime.log import get_logger
 
 STANDBY_AFTER_S: Final = 5.0  # without a mount service
 

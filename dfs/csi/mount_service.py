@@ -36,13 +36,13 @@ from dfs.csi.arguments import mount_options
 from dfs.csi.channel import Message
 from dfs.csi.state import NodeState, Staging, try_lock
 from dfs.errors import AlreadyExists, Conflict, DfsError, NotFound
-from dfs.log import configure, flush, format_value, get_logger
 from dfs.mount import hosted
 from dfs.mount.device import detach_all, is_connected
 from dfs.mount.handover.saved import DRAFT, MOUNTED, STATE, SavedState, sync_parents
 from dfs.mount.hosted import HostedMount
 from dfs.mount.supervisor import SIGNALS, STOP_SIGNALS
 from dfs.mount.task import Task
+from dfs.runtime.log import configure, flush, format_value, get_logger
 from dfs.system.files import Sync, publish_file
 from dfs.system.parent_death import die_with
 

@@ -26,10 +26,10 @@ from dfs.csi.server import Fields, Methods, serving
 from dfs.csi.state import NodeState, Staging, name_for
 from dfs.csi.user_namespaces import id_mapping_problem
 from dfs.errors import AlreadyExists, ConfigError, Conflict, InvalidArgument, NotFound, NotPermitted
-from dfs.log import get_logger
 from dfs.mount import device, succession
 from dfs.mount.hosted import key_access
 from dfs.net.metrics_port import MetricsPort, metrics_renderer
+from dfs.runtime.log import get_logger
 
 MOUNT_TIMEOUT_S: Final = 110.0  # the kubelet waits for two minutes
 RELEASE_WAIT_S: Final = 20.0  # for an unstaged volume's changes to be stored or saved; the kubelet then retries

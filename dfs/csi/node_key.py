@@ -14,8 +14,8 @@ from dfs.client import DfsClient
 from dfs.csi.arguments import SECRET_KEY, key_name
 from dfs.csi.kubernetes_api import KubernetesApi
 from dfs.errors import ConfigError
-from dfs.log import get_logger
 from dfs.net.messages import KeyState
+from dfs.runtime.log import get_logger
 
 RIGHTS: Final = "read,list,append,write"
 

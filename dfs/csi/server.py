@@ -15,7 +15,7 @@ import grpc
 from dfs import __version__, errors
 from dfs.csi import spec
 from dfs.csi.arguments import OutOfRange
-from dfs.log import get_logger
+from dfs.runtime.log import get_logger
 
 CALLS_MAX: Final = 128  # in progress; further ones wait
 STOP_S: Final = 5.0  # for the calls in progress

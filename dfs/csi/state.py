@@ -31,7 +31,7 @@ import msgspec
 from dfs.client import ClusterAccess
 from dfs.mount.handover.saved import MOUNTED, OUTDATED, STATE, SavedState
 from dfs.mount.hosted import key_access
-from dfs.startup.descriptor_limit import raise_descriptor_limit
+from dfs.runtime.descriptor_limit import raise_descriptor_limit
 from dfs.system.files import opened_fd
 
 UNSENT: Final = "dfs/unsent"

@@ -21,10 +21,10 @@ from dfs.client.calls.trees import DRAFT_PREFIX
 from dfs.csi import arguments
 from dfs.csi.arguments import DATA, OutOfRange, split_snapshot_id, volume_directory
 from dfs.errors import AlreadyExists, DirectoryNotEmpty, HasSnapshots, NotFound, Unsupported
-from dfs.feature_level import LEVEL_CREATED, LEVEL_PRESERVING_COPIES
-from dfs.log import get_logger
 from dfs.net.directory_keys import IMPLICIT
 from dfs.net.parts import MasterStatus, NewAttributes, SnapshotStatus
+from dfs.rules.feature_level import LEVEL_CREATED, LEVEL_PRESERVING_COPIES
+from dfs.runtime.log import get_logger
 
 SOURCE_XATTR: Final = "trusted.dfs.source"  # a volume ID, a snapshot ID or nothing; access keys cannot change it
 RATIO_XATTR: Final = "trusted.dfs.bytes_per_inode"  # in decimal; 0 or absent if files are unlimited

@@ -1,1 +1,1 @@
-"""The health model: one observation of a cluster, pure checks, and findings with stable codes."""
+"""The health model: one observation of a cluster, checks, and findings with stable codes. Pure."""

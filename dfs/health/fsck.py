@@ -8,13 +8,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from dfs.erasure import UNREADABLE, Code
-from dfs.formatting import count_text
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import SurveyFilesReply
 from dfs.net.parts import ServerInfo, SurveyedChunk, SurveyedFile, SurveyedGroup
 from dfs.net.probes import Finding
-from dfs.protection import Layout, Location, Losses, Topology, group_losses, promised_losses, replica_losses
+from dfs.rules.erasure import UNREADABLE, Code
+from dfs.rules.formatting import count_text
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.rules.protection import Layout, Location, Losses, Topology, group_losses, promised_losses, replica_losses
 
 MEMBER_FINDINGS_MAX: Final = 500_000  # about 100 MB; a replica whose result was evicted is verified again
 

@@ -1,4 +1,4 @@
-"""Everything that the health checks know about a running cluster. dfs.health.collector gathers it."""
+"""Everything that the health checks know about a running cluster. dfs.admin.health_collector gathers it."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 
 from dfs.config import ClusterConfig
 from dfs.errors import AuthenticationFailed, DfsError, TokenInvalid, VersionMismatch
-from dfs.feature_level import LEVEL_TLS
-from dfs.formatting import names_text
 from dfs.net.lock_coverage import LockCoverage
 from dfs.net.messages import (
     GetClusterStatusReply,
@@ -21,6 +19,8 @@ from dfs.net.messages import (
 )
 from dfs.net.parts import MasterStatus, ServerStatus
 from dfs.net.probes import NodeAnswer
+from dfs.rules.feature_level import LEVEL_TLS
+from dfs.rules.formatting import names_text
 
 
 @dataclass(frozen=True, slots=True)

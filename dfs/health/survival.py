@@ -1,6 +1,6 @@
 """The losses that the chunks and the metadata survive together, as `dfs status` and the dashboard state them. Pure.
 
-dfs.protection measures them.
+dfs.rules.protection measures them.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from dfs.feature_level import LEVEL_MACHINES
-from dfs.formatting import count_text, names_text
 from dfs.health.checks.masters import is_voting
 from dfs.health.observation import Observation
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import ProtectionStatus
-from dfs.protection import DOMAINS_PROMISED, Layout, Location, machines_of, quorum_losses
 from dfs.rules.addresses import RACK_UNSET, host_of
+from dfs.rules.feature_level import LEVEL_MACHINES
+from dfs.rules.formatting import count_text, names_text
+from dfs.rules.protection import DOMAINS_PROMISED, Layout, Location, machines_of, quorum_losses
 
 # The warnings for those fatal losses of `_losses` that are not simply a disk, a machine or a rack.
 _WARNINGS: Final = {

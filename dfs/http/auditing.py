@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from dfs.client import DfsClient
 from dfs.client.core import Core
 from dfs.client.rpc.interceptors import Interceptor, Send
-from dfs.clock import Deadline
 from dfs.errors import DfsError, Unsupported
 from dfs.http.messages import Request
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.forwarding import HttpOrigin, forwarded
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 OLD_MASTER_S: Final = 60.0  # for which mutations are sent as they are, after a master has refused to unwrap one
 REPORT_EVERY_S: Final = 0.2

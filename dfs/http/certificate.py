@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from dfs.errors import ConfigError
-from dfs.log import get_logger
+from dfs.runtime.log import get_logger
 from dfs.system.syscalls import memfd_create
 
 FILE_SIZE_MAX: Final = 2**20  # bytes; a chain has a few thousand

@@ -16,8 +16,8 @@ from contextlib import suppress
 
 from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 
-from dfs.clock import Deadline
 from dfs.http.send_queue import SendQueue
+from dfs.runtime.clock import Deadline
 
 
 class DirectSender:

@@ -9,12 +9,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from dfs.clock import Deadline
 from dfs.http.capacity import Holding
 from dfs.http.messages import Request, Response
 from dfs.http.pieces import PIECE_S, PIECE_SIZE, PIECE_SIZE_MIN, Pace, Pieces
 from dfs.http.protocol import Reception
-from dfs.log import get_logger
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 Send: TypeAlias = Callable[[dict[str, Any]], Awaitable[None]]
 Stream: TypeAlias = Pieces | Generator[bytes, None, None]

@@ -22,8 +22,6 @@ from typing import Any, Final, NoReturn
 
 import uvicorn
 
-from dfs import log as logs
-from dfs.clock import Deadline
 from dfs.errors import ConfigError, DfsError, InternalError
 from dfs.http.bridge import Bridge
 from dfs.http.certificate import Certificate, CertificateFiles, RenewableContext
@@ -31,7 +29,9 @@ from dfs.http.limits import LimitedProtocol, Limits
 from dfs.http.messages import ApplicationFactory
 from dfs.http.proxies import Network
 from dfs.net.sockets import MOVED_EVERY_S, ListenAddress, address_text, listening_socket, resolve_listen_address
-from dfs.startup.descriptor_limit import raise_descriptor_limit
+from dfs.runtime import log as logs
+from dfs.runtime.clock import Deadline
+from dfs.runtime.descriptor_limit import raise_descriptor_limit
 from dfs.system import allocator, signals
 
 SHUTDOWN_S: Final = 20  # for requests in progress to finish after SIGTERM

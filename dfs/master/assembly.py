@@ -12,9 +12,7 @@ from functools import partial
 from typing import TypeAlias
 from zlib import crc32
 
-from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.config import ClusterConfig
-from dfs.log import get_logger
 from dfs.master.access.audit import AuditFile, AuditLog
 from dfs.master.access.control import AccessControl
 from dfs.master.access.grants import KeyGrants
@@ -92,6 +90,8 @@ from dfs.master.tasks import TaskRunner, run_periodically
 from dfs.master.write_guard import WriteGuard
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.replicated_log import ReplicatedLog
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
+from dfs.runtime.log import get_logger
 
 # Returns an unstarted log that applies commands to the state and reports each change of leadership to the callback.
 OpenLog: TypeAlias = Callable[[MasterState, Callable[[bool], None]], ReplicatedLog]

@@ -1,7 +1,7 @@
 """The cluster's wall-clock time, which governs token and trash expiry and tolerates one wrong clock.
 
 Masters poll each other's clocks. Chunk servers send their time in heartbeats and receive the cluster time in the
-replies. Offsets are stored relative to a monotonic clock that keeps running during suspend (`dfs.clock.boot_s`).
+replies. Offsets are stored relative to a monotonic clock that keeps running during suspend (`boot_s`).
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable
 
-from dfs.clock import SYSTEM_CLOCK, Clock, Deadline, boot_s
 from dfs.config import MasterConfig
 from dfs.errors import DfsError
-from dfs.ids import ServerId
-from dfs.log import get_logger
 from dfs.master.connections import Connections
 from dfs.net.messages import Ping, Pong
+from dfs.rules.ids import ServerId
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline, boot_s
+from dfs.runtime.log import get_logger
 
 TOLERANCE_MS = 5_000  # smaller differences are ignored, because they may be message delay
 EAGER_COMPARISON_MAX = 100  # up to this many clocks are compared on every sample; more only every COMPARED_EVERY_S

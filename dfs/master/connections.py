@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator
 
-from dfs.clock import Deadline
 from dfs.net.aio.channel import AioChannel
 from dfs.net.messages import Message
 from dfs.net.security.auth import ClusterKey
+from dfs.runtime.clock import Deadline
 
 
 class Connections:

@@ -11,11 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dfs.clock import Deadline
 from dfs.config import ClusterConfig, MasterConfig, directory_reason
 from dfs.errors import ConfigError, DfsError
-from dfs.feature_level import LEVEL_BOUND_HELLO
-from dfs.log import configure, get_logger
 from dfs.master.access.audit import AuditFile
 from dfs.master.admin.data_directory import RAFT_DIRECTORY, foreign_names
 from dfs.master.assembly import Master, build_master
@@ -28,8 +25,11 @@ from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.raft.log import RaftLog
 from dfs.raft.replicated_log import ReplicatedLog
-from dfs.startup.data_mounts import find_unmounted, refuse_unmounted, remember_mounts
-from dfs.startup.descriptor_limit import raise_descriptor_limit
+from dfs.rules.feature_level import LEVEL_BOUND_HELLO
+from dfs.runtime.clock import Deadline
+from dfs.runtime.data_mounts import find_unmounted, refuse_unmounted, remember_mounts
+from dfs.runtime.descriptor_limit import raise_descriptor_limit
+from dfs.runtime.log import configure, get_logger
 from dfs.system.restart import restart_in_place
 
 if TYPE_CHECKING:

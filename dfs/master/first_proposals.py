@@ -10,7 +10,6 @@ import random
 from typing import Any
 
 from dfs.errors import DfsError, NoQuorum
-from dfs.feature_level import LEVEL_ID_SKIPS
 from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -18,6 +17,7 @@ from dfs.master.state.cluster.lineage import IDS_PER_MS, SKIP_MAX, SKIP_MIN
 from dfs.master.state.commands import AsKey, BeginTail, RecordRollback, SkipIdentifiers
 from dfs.master.state.parts import TIME_MAX_MS
 from dfs.net import messages as m
+from dfs.rules.feature_level import LEVEL_ID_SKIPS
 
 
 class FirstProposals:

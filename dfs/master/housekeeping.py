@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from dfs.clock import Clock
 from dfs.config import ClusterConfig
-from dfs.feature_level import LEVEL_LOCK_RETENTION
-from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireLocks, ExpireSessions, ExpireTrash, SetOptions
 from dfs.net.messages import HOLDER_LEASE_MS, RETENTION_MS
+from dfs.rules.feature_level import LEVEL_LOCK_RETENTION
+from dfs.runtime.clock import Clock
+from dfs.runtime.log import get_logger
 
 TRASH_BATCH = 100  # trash entries released per command; an entry may be a directory with many files
 TRASH_ROUNDS_MAX = 20  # commands per run; the next run continues

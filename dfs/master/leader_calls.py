@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dfs.clock import Deadline
 from dfs.master.connections import Connections
 from dfs.master.leadership import Leadership
 from dfs.net.messages import Message
+from dfs.runtime.clock import Deadline
 
 
 async def call_leader(

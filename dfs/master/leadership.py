@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from dfs.clock import Deadline
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import DfsError, InternalError, InvalidArgument, NoQuorum, NotLeader
-from dfs.log import get_logger
 from dfs.master.cluster_clock import ClusterClock
 from dfs.master.state.commands import encode_command
 from dfs.net.members import MASTERS_HINT_KEY, with_members
 from dfs.net.messages import ErrorReply, MasterMember, MemberList, Message
 from dfs.raft.replicated_log import LogStatus, ReplicatedLog, Waiter
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 PROPOSE_TIMEOUT_S = 10.0  # ample for a quorum on slow disks; the client retries after OutcomeUnknown
 BARRIER_TIMEOUT_S = 5.0

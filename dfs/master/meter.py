@@ -7,7 +7,7 @@ import time
 from typing import Final
 
 from dfs.errors import Overloaded
-from dfs.metrics import CountersByLabel, Histogram, HistogramsByLabel
+from dfs.runtime.metrics import CountersByLabel, Histogram, HistogramsByLabel
 
 LAG_INTERVAL_S: Final = 0.1  # sampling interval for event loop lag
 

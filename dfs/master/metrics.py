@@ -19,7 +19,6 @@ from dfs.health.checks.erasure import fewest_losses
 from dfs.health.diagnosis import diagnose
 from dfs.health.observation import Observation
 from dfs.health.selections import LEADER_EXPORTS, MASTER_EXPORTS
-from dfs.log import unexpected
 from dfs.master.assembly import Master
 from dfs.master.state.queries.mirrors import mirror_statuses
 from dfs.master.state.queries.space import space_status
@@ -27,6 +26,7 @@ from dfs.net.messages import BackupStatus, CompactionStatus, ErasureStatus, GetC
 from dfs.net.metrics_port import Family, counter, gauge, histogram
 from dfs.net.parts import HealingStatus
 from dfs.raft.storage.journal import CHECKPOINTS, SYNCS
+from dfs.runtime.log import unexpected
 
 SNAPSHOT_TIMEOUT_S: Final = 3.0  # for the event loop to collect the values for one scrape
 ROLES: Final = ("leader", "follower", "candidate", "joining", "learner", "removed", "stopped")

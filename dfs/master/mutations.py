@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable
 
 from dfs.errors import InvalidArgument
-from dfs.feature_level import LEVEL
-from dfs.formatting import rough_duration
 from dfs.master.component import Component
 from dfs.master.files.inline import InlineChunks
 from dfs.master.files.lock_queues import LockQueues
@@ -17,6 +15,8 @@ from dfs.master.state.access.consent import compliance_period
 from dfs.master.state.operations.levels import in_logged_form
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.formatting import rough_duration
 
 
 class Mutations:

@@ -16,10 +16,7 @@ from typing import Any
 
 import msgspec
 
-from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError, InternalError, InvalidArgument, Overloaded
-from dfs.feature_level import LEVEL_CONSENT
-from dfs.log import get_logger
 from dfs.master.files.tails import TailCoordinator, is_tail_open
 from dfs.master.leadership import BARRIER_TIMEOUT_S, PROPOSE_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
@@ -34,6 +31,9 @@ from dfs.net.messages import ErrorReply, Message, Mutation, Touch
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import INODE_MARK, split, split_inode
 from dfs.raft.log import PENDING_SIZE_MAX
+from dfs.rules.feature_level import LEVEL_CONSENT
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 SEAL_GRACE_S = 1.0  # how long sealing for a mutation may continue past the mutation's deadline
 FAULT_SHOWN_MAX = 900  # log only this many trailing characters of a traceback

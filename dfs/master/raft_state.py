@@ -31,7 +31,6 @@ from functools import partial
 from itertools import chain
 
 from dfs import errors
-from dfs.feature_level import LEVEL_FIRST, LEVEL_KEPT_COPIES, LEVEL_KEY_LIMITS, LEVEL_REMOVED_QUOTAS
 from dfs.master.state import commands
 from dfs.master.state.access.authorization import authorize, valid_key
 from dfs.master.state.access.consent import require_consent
@@ -58,6 +57,7 @@ from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.net.security.caller import Caller
+from dfs.rules.feature_level import LEVEL_FIRST, LEVEL_KEPT_COPIES, LEVEL_KEY_LIMITS, LEVEL_REMOVED_QUOTAS
 
 TRASH_KEEP_MS = 3 * 24 * 60 * 60 * 1000
 REPLICATION = 3
@@ -93,7 +93,7 @@ class MasterState:
 
     @property
     def level(self) -> int:
-        """The feature level of the cluster (dfs.feature_level)."""
+        """The feature level of the cluster (dfs.rules.feature_level)."""
         return self._parts.level
 
     @property

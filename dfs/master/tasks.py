@@ -7,9 +7,9 @@ from collections.abc import Coroutine, Sequence
 from typing import Any
 
 from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown
-from dfs.log import get_logger
 from dfs.master.component import BackgroundTask, Component, Routine
 from dfs.master.leadership import Leadership
+from dfs.runtime.log import get_logger
 
 log = get_logger(__name__)
 

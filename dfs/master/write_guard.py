@@ -12,8 +12,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.errors import Conflict, Overloaded, ReadOnly
-from dfs.feature_level import LEVEL_EMPTY_STARTS
-from dfs.log import get_logger
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.deletion.rollback import RollbackGuard
@@ -25,6 +23,8 @@ from dfs.master.state.operations.declarations import COMMANDS
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.paths import ROOT
+from dfs.rules.feature_level import LEVEL_EMPTY_STARTS
+from dfs.runtime.log import get_logger
 
 RECHECK_S: Final = 0.2  # the strays of all servers are counted at most this often
 STARTING: Final = (

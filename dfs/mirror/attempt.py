@@ -7,10 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from dfs import paths
-from dfs.client.snapshots import name_for_now
+from dfs.client.api.snapshots import name_for_now
 from dfs.errors import Conflict, LimitExceeded
-from dfs.feature_level import LEVEL_VERSIONED_LINKS
-from dfs.formatting import shell_quote
 from dfs.mirror import plan
 from dfs.mirror.drafts import Drafts
 from dfs.mirror.history import Base, History, original_id
@@ -24,6 +22,8 @@ from dfs.mirror.verification import known_damage
 from dfs.mirror.versions import VersionSharing
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
+from dfs.rules.feature_level import LEVEL_VERSIONED_LINKS
+from dfs.rules.formatting import shell_quote
 
 SAVED_MAX = 100  # of each kind of snapshot that never expires, because a cluster's snapshots are limited
 CTIME_AHEAD_MS: Final = 2000  # how far the ctime of a file in a snapshot can be after the snapshot's time

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dfs.client import DfsClient
-from dfs.client.snapshots import name_for_now
+from dfs.client.api.snapshots import name_for_now
 from dfs.errors import HasSnapshots
-from dfs.formatting import shell_quote
 from dfs.mirror.site import Site
 from dfs.net import messages as m
 from dfs.paths import AnyPath, shown
+from dfs.rules.formatting import shell_quote
 
 
 @dataclass(frozen=True, slots=True)

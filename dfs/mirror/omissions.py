@@ -12,10 +12,10 @@ from itertools import accumulate
 from typing import Final
 
 from dfs import errors
-from dfs.formatting import count_text
 from dfs.mirror.plan import prefixes
 from dfs.net import messages as m
 from dfs.paths import shown
+from dfs.rules.formatting import count_text
 
 LOST_DATA: Final = (errors.ChunkCorrupt, errors.ChunkNotFound, errors.StaleReplica, errors.DiskFailed)
 ENTRY_ERRORS: Final = (*LOST_DATA, errors.QuotaExceeded, errors.LimitExceeded, errors.InvalidName, errors.HasSnapshots)

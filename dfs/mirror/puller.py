@@ -13,10 +13,7 @@ from msgspec.structs import asdict, replace
 
 from dfs import errors
 from dfs.client import DfsClient
-from dfs.client.snapshots import name_for_now
-from dfs.feature_level import LEVEL_VERSIONS
-from dfs.formatting import shell_quote
-from dfs.log import get_logger
+from dfs.client.api.snapshots import name_for_now
 from dfs.mirror import guards
 from dfs.mirror.attempt import SAVED_MAX, Attempt, OutdatedError
 from dfs.mirror.history import History, taken_ms
@@ -28,6 +25,9 @@ from dfs.mirror.verification import Verification
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewAttributes, SnapshotStatus
 from dfs.paths import AnyPath, shown
+from dfs.rules.feature_level import LEVEL_VERSIONS
+from dfs.rules.formatting import shell_quote
+from dfs.runtime.log import get_logger
 
 RETENTION: Final = m.Retention(last=12, hourly=24, daily=30, weekly=12)
 MAX_AGE_S: Final = 26 * 3600  # suits a daily schedule

@@ -19,7 +19,7 @@ from dfs.errors import ChunkNotFound, Conflict, ConnectionFailed, DeadlineExceed
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.paths import shown
-from dfs.token_bucket import TokenBucket
+from dfs.rules.token_bucket import TokenBucket
 
 SLICE_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes that are requested together
 SLICE_SIZE_MIN: Final = 16 * 1024

@@ -14,16 +14,16 @@ from contextlib import closing
 from typing import Final, NamedTuple
 
 from dfs import paths
-from dfs.checksum import BLOCK_SIZE
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import Located
 from dfs.client.read.digests import digest_servers, request_digests
 from dfs.errors import DfsError
-from dfs.log import get_logger
 from dfs.mirror.reader import SourceReader, by_extent, grouped
 from dfs.mirror.site import Site
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.runtime.log import get_logger
 
 CONCURRENT_COMPARISONS: Final = 4  # each holds up to RANGES_SIZE_MAX bytes
 FAILURES_MAX: Final = 3  # in a row, of one server, because each can take a whole timeout

@@ -10,11 +10,11 @@ from dfs.client.diff.pages import MasterDiffer
 from dfs.client.diff.trees import by_path
 from dfs.client.namespace import core_of
 from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
-from dfs.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES, LEVEL_VERSIONS
 from dfs.mirror.history import History
 from dfs.mirror.plan import is_equal
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
+from dfs.rules.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES, LEVEL_VERSIONS
 
 
 class Site:

@@ -26,7 +26,7 @@ from dfs.mirror.reader import SourceReader
 from dfs.mirror.site import Site
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
-from dfs.small_data import PACK_SIZE
+from dfs.rules.small_data import PACK_SIZE
 
 CONCURRENT_BATCHES: Final = 3  # each holds up to one chunk in memory
 SLICES_PER_BATCH: Final = 16  # under a bandwidth limit, this bounds the time that an interruption loses

@@ -12,14 +12,12 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from itertools import groupby
 
 from dfs import paths
-from dfs.checksum import combine, crc32c
 from dfs.client.batch_reads import located_pages
 from dfs.client.diff.trees import Differ, entries_below
 from dfs.client.parallel import Cancellation
 from dfs.client.read.open_file import extent_at
 from dfs.errors import DfsError, InvalidName
 from dfs.health.fsck import ChunkVerdict, Problem, classify_chunk
-from dfs.ids import id_text
 from dfs.mirror.drafts import STAGING_PREFIX
 from dfs.mirror.omissions import LOST_DATA, Omissions
 from dfs.mirror.plan import attributes_of
@@ -27,8 +25,10 @@ from dfs.mirror.reader import SourceReader, grouped, without_replicas
 from dfs.mirror.site import Site
 from dfs.net.messages import LOCATE_FILES_MAX, LocateFiles, LocateManyReply, reported_path
 from dfs.net.parts import CRC_HIDDEN, FileStatus, Kind
-from dfs.protection import UNKNOWN_LAYOUT
-from dfs.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
+from dfs.rules.checksum import combine, crc32c
+from dfs.rules.ids import id_text
+from dfs.rules.protection import UNKNOWN_LAYOUT
+from dfs.rules.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
 
 
 class Verification:

@@ -7,11 +7,11 @@ from dataclasses import dataclass, replace
 
 from dfs.client import ClusterAccess
 from dfs.errors import AccessDenied, ConfigError
-from dfs.feature_level import LEVEL_EFFECTS, LEVEL_FIRST
 from dfs.mount.options import MountOptions
 from dfs.net.key_file import KeyFile
 from dfs.net.messages import KeyRecord, KeyRights
 from dfs.net.parts import FileStatus, NewAttributes
+from dfs.rules.feature_level import LEVEL_EFFECTS, LEVEL_FIRST
 
 
 def options_for(key: KeyRecord, options: MountOptions, level: int = LEVEL_FIRST) -> MountOptions:

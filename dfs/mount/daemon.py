@@ -31,7 +31,6 @@ from dfs.errors import (
     NotLeader,
     Overloaded,
 )
-from dfs.log import configure, get_logger
 from dfs.mount import earlier_mounts, unsent
 from dfs.mount.access_key import options_for, pinned
 from dfs.mount.data.services import NO_PODS, Pods
@@ -55,6 +54,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.server import TICK_S, Server, begin, notify
 from dfs.mount.supervisor import RESTART_SIGNAL, TRIAL, UNSENT_STATUS, Held, Supervisor, new_held, python
 from dfs.mount.task import Task as Task  # noqa: PLC0414 - earlier releases define it here
+from dfs.runtime.log import configure, get_logger
 from dfs.system.signals import handled
 
 READY: Final = b"ready"

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dfs.errors import DfsError
-from dfs.log import get_logger
 from dfs.mount.handover.saved import SavedState, copies_directory, has_copies, reports, saved_directories
 from dfs.mount.supervisor import Held, python
+from dfs.runtime.log import get_logger
 
 if TYPE_CHECKING:
     from dfs.mount.task import Task

@@ -15,9 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
-from dfs.clock import Deadline
 from dfs.errors import DfsError, Unsupported
-from dfs.log import get_logger
 from dfs.mount.cache.interest import Interest
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.cache.sweep import Sweeper
@@ -28,6 +26,8 @@ from dfs.mount.remote.client import MountClient
 from dfs.net import messages as m
 from dfs.net.parts import Kind
 from dfs.paths import SNAPSHOTS
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 WAIT_MS: Final = 300  # how long the leader holds a poll while nothing changes
 TIMEOUT_S: Final = 1.0  # without a reply in this time, the kernel's caches are invalidated

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.client import ClusterAccess
-from dfs.log import get_logger
 from dfs.mount import earlier_mounts, succession, unsent
 from dfs.mount.daemon import new_supervisor
 from dfs.mount.data.services import Pods
@@ -28,6 +27,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.supervisor import UNSENT_STATUS, Held, new_held
 from dfs.mount.task import Task
 from dfs.net.key_file import KeyFile
+from dfs.runtime.log import get_logger
 
 log = get_logger(__name__)
 

@@ -21,7 +21,6 @@ from typing import Final
 
 from dfs import __version__
 from dfs.errors import DfsError, ProtocolError, is_out_of_space
-from dfs.log import get_logger
 from dfs.mount.device import ABORT, ASKING_THREAD, RESTART, UNMOUNTERS, is_connected
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
@@ -29,6 +28,7 @@ from dfs.mount.fuse.credentials import may_control_mount, read_proc
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.mount.fuse.threads import RequestThreads
 from dfs.mount.interrupts import changes_nothing, is_exiting, is_interactive_shell, is_stopping
+from dfs.runtime.log import get_logger
 
 CRASHES_MAX: Final = 8  # a request fails with EIO after this many daemons have died while handling it
 BULK_SIZE: Final = 128 * 1024  # bytes of a request or reply from which copying it in parallel is worth a thread switch

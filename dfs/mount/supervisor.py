@@ -21,9 +21,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from dfs.log import get_logger
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.records import make_memory
+from dfs.runtime.log import get_logger
 from dfs.system.syscalls import pidfd_open
 
 CRASHES_MAX: Final = 30  # consecutive crashes; after that the supervisor exits, so that programs do not hang forever

@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from dfs.errors import DfsError
-from dfs.log import LineFormatter, configure, get_logger
 from dfs.mount.access_key import pinned
 from dfs.mount.data.services import NO_PODS
 from dfs.mount.earlier_mounts import sender_log
@@ -33,6 +32,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.succession import delaying_pods
 from dfs.mount.supervisor import SIGNALS, STOP_SIGNALS, UNSENT_STATUS, Held
 from dfs.mount.task import Task
+from dfs.runtime.log import LineFormatter, configure, get_logger
 
 STOP_S: Final = 20.0  # how long attempts may continue after a signal
 PAUSE_MIN_S: Final = 1.0  # between attempts; it doubles each time

@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from dfs.log import get_logger
 from dfs.net.members import valid_addresses
+from dfs.runtime.log import get_logger
 from dfs.system.files import PUBLIC_MODE, Sync, publish_file
 
 FILE_SIZE_MAX: Final = 16 * 1024  # bytes

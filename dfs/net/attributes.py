@@ -16,11 +16,11 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from dfs import acl
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NoAttribute
-from dfs.inheritance import Inheritance
 from dfs.net.parts import BUCKET_XATTRS, CONTENT_XATTRS, FileStatus, NewAttributes
 from dfs.net.stamps import PAST_XATTR, STAMP_XATTR, Stamp
+from dfs.rules import acl
+from dfs.rules.inheritance import Inheritance
 
 PLAIN_MAX: Final = 65_536  # interned combinations; exceeding this costs only memory
 INHERITED_MAX: Final = 1_024  # shared results of inheritance, of up to 32 KiB each

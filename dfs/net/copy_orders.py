@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from dfs.ids import ChunkHandle
 from dfs.net.messages import ErrorReply
 from dfs.net.parts import LocatedChunk, NewChunk, NewExtent, ServerInfo
+from dfs.rules.ids import ChunkHandle
 
 
 class CopyOrder(msgspec.Struct, frozen=True, array_like=True):

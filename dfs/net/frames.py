@@ -4,7 +4,7 @@ docs/internals/wire-protocol.md describes the layout, and golden frames in the t
 
 All integers are little-endian. A frame consists of a prefix, a header and a payload. The prefix CRC covers the 32 bytes
 before it and is checked before any size is trusted. The header CRC covers the header. The payload is raw chunk data
-whose checksums are sent in a header (dfs.checksum), so it is streamed and never buffered here.
+whose checksums are sent in a header (dfs.rules.checksum), so it is streamed and never buffered here.
 
 The CRCs exist because the TCP checksum misses some errors, and a flipped bit in a size would make the receiver wait for
 data that never comes.
@@ -17,8 +17,8 @@ from typing import TypeVar
 
 import msgspec
 
-from dfs.checksum import Buffer, crc32c
 from dfs.errors import FrameCorrupt, FrameTooLarge, VersionMismatch
+from dfs.rules.checksum import Buffer, crc32c
 
 MAGIC = b"DFSf"
 VERSION = 1

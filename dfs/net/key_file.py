@@ -19,12 +19,12 @@ from typing import Final, TypeVar
 from urllib.parse import quote, unquote
 
 from dfs import paths
-from dfs.clock import SYSTEM_CLOCK
 from dfs.config import MASTERS_MAX, NAME, decode_text
 from dfs.errors import AlreadyExists, ConfigError, DfsError
 from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, KEY_SECRET_SIZE, SECRET_NUMBER_MAX, AccessKey
 from dfs.net.security.secret_file import why_exposed
 from dfs.rules.addresses import split_address
+from dfs.runtime.clock import SYSTEM_CLOCK
 from dfs.system.descriptors import NO_BLOCK, open_file
 from dfs.system.files import Sync, publish_file
 

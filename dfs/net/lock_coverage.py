@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dfs.formatting import count_text, rough_duration
 from dfs.net.stamps import VersionLock
+from dfs.rules.formatting import count_text, rough_duration
 
 
 @dataclass(slots=True)

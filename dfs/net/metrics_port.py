@@ -29,12 +29,12 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.log import get_logger
-from dfs.metrics import BOUNDS_S, HistogramSnapshot
 from dfs.net.health_checks import LIVE_PATH, READY_PATH, check_result
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, AddressNotReady, ListenAddress, address_text, listening_socket
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
+from dfs.runtime.metrics import BOUNDS_S, HistogramSnapshot
 
 CONNECTIONS_MAX = 4
 REQUEST_SIZE_MAX = 8192  # bytes of a request with its headers

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.protection import Losses, Topology
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
+from dfs.rules.protection import Losses, Topology
 
 BUCKET_XATTRS: Final = "trusted.dfs.s3."  # prefix of the attributes that hold the settings of an S3 bucket (level 4)
 CONTENT_XATTRS: Final = "system.dfs.content."  # prefix of the attributes that a change of content removes (level 3)
@@ -167,7 +167,7 @@ class NewAttributes(Part, frozen=True, array_like=True, gc=False):
     """Attributes to set on a file or directory. None keeps the current value, or selects the default for a new entry.
 
     The default mode is 0644 for a file and 0755 for a directory. The default owner is `creator`, or else 0:0.
-    A setgid bit or default ACL of the parent directory overrides these defaults (dfs.inheritance).
+    A setgid bit or default ACL of the parent directory overrides these defaults (dfs.rules.inheritance).
     """
 
     mode: int | None = None  # permissions; only `CreateFile` uses the file type bits
@@ -479,7 +479,7 @@ class HealingStatus(Part, frozen=True, array_like=True):
 
 
 class ProtectionStatus(Part, frozen=True, array_like=True):
-    """How the data compares with its promised protection (dfs.protection), beyond the counts in `SpaceStatus`.
+    """How the data compares with its promised protection (dfs.rules.protection), beyond the counts in `SpaceStatus`.
 
     The losses are those that all data with redundancy survives now, up to its promise; None if there is no such data.
     """
@@ -541,7 +541,7 @@ class ServerStatus(Part, frozen=True, array_like=True):
     probe_failure: str = ""  # why the leader cannot reach it despite its heartbeats: connection or large_packets
     codec_error: str = ""  # why it cannot encode or decode erasure groups
     surplus_size: int = 0  # of its replicas that have left the chunk map, and await deletion
-    domain: str = ""  # its failure domain (dfs.protection); "" from older masters, which go by its rack
+    domain: str = ""  # its failure domain (dfs.rules.protection); "" from older masters, which go by its rack
     machine: str = ""
     start: StartProgress | None = None  # while it loads its disks
     scrub_overdue_s: float = 0.0  # as in ScrubStatus

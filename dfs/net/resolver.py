@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
-from dfs.clock import SYSTEM_CLOCK, Clock
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
 from dfs.system.host import after_fork
 
 CACHE_TTL_S: Final = 5.0  # a cached result younger than this is used without a new lookup

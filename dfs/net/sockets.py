@@ -14,11 +14,11 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from dfs.clock import Deadline
 from dfs.errors import ConfigError, ConnectionFailed, DeadlineExceeded, DfsError, ProtocolError
-from dfs.log import get_logger
 from dfs.net.resolver import NAMES, ResolvedAddress, is_name
 from dfs.rules.addresses import split_address
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 from dfs.system.sockets import peer_process, request_cubic, set_keepalive
 
 KEEPALIVE_IDLE_S = 60  # idle time before TCP keepalive probes, which detect a peer that lost power

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from dfs.errors import InvalidArgument
 from dfs.net.parts import CONTENT_XATTRS, TIME_MS_MAX, FileStatus, Part
 from dfs.paths import SNAPSHOTS_MARK
-from dfs.upload_names import UPLOADS
+from dfs.rules.upload_names import UPLOADS
 
 STAMP_XATTR: Final = CONTENT_XATTRS + "v"
 NULL_ID: Final = "null"

@@ -17,8 +17,6 @@ from pathlib import Path
 from typing import Final
 
 from dfs.errors import Unsupported
-from dfs.feature_level import LEVEL, LEVEL_STATE_CHECKSUMS
-from dfs.log import get_logger
 from dfs.raft import checksum_plan
 from dfs.raft.checksum_child import ChecksumChild
 from dfs.raft.engine import Engine
@@ -26,6 +24,8 @@ from dfs.raft.replicated_log import CHECKSUM, ChecksumStatus, ComparableState
 from dfs.raft.storage.records import RECOVER
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import StateChecksum
+from dfs.rules.feature_level import LEVEL, LEVEL_STATE_CHECKSUMS
+from dfs.runtime.log import get_logger
 from dfs.system.files import Sync, replace_file
 
 EXCLUDED_FILE: Final = "excluded"  # holds the reason; while it exists, the master serves nothing

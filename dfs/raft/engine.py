@@ -37,7 +37,6 @@ from pysyncobj.node import Node as LibraryNode
 from pysyncobj.transport import Transport
 
 from dfs.errors import ConfigError, DfsError, InternalError, StorageCorrupt, VersionMismatch
-from dfs.log import get_logger
 from dfs.raft.configuration import CONFIGURATION, Configuration, ConfigurationHistory, Member, encode_configuration
 from dfs.raft.entry import Entry
 from dfs.raft.library_storage import LibraryCheckpoints, LibraryJournal
@@ -57,6 +56,7 @@ from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, Che
 from dfs.raft.storage.journal import Journal, disk_error
 from dfs.raft.storage.records import RECOVERY_ADVICE
 from dfs.raft.wire import Append, AppendPiece, AppendReply, RaftMessage, RequestVote, Vote
+from dfs.runtime.log import get_logger
 
 LIBRARY_VERSION = "0.3.17"
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2

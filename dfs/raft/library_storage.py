@@ -8,12 +8,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
-from dfs.log import get_logger
 from dfs.raft.configuration import CONFIGURATION, ConfigurationHistory
 from dfs.raft.replicated_log import StateMachine
 from dfs.raft.storage import checkpoint
 from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, CheckpointPiece
 from dfs.raft.storage.journal import Journal
+from dfs.runtime.log import get_logger
 
 IDLE, WRITING, WRITTEN, FAILED = range(4)  # the library's SERIALIZER_STATE
 _log = get_logger(__name__)

@@ -34,10 +34,10 @@ from typing import TYPE_CHECKING, Protocol, cast
 
 from dfs.config import NAME
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError, FrameTooLarge, ProtocolError, VersionMismatch
-from dfs.log import get_logger
 from dfs.net.security.handshake import TLS_FIRST_BYTE
 from dfs.net.sockets import tls_handshake_error
 from dfs.raft.wire import SINGLE_MESSAGE_HEADER, RaftMessage, decode_body, join_bodies
+from dfs.runtime.log import get_logger
 
 if TYPE_CHECKING:
     from dfs.net.security.tls import TlsSession

@@ -15,10 +15,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
-from dfs.clock import boot_s
 from dfs.errors import DfsError, LimitExceeded, NoQuorum, NotLeader, OutcomeUnknown, Overloaded
-from dfs.feature_level import LEVEL
-from dfs.log import get_logger
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.batching import BATCH_WAIT_S, BatchDelay
 from dfs.raft.change_plan import MemberChange
@@ -30,6 +27,9 @@ from dfs.raft.replicated_log import CheckpointFile, ChecksumStatus, LogStatus, S
 from dfs.raft.rounds import Round, StalenessBound
 from dfs.raft.wire import AgeQuery, AgeReply, ReadRound
 from dfs.raft.yielding import Yielding
+from dfs.rules.feature_level import LEVEL
+from dfs.runtime.clock import boot_s
+from dfs.runtime.log import get_logger
 
 COMMAND_SIZE_MAX = 8 * 1024 * 1024 + 64 * 1024  # bytes; the largest client message plus its envelope
 ENTRY_SIZE_GOAL = 256 * 1024  # bytes of commands after which a new log entry is started

@@ -33,9 +33,9 @@ from pathlib import Path
 import msgspec
 
 from dfs.errors import StorageCorrupt
-from dfs.log import get_logger
 from dfs.raft.configuration import EPOCH_SHIFT, Configuration
 from dfs.raft.storage.records import RECOVER, RECOVERY_ADVICE
+from dfs.runtime.log import get_logger
 from dfs.system.files import Sync, replace_file, sync_directory
 
 MARKER = "member"

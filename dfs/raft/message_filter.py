@@ -22,8 +22,6 @@ from typing import Any, NoReturn, Protocol
 from msgspec.structs import replace
 
 from dfs.errors import DfsError, InternalError, ProtocolError, StorageCorrupt
-from dfs.feature_level import LEVEL, LEVEL_FIRST
-from dfs.log import get_logger
 from dfs.raft import wire as w
 from dfs.raft.checksums import StateChecksums
 from dfs.raft.engine import Engine, EngineStopped
@@ -35,6 +33,8 @@ from dfs.raft.storage.identity import Identity
 from dfs.raft.storage.journal import INLINE_SYNC_S, disk_error
 from dfs.raft.storage.records import RECOVER
 from dfs.raft.transport import RaftTransport
+from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
+from dfs.runtime.log import get_logger
 
 # These are handled even before this master has joined.
 _ALWAYS_HANDLED = (w.JoinQuery, w.JoinConfiguration, w.JoinReply, w.Ping, w.Refused, w.OriginUpdate, w.StateChecksum)

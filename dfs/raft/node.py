@@ -19,8 +19,6 @@ from typing import Protocol
 
 from dfs import errors
 from dfs.errors import DfsError, NoQuorum, Overloaded
-from dfs.feature_level import LEVEL_FIRST
-from dfs.log import get_logger
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.checksums import load_exclusion, save_exclusion
 from dfs.raft.configuration import FIRST_CHANGE, Configuration
@@ -38,6 +36,8 @@ from dfs.raft.storage.records import RECOVER, handle_of, is_copy
 from dfs.raft.storage.superseded import keep_superseded
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import JoinQuery, PreVote, TakeOver
+from dfs.rules.feature_level import LEVEL_FIRST
+from dfs.runtime.log import get_logger
 from dfs.system.files import make_directory, opened_fd, sync_files
 
 POLL_INTERVAL_S = 0.01

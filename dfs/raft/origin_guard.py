@@ -11,7 +11,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs.log import get_logger
 from dfs.raft.engine import Engine
 from dfs.raft.membership import Membership
 from dfs.raft.peers import Peers
@@ -20,6 +19,7 @@ from dfs.raft.storage.origin import conflict, exclusion_text, load_origin, merge
 from dfs.raft.storage.records import RECOVER
 from dfs.raft.transport import LOG_REPEAT_S, RaftTransport
 from dfs.raft.wire import Introduction, Origin, OriginUpdate
+from dfs.runtime.log import get_logger
 
 CONFLICT_KEEP_S: Final = 15.0  # a refused master that is still running connects again well within this time
 

@@ -1,6 +1,6 @@
 """Log the progress of a master that loads its checkpoint and replays its log at startup.
 
-`dfs up` shows these events, and waits for as long as they advance (dfs.local.progress).
+`dfs up` shows these events, and waits for as long as they advance (dfs.admin.local.progress).
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator
 
-from dfs.log import get_logger
+from dfs.runtime.log import get_logger
 
 INTERVAL_S = 1.0  # between two events, and before the first, so that a fast start logs nothing
 

@@ -15,13 +15,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.errors import Conflict, NoQuorum, NotLeader, Overloaded
-from dfs.log import get_logger
 from dfs.raft import change_plan
 from dfs.raft.change_plan import LeadershipTransfer, MemberChange, PeerReport, Wait
 from dfs.raft.configuration import Configuration, Member
 from dfs.raft.membership import PeerStatus
 from dfs.raft.node import HANDOVER_S, POLL_INTERVAL_S, RaftNode
 from dfs.raft.wire import JoinQuery
+from dfs.runtime.log import get_logger
 
 SURVEY_MAX_S: Final = 0.5  # how long the masters have to answer, and a learner to reach the end of the log
 RETRY_S: Final = 0.05  # between two surveys

@@ -15,10 +15,10 @@ from typing import Any, Final, Protocol, runtime_checkable
 import msgspec
 
 from dfs.errors import DfsError, InternalError, StorageCorrupt, VersionMismatch
-from dfs.feature_level import LEVEL
 from dfs.raft.change_plan import MemberChange
 from dfs.raft.configuration import CONFIGURATION, Configuration
 from dfs.raft.fitness import Fitness
+from dfs.rules.feature_level import LEVEL
 
 
 class StateMachine(Protocol):
@@ -26,7 +26,7 @@ class StateMachine(Protocol):
 
     @property
     def level(self) -> int:
-        """The cluster's feature level, as set by the commands applied so far (dfs.feature_level)."""
+        """The cluster's feature level, as set by the commands applied so far (dfs.rules.feature_level)."""
 
     def apply_encoded(self, command: bytes) -> Any:
         """Apply one command and return its result for the proposer."""

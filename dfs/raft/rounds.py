@@ -61,7 +61,7 @@ class StalenessBound:
     A follower sends a query. The leader then confirms its leadership with a quorum and replies with its commit index,
     which covers every change acknowledged before the query. Once the follower has applied that index, its state is at
     least as recent as the time of the query. Clock skew, message delays and process pauses cannot invalidate the bound.
-    Neither can a system suspend, because `dfs.clock.boot_s` counts suspended time. A virtual machine frozen by its
+    Neither can a system suspend, because `boot_s` counts suspended time. A virtual machine frozen by its
     hypervisor, however, cannot detect the lost time.
     """
 

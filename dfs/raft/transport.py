@@ -12,10 +12,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
-from dfs.clock import random_fraction
 from dfs.errors import AuthenticationFailed, ProtocolError
-from dfs.feature_level import LEVEL
-from dfs.log import get_logger
 from dfs.net.aio.listening import stop_listening
 from dfs.net.resolver import NAMES
 from dfs.net.security.auth import ClusterKey
@@ -33,6 +30,9 @@ from dfs.raft.wire import (
     encode_greeting,
     encode_raft,
 )
+from dfs.rules.feature_level import LEVEL
+from dfs.runtime.clock import random_fraction
+from dfs.runtime.log import get_logger
 
 CONNECT_TIMEOUT_S = 0.5  # retries a lost SYN sooner than the kernel would
 TLS_HANDSHAKE_TIMEOUT_S = 1.5  # one more round trip, and the peer may have to create its certificate

@@ -17,8 +17,8 @@ from typing import Any, Final
 import msgspec
 
 from dfs.errors import ProtocolError
-from dfs.feature_level import LEVEL_FIRST
 from dfs.raft.configuration import Configuration
+from dfs.rules.feature_level import LEVEL_FIRST
 
 
 class RaftMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):

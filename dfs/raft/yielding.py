@@ -7,10 +7,10 @@ import math
 from typing import Final
 
 from dfs.errors import DfsError
-from dfs.log import get_logger
 from dfs.raft.fitness import CAMPAIGN_LAST_S, Disk, Fitness, FollowerReport, Handover
 from dfs.raft.node import HANDOVER_S, RaftNode
 from dfs.raft.wire import AgeQuery
+from dfs.runtime.log import get_logger
 
 CHECK_EVERY_S: Final = 0.5
 RETRY_S: Final = 3.0  # after a failed handover, during which proposals had to wait

@@ -11,10 +11,10 @@ from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.client.objects import ObjectTree
 from dfs.errors import Conflict, LimitExceeded, LinkLoop, NotADirectory, NotFound
-from dfs.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_VERSIONS
 from dfs.net.messages import VersioningSettings
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.stamps import NULL_ID
+from dfs.rules.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_VERSIONS
 from dfs.s3.accounts import Account
 from dfs.s3.bucket_settings import BucketSettings, Setting, StoredKind, may_configure
 from dfs.s3.credentials import Credential

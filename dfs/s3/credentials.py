@@ -21,13 +21,13 @@ from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.api.keys import parse_rights
 from dfs.client.calls.startup import once_accepted
-from dfs.client.keys import parse_rights
 from dfs.config import decode_text
 from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, NotFound, Unsupported
-from dfs.log import get_logger
 from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.security.access_key import KEY_ID_SIZE
+from dfs.runtime.log import get_logger
 
 REVOKED_SUFFIX: Final = "-revoked"  # of a revoked key whose own name another key has
 ID_VARIABLE: Final = "DFS_S3_ACCESS_KEY_ID"

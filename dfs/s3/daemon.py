@@ -11,8 +11,8 @@ from typing import Final
 
 from dfs.client import DfsClient
 from dfs.http.server import ServerOptions, serve
-from dfs.log import get_logger
 from dfs.net.metrics_port import MetricsPort, metrics_renderer
+from dfs.runtime.log import get_logger
 from dfs.s3.context import Settings
 from dfs.s3.expiry import Expiry, expire_idle_uploads
 from dfs.s3.gateway import Gateway

@@ -36,11 +36,12 @@ from dfs.errors import (
     ReadOnly,
     Unsupported,
 )
-from dfs.formatting import rough_duration
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_stored
 from dfs.net.parts import BUCKET_XATTRS, FileFailure, FileStatus, Kind, NewAttributes
+from dfs.rules.formatting import rough_duration
+from dfs.rules.upload_names import UPLOADS, id_of
+from dfs.runtime.log import get_logger
 from dfs.s3.bucket_settings import Setting, bucket_status, overlaps_versioning, settings_of
 from dfs.s3.context import Settings
 from dfs.s3.metrics import ExpiryCounters
@@ -48,7 +49,6 @@ from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.lifecycle import DAY_MS, Rule, due_ms, enabled_rules, expiry_of
 from dfs.s3.protocol.version_expiry import VersionScan
 from dfs.s3.uploads import expire_uploads, remove_upload, uploads_in
-from dfs.upload_names import UPLOADS, id_of
 
 PROGRESS_XATTR: Final = BUCKET_XATTRS + "expiry"
 PAGE_SIZE: Final = m.DELETE_ENTRIES_MAX  # objects that a pass holds in memory

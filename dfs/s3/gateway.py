@@ -12,7 +12,7 @@ from dfs.errors import AuthenticationFailed, DfsError
 from dfs.http.auditing import DenialReporter, ForwardingClient, on_behalf_of
 from dfs.http.messages import BodyIncomplete, Continuation, Request, Response, ShareFull, WouldBlock
 from dfs.http.pieces import Pieces
-from dfs.log import get_logger
+from dfs.runtime.log import get_logger
 from dfs.s3.admission import Admission
 from dfs.s3.bucket_settings import BucketSettings
 from dfs.s3.context import Settings

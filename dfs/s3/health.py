@@ -16,9 +16,9 @@ from dfs.client import DfsClient
 from dfs.errors import DfsError
 from dfs.health.observation import is_running
 from dfs.http.messages import Request, Response
-from dfs.log import get_logger
 from dfs.net.health_checks import LIVE_PATH, READY_PATH, check_result
 from dfs.net.parts import ServerStatus
+from dfs.runtime.log import get_logger
 from dfs.s3.context import Settings
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.host_names import HostNames

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any, Final
 
-from dfs.metrics import BOUNDS_S, OTHER, HistogramSnapshot
 from dfs.net import metrics_port
+from dfs.runtime.metrics import BOUNDS_S, OTHER, HistogramSnapshot
 from dfs.s3.operations import OPERATIONS, PREFLIGHT
 
 NAMES: Final = (*(operation.name for operation in OPERATIONS), PREFLIGHT, OTHER)

@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from dfs.http.messages import Request
-from dfs.log import get_logger
-from dfs.metrics import OTHER
 from dfs.net.messages import DeniedRequest, KeyRecord
+from dfs.runtime.log import get_logger
+from dfs.runtime.metrics import OTHER
 from dfs.s3.accounts import parse_key_id
 from dfs.s3.operations import select_operation
 from dfs.s3.protocol.errors import S3Error

@@ -16,8 +16,8 @@ from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.errors import DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.health.observation import BucketSetting
-from dfs.log import get_logger
 from dfs.net.parts import BUCKET_XATTRS, FileStatus
+from dfs.runtime.log import get_logger
 from dfs.s3.bucket_settings import Setting, settings_of
 from dfs.s3.protocol.bucket_policy import stored_policy
 from dfs.s3.protocol.errors import S3Error

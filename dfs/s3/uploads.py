@@ -1,8 +1,9 @@
 """The storage of unfinished multipart uploads, and their expiry.
 
-An upload is the directory `.s3-uploads/NAME` (dfs.upload_names), with its description in an extended attribute and one
-file for each part. `.s3-uploads` is in the bucket, or in the access key's directory if that is deeper. Gateways
-therefore share no state, the masters decide who may change an upload, and the parts count towards the bucket's quota.
+An upload is the directory `.s3-uploads/NAME` (dfs.rules.upload_names), with its description in an extended
+attribute and one file for each part. `.s3-uploads` is in the bucket, or in the access key's directory if that is
+deeper. Gateways therefore share no state, the masters decide who may change an upload, and the parts count towards the
+bucket's quota.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ import msgspec
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.errors import Conflict, DfsError, LinkLoop, NotADirectory, NotFound
-from dfs.key_order import common_prefix
-from dfs.log import get_logger
 from dfs.net.parts import CONTENT_XATTRS, FileStatus, Kind, NewAttributes
 from dfs.net.stamps import VersionLock
-from dfs.upload_names import OWNED_MARK, UPLOADS, id_of, name_prefix
+from dfs.rules.key_order import common_prefix
+from dfs.rules.upload_names import OWNED_MARK, UPLOADS, id_of, name_prefix
+from dfs.runtime.log import get_logger
 
 XATTR: Final = CONTENT_XATTRS + "s3-upload"
 READ_COUNT: Final = 256  # uploads per request to the masters

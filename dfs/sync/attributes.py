@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from dfs import acl
 from dfs.net.attributes import CAPABILITY
 from dfs.net.parts import BUCKET_XATTRS, MOUNT_XATTR, SYSTEM_XATTRS, TIME_MS_MIN, NewAttributes, split_time
-from dfs.partial_names import is_unfinished
+from dfs.rules import acl
+from dfs.rules.partial_names import is_unfinished
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import Comparison, child_path, compared_ms
 

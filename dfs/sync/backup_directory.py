@@ -17,7 +17,7 @@ from dfs import paths
 from dfs.client.local_files import settle
 from dfs.client.local_names import LocalNames
 from dfs.errors import LocalError
-from dfs.partial_names import partial_file_name
+from dfs.rules.partial_names import partial_file_name
 from dfs.system.descriptors import replace
 from dfs.system.directories import file_mode, is_link, make_special, remove_if_present, remove_tree
 from dfs.system.file_names import LongPath, folded

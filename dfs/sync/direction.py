@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 
 from dfs import paths
 from dfs.errors import DfsError, LimitExceeded, Unsupported
-from dfs.feature_level import LEVEL_INODES
 from dfs.net.messages import KeyRights
 from dfs.net.parts import TIME_MS_MIN
-from dfs.small_data import PACKED_FILE_SIZE_MAX
+from dfs.rules.feature_level import LEVEL_INODES
+from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
 from dfs.sync.attributes import NO_CHANGES, Attributes, ListAttributes, Preserve, Update, plan_attributes
 from dfs.sync.links.followed import FollowedLinks, LocalLinks, RemoteLinks
 from dfs.sync.links.hard import HardLinks

@@ -15,11 +15,12 @@ from dfs import paths
 from dfs.client.calls.attributes import set_local
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import DfsError, InvalidArgument, InvalidName, NotADirectory, NotFound
-from dfs.feature_level import LEVEL_INODES
-from dfs.formatting import count_text
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import FileStatus, Kind
-from dfs.partial_names import is_partial_file, partial_file_name
+from dfs.rules.feature_level import LEVEL_INODES
+from dfs.rules.formatting import count_text
+from dfs.rules.partial_names import is_partial_file, partial_file_name
+from dfs.rules.upload_names import UPLOADS
 from dfs.sync.attributes import Update
 from dfs.sync.backup_directory import BackupDirectory
 from dfs.sync.direction import Direction, RunOptions
@@ -34,7 +35,6 @@ from dfs.sync.xattrs import set_local_xattrs
 from dfs.system import descriptors
 from dfs.system.directories import is_link, make_link, make_special, remove_if_present
 from dfs.system.file_names import folded
-from dfs.upload_names import UPLOADS
 
 BULK_FILES_MIN: Final = 100  # fewer small files are downloaded one by one instead of locating the whole tree
 

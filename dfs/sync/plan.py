@@ -16,8 +16,8 @@ import msgspec
 
 from dfs.errors import InvalidArgument
 from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN
-from dfs.partial_names import PART_SUFFIX, is_unfinished, partial_file_name, upload_name
 from dfs.paths import decode_name
+from dfs.rules.partial_names import PART_SUFFIX, is_unfinished, partial_file_name, upload_name
 from dfs.sync.patterns import EVERYTHING, Rules
 
 

@@ -25,9 +25,9 @@ from dfs.errors import (
     NotFound,
     TargetExists,
 )
-from dfs.formatting import utc_time
 from dfs.net.parts import TIME_MS_MAX, Kind, NewAttributes
-from dfs.small_data import PACKED_FILE_SIZE_MAX
+from dfs.rules.formatting import utc_time
+from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import EPOCH_MS
 from dfs.sync.resume.upload import upload_file

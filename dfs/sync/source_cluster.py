@@ -19,9 +19,9 @@ from pathlib import Path
 
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
-from dfs.clock import Deadline
 from dfs.errors import LocalError
 from dfs.net.messages import GetMasterStatus, GetMasterStatusReply
+from dfs.runtime.clock import Deadline
 from dfs.sync.attributes import SOURCE_XATTR
 from dfs.sync.xattrs import set_local_xattrs
 from dfs.system.extended_attributes import HAS_XATTRS, get_xattr, list_xattrs, set_xattr

@@ -24,8 +24,8 @@ from dfs.errors import (
     NotFound,
     Unsupported,
 )
-from dfs.feature_level import LEVEL_INODES
 from dfs.net.parts import CONTENT_XATTRS, NewAttributes, split_time
+from dfs.rules.feature_level import LEVEL_INODES
 from dfs.sync.attributes import Update
 from dfs.sync.direction import Direction
 from dfs.sync.local_tree import time_ms

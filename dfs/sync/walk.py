@@ -20,7 +20,7 @@ from dfs.client.unpacking import UnpackItem
 from dfs.errors import AlreadyExists, LocalError, NotADirectory, NotFound
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
-from dfs.partial_names import PART_SUFFIX, is_unfinished
+from dfs.rules.partial_names import PART_SUFFIX, is_unfinished
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import child_path
 from dfs.sync.transfer import Transfer

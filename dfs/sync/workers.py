@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Final
 
 from dfs.client.parallel import begin
-from dfs.clock import Deadline
 from dfs.errors import Overloaded
+from dfs.runtime.clock import Deadline
 from dfs.system.signals import WAIT_SLICE_S
 
 WORKERS: Final = 8  # concurrent files; small files are bound by the servers' fsync latency, not by the client

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Final
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.errors import Conflict, InvalidArgument, LocalError, Unsupported
-from dfs.feature_level import LEVEL_OBJECTS
 from dfs.net.attributes import removal
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
 from dfs.paths import basename, from_local, to_local
+from dfs.rules.feature_level import LEVEL_OBJECTS
 from dfs.sync.attributes import Preserve, XattrChanges, Xattrs
 from dfs.system.extended_attributes import get_xattr, list_xattrs, set_xattr
 from dfs.system.users import effective_user_id

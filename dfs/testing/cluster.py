@@ -13,13 +13,13 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.local.ports import cluster_ini
 from dfs.client import ClusterAccess, DfsClient, ReadRules
-from dfs.clock import Deadline
 from dfs.config import MIB, load_config
 from dfs.errors import DeadlineExceeded, DfsError
-from dfs.local.cluster import LocalCluster
-from dfs.local.ports import cluster_ini
 from dfs.net.parts import MasterStatus
+from dfs.runtime.clock import Deadline
 from dfs.testing.replicas import StoredReplica, stored_in
 
 WAIT_S = 60.0  # default timeout; generous, for busy test machines

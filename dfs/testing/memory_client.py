@@ -17,7 +17,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from dfs import __version__, checksum, paths
+from dfs import __version__, paths
 from dfs.client import FileChecksum
 from dfs.client.calls.attributes import kept_time_ns, kept_time_us
 from dfs.client.calls.undelete import undelete
@@ -54,6 +54,7 @@ from dfs.net.parts import (
     SpaceStatus,
     TrashEntry,
 )
+from dfs.rules import checksum
 from dfs.testing.memory_inspection import MemoryInspection
 from dfs.testing.memory_packing import MemoryPacking
 

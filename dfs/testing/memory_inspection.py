@@ -6,13 +6,13 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
-from dfs import checksum
-from dfs.client.inspection import Findings, NodeAnswer
+from dfs.client.api.inspection import Findings, NodeAnswer
 from dfs.errors import ConnectionFailed, DfsError, NotFound
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import GetReportReply, SurveyFilesReply, TransportStatus
 from dfs.net.parts import HealingRules, ServerInfo, SurveyedChunk, SurveyedExtent, SurveyedFile
 from dfs.net.probes import Finding
+from dfs.rules import checksum
+from dfs.rules.ids import ChunkHandle, ServerId
 
 NOW_MS = 1_700_000_600_000
 RULES = HealingRules(1.0, 10.0, 60.0, 600.0, 3 * 86_400.0)

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from dfs.checksum import block_checksums, crc32c
 from dfs.chunk.storage.layout import data_length, file_size
 from dfs.chunk.storage.replicas import ChunkStore, Replica, Space
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.records import HEADER_SIZE, RecordHeader, RecordKind, VolumeName, read_volume
-from dfs.ids import ChunkHandle, id_text, new_chunk_handle
-from dfs.small_data import VOLUME_CHUNK_MAX
+from dfs.rules.checksum import block_checksums, crc32c
+from dfs.rules.ids import ChunkHandle, id_text, new_chunk_handle
+from dfs.rules.small_data import VOLUME_CHUNK_MAX
 
 DATA: Final = bytes(range(256)) * 700  # two full blocks and a partial one
 PIECE_SIZE: Final = 1024 * 1024  # bytes written at a time; whole blocks

@@ -8,13 +8,13 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from dfs.client.snapshots import name_for_now
-from dfs.clock import SYSTEM_CLOCK
+from dfs.admin.health_collector import check_keys_are_usable
+from dfs.client.api.snapshots import name_for_now
 from dfs.documents import Json, key_json, quota_json, s3_credentials_json, schedule_json, snapshot_json
-from dfs.health.collector import check_keys_are_usable
 from dfs.net.messages import KeyRecord, KeyState, ScheduleStatus
 from dfs.net.parts import TIME_MS_MAX
-from dfs.quantities import parse_expiry, parse_size
+from dfs.rules.quantities import parse_expiry, parse_size
+from dfs.runtime.clock import SYSTEM_CLOCK
 from dfs.web.calls import Call, Routes, for_operator, parse_number
 from dfs.web.errors import WebError, bad_request
 

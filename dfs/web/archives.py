@@ -27,9 +27,9 @@ from dfs.errors import Conflict, DfsError, LimitExceeded, NotADirectory
 from dfs.http.messages import Request, Response
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
-from dfs.partial_names import is_in_saved_upload
-from dfs.small_data import PACKED_FILE_SIZE_MAX
-from dfs.upload_names import UPLOADS
+from dfs.rules.partial_names import is_in_saved_upload
+from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
+from dfs.rules.upload_names import UPLOADS
 from dfs.web.calls import Call, read_json
 from dfs.web.downloads import attachment_headers, read_pieces
 from dfs.web.errors import WebError, bad_request

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from dfs import paths
 from dfs.documents import Json
 from dfs.net.parts import TIME_MS_MAX, FileStatus, Kind
+from dfs.rules.upload_names import UPLOADS
 from dfs.s3.protocol.bucket_policy import GET_OBJECT, WRITE_ACTIONS, Extent, Policy
 from dfs.s3.protocol.lifecycle import Rule, expiry_of
-from dfs.upload_names import UPLOADS
 
 
 @dataclass(frozen=True, slots=True)

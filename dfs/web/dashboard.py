@@ -17,9 +17,9 @@ from dfs.documents import Json
 from dfs.errors import AuthenticationFailed, DfsError
 from dfs.http.auditing import DenialReporter, on_behalf_of
 from dfs.http.messages import BodyIncomplete, Continuation, Request, Response, ShareFull
-from dfs.log import get_logger
 from dfs.net.health_checks import LIVE_PATH
 from dfs.net.messages import DeniedRequest, KeyRights
+from dfs.runtime.log import get_logger
 from dfs.s3.credentials import Choice
 from dfs.web import administration, archives, files, history, previews, shares, static_files, versions
 from dfs.web.buckets import Buckets

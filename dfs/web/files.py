@@ -14,11 +14,11 @@ from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.documents import Json, fields, file_json, trash_entry_json, versioning_json
 from dfs.errors import AlreadyExists, NotFound
-from dfs.feature_level import LEVEL_OBJECT_LINKS
 from dfs.http.messages import Response
 from dfs.http.pieces import PIECE_SIZE
 from dfs.net.messages import VERSIONED_PAGE_MAX
 from dfs.net.parts import FileStatus, Kind
+from dfs.rules.feature_level import LEVEL_OBJECT_LINKS
 from dfs.web.buckets import Buckets
 from dfs.web.calls import Call, Routes
 from dfs.web.downloads import send_file

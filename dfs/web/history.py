@@ -15,11 +15,11 @@ from dfs.client.namespace import core_of
 from dfs.client.versioning.documents import restore_json, version_json
 from dfs.client.versioning.lookup import entry_at, resolved, root_of
 from dfs.documents import Json, versioning_json
-from dfs.key_order import start_after
 from dfs.net import messages as m
 from dfs.net.parts import Kind
 from dfs.net.stamps import stamp_of
-from dfs.upload_names import UPLOADS
+from dfs.rules.key_order import start_after
+from dfs.rules.upload_names import UPLOADS
 from dfs.web.calls import Call, Routes
 from dfs.web.files import PAGE_SIZE, refusing_to_replace
 

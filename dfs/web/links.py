@@ -15,9 +15,9 @@ import threading
 from typing import Final
 
 from dfs.client import ClusterAccess
-from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.net.security.access_key import derive_secret
 from dfs.net.security.keyring import DerivedKeys
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
 from dfs.web.errors import login_required
 
 LINK_LIFETIME_S: Final = 15 * 60

@@ -11,8 +11,8 @@ from typing import Final
 
 from dfs.client import DfsFile
 from dfs.documents import Json, file_json
-from dfs.formatting import size_text
 from dfs.http.messages import Response
+from dfs.rules.formatting import size_text
 from dfs.web import content_types
 from dfs.web.calls import Call, Routes
 from dfs.web.downloads import send_file

@@ -22,19 +22,19 @@ from typing import Final, NamedTuple
 from msgspec.structs import asdict
 
 from dfs import paths
+from dfs.admin.health_collector import Extra, observe
+from dfs.admin.local.cluster import local_log_reasons
 from dfs.client import DfsClient
-from dfs.client.servers import room
+from dfs.client.api.servers import room
 from dfs.config import load_config
 from dfs.documents import Json, df_json, file_json, quota_json, share_json
 from dfs.errors import ConfigError, DfsError
-from dfs.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_STATISTICS
-from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import diagnose
 from dfs.health.documents import status_json
 from dfs.health.observation import BucketSetting
-from dfs.local.cluster import local_log_reasons
-from dfs.log import get_logger
 from dfs.net.messages import GetClusterStatusReply, GetStatisticsReply
+from dfs.rules.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_STATISTICS
+from dfs.runtime.log import get_logger
 from dfs.s3.setting_survey import survey_settings
 from dfs.web.errors import busy
 

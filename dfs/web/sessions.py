@@ -21,12 +21,12 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dfs.client import DfsClient
-from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ConfigError, NotFound
 from dfs.http.auditing import ForwardingClient
 from dfs.net.key_file import KeyFile
 from dfs.net.messages import KeyRecord
 from dfs.net.security.keyring import DerivedKeys, KeyRing
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
 from dfs.s3.credentials import Choice, find_key
 from dfs.web.errors import WebError, busy, login_required
 

@@ -26,16 +26,16 @@ import msgspec
 
 from dfs import errors, paths
 from dfs.client import DfsClient
-from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.documents import Json
 from dfs.http.auditing import ForwardingClient
 from dfs.http.messages import Request, Response
-from dfs.log import get_logger
 from dfs.net.messages import KeyRecord
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.security.access_key import derive_secret
 from dfs.net.security.keyring import DerivedKeys, KeySet
 from dfs.net.stamps import split_version
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
+from dfs.runtime.log import get_logger
 from dfs.s3.credentials import Choice
 from dfs.web import archives
 from dfs.web.calls import Call, parse_query

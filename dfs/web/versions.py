@@ -6,9 +6,9 @@ import stat
 from typing import Final
 
 from dfs import paths
+from dfs.client.api.snapshots import name_for_now
 from dfs.client.calls.versions import is_in_history
 from dfs.client.namespace import core_of
-from dfs.client.snapshots import name_for_now
 from dfs.documents import Json, fields, file_json, trash_entry_json
 from dfs.errors import NotFound
 from dfs.web.calls import Call, Routes

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
+from dfs.admin.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.client import DfsClient
 from dfs.net.messages import Locate, LocateReply
 from dfs.testing.cluster import ClusterUnderTest, wait_until

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
-from dfs.local.health import describe_missing
+from dfs.admin.chaos.records import Acknowledged, check_exactly_once, make_record
+from dfs.admin.local.health import describe_missing
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos import deathtraps
 from tests.support.chaos.appenders import locate

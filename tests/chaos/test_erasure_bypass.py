@@ -8,11 +8,11 @@ from unittest.mock import patch
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE
+from dfs.admin.local.cluster import LocalCluster
 from dfs.client.namespace import core_of
 from dfs.errors import ConnectionFailed, DfsError
-from dfs.local.cluster import LocalCluster
 from dfs.net.blocking.channel import Channel
+from dfs.rules.checksum import BLOCK_SIZE
 from dfs.testing.cluster import wait_until
 from tests.support.erasure.cluster import CHUNK_SIZE, POLL_S, WAIT_S, CodedCluster
 from tests.support.swarm import patches, server_faults

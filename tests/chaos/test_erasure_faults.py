@@ -15,8 +15,8 @@ from random import Random
 
 import pytest
 
-from dfs.chaos.journal import run_subprocess
-from dfs.chaos.nodes import FILLER, fill
+from dfs.admin.chaos.journal import run_subprocess
+from dfs.admin.chaos.nodes import FILLER, fill
 from dfs.config import MIB
 from dfs.errors import DfsError, NotEnoughServers
 from dfs.testing.cluster import wait_until

@@ -17,8 +17,8 @@ from random import Random
 
 import pytest
 
-from dfs.feature_level import LEVEL_ERASURE
-from dfs.small_data import INLINE_SIZE_MAX
+from dfs.rules.feature_level import LEVEL_ERASURE
+from dfs.rules.small_data import INLINE_SIZE_MAX
 from dfs.testing.cluster import wait_until
 from tests.compat.commands import ROOT
 from tests.compat.releases import last_release_at, source_of

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
+from dfs.admin.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.client import DfsClient
 from dfs.errors import DfsError, NotFound
 from dfs.testing.cluster import ClusterUnderTest, wait_until

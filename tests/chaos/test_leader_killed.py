@@ -17,12 +17,12 @@ import pytest
 from dfs.client import DfsClient
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.masters import Masters
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.ids import new_session_id
 from dfs.net.messages import Delete, DeleteReply, Message, Mutation, Rename, Stat, StatReply
 from dfs.net.parts import CallId
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.ids import new_session_id
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.chaos.phases import ANSWERED, CHANGE, RECEIVED, Phases
 from tests.support.credentials import CREDENTIALS, client_with, key_access

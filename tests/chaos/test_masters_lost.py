@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chaos.report import lines
+from dfs.admin.chaos.report import lines
 from dfs.client import DfsClient
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.masters import Masters
-from dfs.clock import Deadline
 from dfs.errors import DfsError, NoQuorum
-from dfs.ids import new_session_id
 from dfs.net.messages import MakeDirectory, Stat, StatReply
 from dfs.net.parts import CallId
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.ids import new_session_id
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos.faults import sequential_plan
 from tests.support.chaos.namespaces import Namespaces, is_permitted

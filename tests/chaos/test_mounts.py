@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chaos.report import lines
+from dfs.admin.chaos.report import lines
 from tests.support.chaos import mounts
 from tests.support.chaos.faults import sequential_plan
 from tests.support.chaos.mount_checks import KILL_MOUNT, VISIBILITY

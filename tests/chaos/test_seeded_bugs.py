@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chaos.report import lines
+from dfs.admin.chaos.report import lines
 from tests.support.chaos.faults import sequential_plan
 from tests.support.chaos.namespaces import is_permitted
 from tests.support.chaos.run import run_chaos

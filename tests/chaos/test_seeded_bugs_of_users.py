@@ -23,7 +23,7 @@ ACT = """
 import sys
 from pathlib import Path
 from dfs.config import load_config
-from dfs.local.cluster import LocalCluster
+from dfs.admin.local.cluster import LocalCluster
 
 act, config, calls, name = sys.argv[1:]
 with open(calls, "a") as file:

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chaos.journal import RemoveFile
-from dfs.chaos.nodes import FILLER
-from dfs.chaos.report import Report, lines
+from dfs.admin.chaos.journal import RemoveFile
+from dfs.admin.chaos.nodes import FILLER
+from dfs.admin.chaos.report import Report, lines
 from dfs.system.files import sync_directory
 from tests.support.chaos import clocks, small_disks
 from tests.support.chaos.faults import kinds, sequential_plan

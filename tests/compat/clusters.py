@@ -12,14 +12,14 @@ from typing import Any
 
 import msgspec
 
-from dfs.clock import Deadline
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.local.ports import free_ports
 from dfs.config import load_config
 from dfs.errors import DfsError
-from dfs.local.cluster import LocalCluster
-from dfs.local.ports import free_ports
 from dfs.master.state import commands
 from dfs.raft.replicated_log import COMMANDS
 from dfs.raft.storage.journal import Journal
+from dfs.runtime.clock import Deadline
 from dfs.system.file_handle import file_handle
 from dfs.testing.cluster import WAIT_S
 from tests.support.timeouts import PATIENT_ELECTIONS

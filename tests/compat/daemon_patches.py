@@ -13,7 +13,7 @@ from unittest import mock
 
 from dfs.master.files.version_sweeps import SweepDriver
 from dfs.master.housekeeping import TrashTask
-from dfs.startup import data_mounts
+from dfs.runtime import data_mounts
 
 # Relative to the directory of cluster.ini
 MOUNT_TABLE: Final = "mountinfo"

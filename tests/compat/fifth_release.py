@@ -25,11 +25,12 @@ import msgspec
 import pytest
 
 from dfs import errors
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.site_settings import document
 from dfs.chunk.storage.marks import MARK_FILE
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.write.upload import inline_chunk
 from dfs.config import load_config
-from dfs.local.cluster import LocalCluster
 from dfs.master.state import commands
 from dfs.master.state.content.edits import EDITS_SIZE_MAX
 from dfs.mirror import pull
@@ -43,7 +44,6 @@ from dfs.mount.task import Task
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent
 from dfs.paths import PATH_SIZE_MAX
-from dfs.site_settings import document
 from dfs.testing.cluster import wait_until
 from tests.compat.clusters import adopt_as_original, logged_commands, running
 from tests.compat.commands import Commands

@@ -18,9 +18,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from dfs.admin.local.cluster import LocalCluster
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
-from dfs.local.cluster import LocalCluster
 from dfs.mirror import pull
 from dfs.net import messages as m
 from dfs.testing.cluster import wait_until
@@ -54,7 +54,7 @@ def store_groups_and_reset_time(dfs: Commands, cluster_ini: Path) -> None:
     text, patches = cluster_ini.read_text(), cluster_ini.parent / "patches"
     cluster_ini.write_text(re.sub(r"\[cluster\]\n", r"\g<0>garbage_grace = 0 s\ncompaction_interval = 1 s\n", text))
     patches.mkdir()
-    jump = "dfs.clock", "SystemClock", "jump", str(patches / "ahead")
+    jump = "dfs.runtime.clock", "SystemClock", "jump", str(patches / "ahead")
     launcher = "/usr/bin/env", f"PYTHONPATH={python_path(patches, [jump])}"
     with running(cluster_ini, dict.fromkeys(load_config(cluster_ini).nodes, launcher)), _client(cluster_ini) as client:
         for directory, sizes in SIZES.items():

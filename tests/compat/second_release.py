@@ -10,11 +10,11 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from dfs import acl
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
+from dfs.rules import acl
 from tests.compat.commands import Commands
 
 TIME_US: Final = 1_234_567_890_123_456

@@ -24,14 +24,14 @@ import msgspec
 import pytest
 
 from dfs import errors
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.site_settings import document
 from dfs.chunk.storage.disk import read_open_footer
 from dfs.chunk.storage.replica_index import INDEX_FILE, ReplicaIndex, recorded_crc
 from dfs.chunk.storage.scrubber import PositionFiles
 from dfs.client import ClusterAccess, DefaultRetention, DfsClient, LockMode, VersioningState, VersionLock
 from dfs.client.object_metadata import portable, stored_tags
 from dfs.config import load_config
-from dfs.ids import ChunkHandle
-from dfs.local.cluster import LocalCluster
 from dfs.master.admin.export import read_export
 from dfs.master.state import commands
 from dfs.master.state.versions import rule, sweeps
@@ -42,8 +42,8 @@ from dfs.mount.task import Task
 from dfs.net import messages as m
 from dfs.net.parts import PORTABLE_XATTR
 from dfs.net.stamps import NULL_ID, Stamp, Written, stamp_of
-from dfs.site_settings import document
-from dfs.startup import data_mounts
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime import data_mounts
 from dfs.sync.attributes import SOURCE_XATTR
 from dfs.sync.source_cluster import SourceCluster
 from dfs.system.files import opened_fd

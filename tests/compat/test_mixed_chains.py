@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
+from dfs.admin.chaos.records import Acknowledged, check_exactly_once, make_record
+from dfs.admin.local.ports import cluster_ini
 from dfs.chunk.tails.pushes import PUSH_SIZE_MIN
 from dfs.client import ClusterAccess, DfsClient
-from dfs.local.ports import cluster_ini
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.compat.clusters import release, running
 from tests.compat.commands import ROOT

@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from dfs.local.cluster import LocalCluster
+from dfs.admin.local.cluster import LocalCluster
 from tests.compat.clusters import give_free_ports, running, wait_settled
 from tests.compat.command_line import Shape, command_options, lost_keys, refused_options, shape
 from tests.compat.commands import ROOT, Commands, summary

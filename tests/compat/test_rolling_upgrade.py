@@ -18,14 +18,14 @@ from pathlib import Path
 
 import pytest
 
+from dfs.admin.local.cluster import LocalCluster
 from dfs.client import ClusterAccess, DfsClient
-from dfs.clock import Deadline
 from dfs.errors import Unsupported
-from dfs.feature_level import LEVEL
-from dfs.local.cluster import LocalCluster
 from dfs.master.admin.data_directory import install
 from dfs.master.raft_state import MasterState
 from dfs.raft.storage.offline import read_data_dir
+from dfs.rules.feature_level import LEVEL
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import wait_until
 from tests.compat.clusters import give_free_ports, release, running
 from tests.compat.commands import ROOT, Commands

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from dfs.feature_level import LEVEL
 from dfs.master.raft_state import MasterState
+from dfs.rules.feature_level import LEVEL
 from tests.compat.commands import ROOT
 from tests.compat.releases import LAST_RELEASE, RELEASES, last_release_at, source_of
 from tests.support.sim.raft.state_logs import StateLog, checksum_of, random_log

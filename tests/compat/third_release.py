@@ -19,8 +19,8 @@ from dfs.client.object_metadata import record
 from dfs.config import load_config
 from dfs.master.state.content.extent_tree import PAGE_MAX
 from dfs.net.messages import FileRange
+from dfs.rules.upload_names import part_name
 from dfs.s3 import uploads
-from dfs.upload_names import part_name
 from tests.compat.commands import Commands
 
 OBJECT: Final = b"stored through S3\n"

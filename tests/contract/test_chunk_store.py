@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE, block_checksums, crc32c
 from dfs.chunk.storage.replicas import ChunkStore, Space, checksums_of
 from dfs.chunk.storage.store import FileStore
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DiskFull, InvalidArgument
-from dfs.ids import ServerId, new_chunk_handle
-from dfs.small_data import VOLUME_CHUNK_MAX
+from dfs.rules.checksum import BLOCK_SIZE, block_checksums, crc32c
+from dfs.rules.ids import ServerId, new_chunk_handle
+from dfs.rules.small_data import VOLUME_CHUNK_MAX
 from dfs.testing.replicas import content, put
 from tests.support.doubles.memory_store import MemoryStore
 

@@ -12,8 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dfs.clock import Deadline
-from dfs.local.ports import free_ports
+from dfs.admin.local.ports import free_ports
 from dfs.net import metrics_port, sockets
 from dfs.net.aio.channel import AioChannel
 from dfs.net.aio.server import AioServer, RequestContext
@@ -22,6 +21,7 @@ from dfs.net.messages import Done, Message, Ping
 from dfs.net.resolver import NAMES, ResolvedAddress, ResolvedAddresses, look_up
 from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import LateAddresses, loopback_address_of
+from dfs.runtime.clock import Deadline
 from tests.support.waiting import wait_until
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from dfs.clock import Deadline
 from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, InternalError, Overloaded, ProtocolError
 from dfs.net.aio import channel as aio_channel
 from dfs.net.aio import server as aio_server
@@ -24,6 +23,7 @@ from dfs.net.security.caller import Caller
 from dfs.net.security.handshake import NONCE_SIZE, Handshake, Role
 from dfs.net.sockets import endpoint_text
 from dfs.rules.addresses import split_address
+from dfs.runtime.clock import Deadline
 from tests.support.waiting import until
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")

@@ -17,7 +17,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from dfs.clock import Deadline
 from dfs.errors import (
     ConfigError,
     ConnectionFailed,
@@ -38,6 +37,7 @@ from dfs.net.resolver import ResolvedAddress
 from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import resolve_address
 from dfs.rules.addresses import split_address
+from dfs.runtime.clock import Deadline
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 TIMEOUT_S = 60.0

@@ -19,8 +19,6 @@ from typing import Any, Protocol, TypeVar
 
 import pytest
 
-from dfs.checksum import crc32c
-from dfs.clock import Deadline
 from dfs.errors import (
     IDLE_CLOSED,
     AuthenticationFailed,
@@ -49,6 +47,8 @@ from dfs.net.messages import Done, ErrorReply, Message, Ping, Pong, Stat, decode
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.handshake import ANSWER_SIZE, HELLO_SIZE, NONCE_SIZE, OLD_HELLO_SIZE, PROOF_SIZE, Handshake, Role
 from dfs.net.sockets import endpoint_text
+from dfs.rules.checksum import crc32c
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import wait_until
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")

@@ -19,9 +19,7 @@ from typing import Any
 
 import pytest
 
-from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DfsError, VersionMismatch
-from dfs.ids import new_server_id
 from dfs.net.aio.channel import AioChannel
 from dfs.net.aio.server import AioServer, RequestContext
 from dfs.net.blocking.channel import Channel
@@ -30,6 +28,8 @@ from dfs.net.blocking.local import LocalChannel, LocalListener, _name
 from dfs.net.messages import Message, Ping, Pong
 from dfs.net.security.auth import ClusterKey
 from dfs.rules.addresses import split_address
+from dfs.rules.ids import new_server_id
+from dfs.runtime.clock import Deadline
 
 ROOT = Path(__file__).parent.parent.parent
 OLD_COMMIT = "a39331f"
@@ -247,7 +247,7 @@ def old_program(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 BEGINNING = """
 import asyncio, sys, threading
-from dfs.clock import Deadline
+from dfs.runtime.clock import Deadline
 from dfs.net.aio_channel import AioChannel
 from dfs.net.aio_server import AioServer
 from dfs.net.auth import ClusterKey

@@ -18,10 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.clock import NOW, Deadline
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded, ProtocolError
-from dfs.feature_level import LEVEL_TLS
-from dfs.ids import new_server_id
 from dfs.net.aio.channel import AioChannel
 from dfs.net.aio.server import AioServer, RequestContext
 from dfs.net.blocking import local, tls_socket
@@ -38,6 +35,9 @@ from dfs.net.security.handshake import OLD_HELLO_MAGIC, OLD_HELLO_SIZE
 from dfs.net.security.hello_formats import HelloKind
 from dfs.net.security.secret_file import Secret, SecretState, format_secrets
 from dfs.rules.addresses import split_address
+from dfs.rules.feature_level import LEVEL_TLS
+from dfs.rules.ids import new_server_id
+from dfs.runtime.clock import NOW, Deadline
 from dfs.testing.cluster import wait_until
 from tests.support.recording_relay import RecordingRelay
 
@@ -244,7 +244,7 @@ def test_plaintext_client_does_not_import_ssl() -> None:
     script = """
 import sys
 from dfs.client import DfsClient
-from dfs.clock import Deadline
+from dfs.runtime.clock import Deadline
 from dfs.net.security.auth import ClusterKey
 from dfs.net.blocking.channel import Channel
 for encrypt in False, True:

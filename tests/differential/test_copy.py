@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dfs import acl
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.master.state.handlers import tree_commands, tree_steps
 from dfs.net.parts import DEVICE_XATTR, NewAttributes
+from dfs.rules import acl
 from tests.differential.differences import seeds
 from tests.support.in_process.cluster import MemoryCluster
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from dfs.local.ports import free_ports
+from dfs.admin.local.ports import free_ports
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.frontends import minio
 from tests.support.frontends.certificate import write_certificate

@@ -23,8 +23,6 @@ from typing import NamedTuple
 import pytest
 from click.testing import CliRunner, Result
 
-from dfs import acl
-from dfs.checksum import crc32c
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient
@@ -32,6 +30,8 @@ from dfs.client.calls.attributes import with_mtime
 from dfs.client.namespace import core_of
 from dfs.net.parts import NewAttributes
 from dfs.paths import from_local, to_local
+from dfs.rules import acl
+from dfs.rules.checksum import crc32c
 from dfs.sync.patterns import Rule, Rules
 from tests.differential.differences import intended, sampled_seeds
 from tests.support.in_process.cluster import MemoryCluster

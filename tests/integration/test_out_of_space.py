@@ -10,12 +10,12 @@ from unittest.mock import patch
 import pytest
 
 from dfs import errors
-from dfs.clock import Deadline
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.mount.remote import full_cluster
 from dfs.net import messages as m
 from dfs.net.parts import DiskReport
+from dfs.runtime.clock import Deadline
 from dfs.s3.protocol import errors as s3_errors
 from dfs.testing.cluster import wait_until
 from dfs.web import errors as web_errors

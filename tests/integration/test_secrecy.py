@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed
 from dfs.net.blocking.channel import Channel
 from dfs.net.security.auth import ClusterKey
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = [pytest.mark.guarantee("Stored data and the secret are private"), pytest.mark.timeout(240)]

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from dfs.client import DfsClient
-from dfs.feature_level import LEVEL_EARLY_TIMES
 from dfs.fsspec import DfsFileSystem
 from dfs.fsspec.clients import close_clients
 from dfs.net.parts import TIME_MS_MIN
+from dfs.rules.feature_level import LEVEL_EARLY_TIMES
 from dfs.s3.protocol.conditions import http_date, is_modified
 from dfs.s3.protocol.documents import timestamp
 from tests.support.in_process.cluster import MemoryCluster

@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from dfs.errors import IN_PROGRESS, Conflict, Overloaded
-from dfs.ids import id_text
 from dfs.net import messages as m
+from dfs.rules.ids import id_text
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.scenarios import simulated
 

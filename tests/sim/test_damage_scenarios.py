@@ -8,8 +8,8 @@ import pytest
 
 from dfs.chunk import heartbeat
 from dfs.errors import ChunkCorrupt, Conflict
-from dfs.ids import new_chunk_handle
 from dfs.net import messages as m
+from dfs.rules.ids import new_chunk_handle
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import BLOCKS, Copy
 from tests.support.sim.cluster.scenarios import simulated

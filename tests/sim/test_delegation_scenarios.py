@@ -6,12 +6,12 @@ import contextlib
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.errors import Overloaded
-from dfs.ids import ChunkHandle, new_session_id
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent, ReplicaReport
 from dfs.paths import at_inode
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle, new_session_id
 from tests.support.sim.cluster import servers
 from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.files import Files

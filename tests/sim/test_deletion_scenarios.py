@@ -10,7 +10,6 @@ import pytest
 
 from dfs.chunk.heartbeat import DeletionOrders
 from dfs.errors import ChunkExists, Conflict, DfsError, Overloaded
-from dfs.ids import id_text
 from dfs.master.admin.administration import ServerAdministration
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.backup.copies import BackupCopies
@@ -24,6 +23,7 @@ from dfs.master.healing.reports import Reports
 from dfs.master.healing.tasks import Removal, SurplusTask
 from dfs.master.state.commands import ChangeReplicas, ReplicaChange, TrimReplicas
 from dfs.net import messages as m
+from dfs.rules.ids import id_text
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import WHOLE
 from tests.support.sim.cluster.regressions import REGRESSIONS

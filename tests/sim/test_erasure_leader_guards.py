@@ -11,9 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dfs.erasure import Code
 from dfs.errors import Conflict, Overloaded
-from dfs.ids import ServerId
 from dfs.master.admin.administration import ServerAdministration
 from dfs.master.admin.strays import StrayAdministration
 from dfs.master.compaction.mover import Mover
@@ -34,6 +32,8 @@ from dfs.master.state.content.groups import Slot
 from dfs.master.state.handlers.relocation import RelocateExtents
 from dfs.net import messages as m
 from dfs.net.copy_orders import CopyOrder
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ServerId
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import WHOLE
 from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, restore_newest, simulated, wait_until

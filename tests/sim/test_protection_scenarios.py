@@ -7,20 +7,20 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from dfs.admin.local.health import pending_healing
 from dfs.errors import Conflict
 from dfs.health.codes import Code, Effect
 from dfs.health.diagnosis import diagnose
 from dfs.health.fsck import classify_chunk
 from dfs.health.observation import Observation
 from dfs.health.survival import reported_layout
-from dfs.ids import id_text
-from dfs.local.health import pending_healing
 from dfs.master.compaction.compactor import SALVAGE_RETRY_S, Compactor
 from dfs.master.erasure.plan import Job, PlannedGroup
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.state import file_extents
 from dfs.master.state.commands import HoldFile
 from dfs.net import messages as m
+from dfs.rules.ids import id_text
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.disk import BLOCKS

@@ -10,10 +10,10 @@ from dfs.errors import NotLeader, Overloaded, ReadOnly
 from dfs.health.codes import Code
 from dfs.health.diagnosis import diagnose
 from dfs.health.observation import Observation
-from dfs.ids import new_session_id
 from dfs.master.servers import chunk_report
 from dfs.net import messages as m
 from dfs.net.parts import CallId, Kind
+from dfs.rules.ids import new_session_id
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.network import FromKey, call
 from tests.support.sim.cluster.scenarios import (

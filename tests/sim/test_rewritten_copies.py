@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from dfs.admin.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies
 from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
-from dfs.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.scenarios import put_cold, restart_masters, restore_newest, simulated
 

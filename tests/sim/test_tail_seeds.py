@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 import pytest
 
-from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
+from dfs.admin.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.chunk.tails.log import Round, TailFile
 from dfs.chunk.tails.open_tail import OpenTail
 from dfs.errors import DfsError

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.net import messages as m
+from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.scenarios import simulated, wait_for_leader
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.partial_names import partial_file_name, upload_name
+from dfs.rules.partial_names import partial_file_name, upload_name
 from tests.support.sim.cluster.cluster import UPLOAD_KEPT_S
 from tests.support.sim.cluster.scenarios import simulated
 

@@ -3,7 +3,7 @@
 tests/conftest.py starts the slowest modules first, and `make check` enforces the budgets. `make durations` updates
 tests/durations.txt from JUnit reports.
 
-    make durations ARGS=tests/unit/test_checksum.py    # run a new or changed module, and record it
+    make durations ARGS=tests/unit/rules/test_checksum.py    # run a new or changed module, and record it
     .ci/run && make durations                          # record the runs without ARGS, from build/junit
 
 Every module must be listed. The budgets keep `.ci/run` below 30 minutes on two cores. To make room, speed up tests or

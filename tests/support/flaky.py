@@ -23,7 +23,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from dfs.clock import Deadline
+from dfs.runtime.clock import Deadline
 from tests.support.pauses import adopt_orphans, own_daemons, start_pause
 
 ROOT: Final = Path(__file__).parents[2]

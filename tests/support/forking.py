@@ -22,8 +22,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from dfs.local import cluster, process
-from dfs.local.process import ProcessIdentity
+from dfs.admin.local import cluster, process
+from dfs.admin.local.process import ProcessIdentity
 from tests.support import fork_server
 from tests.support.pauses import adopt_orphans
 

@@ -12,11 +12,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.local.ports import free_ports
 from dfs.client import DfsClient
 from dfs.config import load_config
 from dfs.errors import DfsError
-from dfs.local.cluster import LocalCluster
-from dfs.local.ports import free_ports
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 
 _MASTER_SECTION = re.compile(r"\[master:[^\[]*")

@@ -12,8 +12,8 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from dfs.clock import Deadline
-from dfs.local.process import ProcessIdentity
+from dfs.admin.local.process import ProcessIdentity
+from dfs.runtime.clock import Deadline
 
 POLL_S: Final = 0.002
 PR_SET_CHILD_SUBREAPER: Final = 36

@@ -68,7 +68,7 @@ LONG = (
     "tests/unit/mount/test_supervisor.py",
     "tests/unit/raft/test_stock.py",
     "tests/unit/s3/test_event_loop.py",
-    "tests/unit/site_settings/test_apply.py",
+    "tests/unit/admin/site_settings/test_apply.py",
     "tests/unit/support/test_fuzzed_parsers.py",
     "tests/unit/support/test_pauses.py",
     "tests/unit/sync/test_plan.py",

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from dfs.local.ports import cluster_ini
+from dfs.admin.local.ports import cluster_ini
 
 PATIENT_HEARTBEATS: Final = {"heartbeat_interval": "1 s", "dead_after": "5 s", "repair_after": "8 s"}
 PATIENT_ELECTIONS: Final = {"election_timeout_min": "2 s", "election_timeout_max": "3 s"}

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from dfs.client import DfsClient
-from dfs.clock import Deadline
 from dfs.errors import DfsError
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import WAIT_S, wait_until
 
 POLL_S = 0.005

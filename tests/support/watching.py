@@ -12,8 +12,8 @@ from typing import NamedTuple
 from dfs import paths
 from dfs.client import DfsClient, Kind, WatchEvent
 from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument
+from dfs.rules.upload_names import UPLOADS
 from dfs.testing.cluster import wait_until
-from dfs.upload_names import UPLOADS
 
 WAIT_S = 60.0
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from dfs import config
+from dfs.admin.local.cluster import LocalCluster
 from dfs.chunk import daemon as chunk_daemon
 from dfs.config import DEFAULT_CONFIG, find_config, load_config, parse_config, parse_duration, parse_size
 from dfs.errors import ConfigError
-from dfs.local.cluster import LocalCluster
 from dfs.master import daemon as master_daemon
 from dfs.net import frames, messages
 from dfs.rules.addresses import split_address

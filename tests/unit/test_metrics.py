@@ -24,10 +24,7 @@ from dfs.chunk.serving.service import ChunkService
 from dfs.config import parse_config
 from dfs.csi.metrics import node_metrics
 from dfs.errors import ConfigError, NotFound
-from dfs.ids import ChunkHandle, new_server_id
-from dfs.log import get_logger, unexpected
 from dfs.master.metrics import MasterMetrics, compaction_families, erasure_families, healing_families
-from dfs.metrics import BOUNDS_S, LABELS_MAX, OTHER, CountersByLabel, Histogram, HistogramsByLabel
 from dfs.net.messages import CompactionStatus, ErasureStatus, Heartbeat, SpaceUsage, Stat
 from dfs.net.metrics_port import (
     CONNECTIONS_MAX,
@@ -38,6 +35,9 @@ from dfs.net.metrics_port import (
 )
 from dfs.net.parts import DiskReport, HealingStatus, ScrubStatus
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.ids import ChunkHandle, new_server_id
+from dfs.runtime.log import get_logger, unexpected
+from dfs.runtime.metrics import BOUNDS_S, LABELS_MAX, OTHER, CountersByLabel, Histogram, HistogramsByLabel
 from dfs.s3.metrics import Counters, ExpiryCounters
 from dfs.testing.cluster import wait_until
 from tests.support.doubles.memory_store import MemoryStore

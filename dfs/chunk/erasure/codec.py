@@ -10,10 +10,10 @@ import functools
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from dfs.checksum import BLOCK_SIZE, Buffer
-from dfs.erasure import DATA_COUNT_MAX, PARITY_COUNT_MAX, Code
 from dfs.errors import DfsError, InternalError, Unsupported
-from dfs.log import get_logger
+from dfs.rules.checksum import BLOCK_SIZE, Buffer
+from dfs.rules.erasure import DATA_COUNT_MAX, PARITY_COUNT_MAX, Code
+from dfs.runtime.log import get_logger
 from dfs.system.allocator import retain_buffers
 
 _POLYNOMIAL: Final = 0x11D

@@ -21,7 +21,6 @@ from typing import Final, Self, TypeVar
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, EdgeChecksumCache, block_checksums, covering
 from dfs.chunk.erasure.layouts import LayoutCache
 from dfs.chunk.erasure.parity import read_description
 from dfs.chunk.erasure.sources import MemberAccess
@@ -29,10 +28,11 @@ from dfs.chunk.erasure.stripes import REQUEST_SIZE, StripeReader
 from dfs.chunk.storage.layout import Footer
 from dfs.chunk.storage.replicas import ReplicaData, checksums_of
 from dfs.chunk.streams import Slots
-from dfs.ids import ChunkHandle, id_text
-from dfs.log import get_logger
-from dfs.metrics import CountersByLabel
 from dfs.net.parts import GroupLayout
+from dfs.rules.checksum import BLOCK_SIZE, EdgeChecksumCache, block_checksums, covering
+from dfs.rules.ids import ChunkHandle, id_text
+from dfs.runtime.log import get_logger
+from dfs.runtime.metrics import CountersByLabel
 
 DECODES_MAX: Final = 16  # concurrent decodes; each has a connection to k servers, and never waits for a client
 DECODE_WAIT_S: Final = 4.0  # for one of these slots; less than a client's stall timeout

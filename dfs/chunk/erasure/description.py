@@ -26,11 +26,11 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
-from dfs.checksum import CRC_SIZE, block_count, combine_blocks, crc32c
 from dfs.chunk.storage.layout import Footer
-from dfs.erasure import Code
 from dfs.errors import ChunkCorrupt, VersionMismatch
-from dfs.ids import ChunkHandle
+from dfs.rules.checksum import CRC_SIZE, block_count, combine_blocks, crc32c
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ChunkHandle
 
 MAGIC: Final = b"DFSp"
 FORMAT_VERSION: Final = 1

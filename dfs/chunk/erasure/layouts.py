@@ -7,12 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import DfsError
-from dfs.ids import ChunkHandle
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.parts import GroupLayout
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
+from dfs.runtime.log import get_logger
 
 DEGRADED_AGE_S: Final = 1.0  # how long a server keeps decoding a chunk after its home has returned
 HEALTHY_AGE_S: Final = 0.2  # how long it keeps refusing after the home has failed

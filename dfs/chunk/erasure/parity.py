@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from dfs.checksum import BLOCK_SIZE, block_checksums, combine_blocks
 from dfs.chunk.erasure.codec import padded
 from dfs.chunk.erasure.description import Description
 from dfs.chunk.erasure.stripes import StripeReader
 from dfs.chunk.storage.replicas import Replica, ReplicaWriter
-from dfs.clock import Deadline
 from dfs.errors import ChunkCorrupt
-from dfs.ids import id_text
+from dfs.rules.checksum import BLOCK_SIZE, block_checksums, combine_blocks
+from dfs.rules.ids import id_text
+from dfs.runtime.clock import Deadline
 
 
 def parity_blocks(reader: StripeReader, position: int) -> Iterator[tuple[bytes, bytes]]:

@@ -11,14 +11,14 @@ from abc import ABC, abstractmethod
 from typing import Final, Protocol
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, CRC_SIZE, block_count, crc32c
 from dfs.chunk.storage.replicas import ChunkStore, ReplicaReader, checksums_of, read_bytes
-from dfs.clock import Deadline
-from dfs.ids import ChunkHandle, id_text
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.parts import GroupMember
+from dfs.rules.checksum import BLOCK_SIZE, CRC_SIZE, block_count, crc32c
+from dfs.rules.ids import ChunkHandle, id_text
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 SOURCES_MAX: Final = 16  # servers tried per member; the rest are ignored
 UNRESPONSIVE_S: Final = 10.0  # a server that did not answer is tried last for this long; by then the leader knows

@@ -11,13 +11,13 @@ from operator import attrgetter
 from typing import Final, Self
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, Buffer, combine_blocks, first_bad_block
 from dfs.chunk.erasure.codec import codec_for
 from dfs.chunk.erasure.sources import MemberAccess, Source
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, Footer
-from dfs.erasure import DESCRIPTION_SIZE_MAX, Code
-from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net.parts import GroupLayout
+from dfs.rules.checksum import BLOCK_SIZE, Buffer, combine_blocks, first_bad_block
+from dfs.rules.erasure import DESCRIPTION_SIZE_MAX, Code
+from dfs.rules.ids import ID_SIZE, ChunkHandle, id_text
 
 REQUEST_SIZE: Final = 16 * BLOCK_SIZE  # bytes requested from a source at a time
 RECEIVE_SIZE: Final = 4 * BLOCK_SIZE  # bytes received at a time on the fast path; those of k sources fit the CPU cache

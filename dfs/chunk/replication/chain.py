@@ -21,16 +21,16 @@ from itertools import accumulate
 import msgspec
 
 from dfs import errors
-from dfs.checksum import CRC_SIZE, Buffer, block_count
 from dfs.chunk.link_meter import LinkMeter
 from dfs.chunk.storage.replicas import ChunkStore, ReplicaWriter
-from dfs.clock import NOW, Deadline
-from dfs.ids import ChunkHandle, ServerId, id_text
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received, expect
 from dfs.net.parts import LinkSample, ReplicaReport
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.checksum import CRC_SIZE, Buffer, block_count
+from dfs.rules.ids import ChunkHandle, ServerId, id_text
+from dfs.runtime.clock import NOW, Deadline
+from dfs.runtime.log import get_logger
 from dfs.system.network_counters import Sent, tcp_sent
 
 WRITE_PIECE_SIZE_MAX = 4 * 1024 * 1024  # bytes of payload in one WriteData

@@ -12,12 +12,12 @@ from typing import Final
 
 from dfs.chunk.link_meter import SAMPLE_SIZE, is_sample, speed_of
 from dfs.chunk.replication.chain import PeerConnections
-from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.net.parts import LinkSample
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 from dfs.system.network_counters import Sent, interface_of, tcp_sent
 
 STEP_TIMEOUT_S: Final = 2.0  # for connecting, and for each message

@@ -17,21 +17,21 @@ from functools import partial
 from itertools import islice
 
 from dfs import errors
-from dfs.checksum import CRC_SIZE, block_count
 from dfs.chunk.erasure.sources import MemberAccess
 from dfs.chunk.erasure.stripes import StripeReader
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.replication.salvage import file_sources, good_blocks, member_blocks
 from dfs.chunk.storage.replicas import ChunkStore, ReplicaWriter
-from dfs.clock import SYSTEM_CLOCK, Deadline
-from dfs.ids import ChunkHandle, id_text
-from dfs.log import get_logger
-from dfs.metrics import CountersByLabel
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.parts import COPY_PREEMPTED, CopyFailure, CopyReplica, GroupLayout
 from dfs.net.security.auth import ClusterKey
-from dfs.token_bucket import TokenBucket
+from dfs.rules.checksum import CRC_SIZE, block_count
+from dfs.rules.ids import ChunkHandle, id_text
+from dfs.rules.token_bucket import TokenBucket
+from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
+from dfs.runtime.log import get_logger
+from dfs.runtime.metrics import CountersByLabel
 
 PIECE_SIZE = 1024 * 1024  # bytes per read request
 IN_FLIGHT_MAX = 4  # pipelined read requests per copy, so that the source never waits for the next one

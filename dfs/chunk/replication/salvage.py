@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, block_checksums
 from dfs.chunk.erasure.parity import parity_blocks
 from dfs.chunk.erasure.stripes import StripeReader
 from dfs.chunk.storage.disk import read_open_footer
 from dfs.chunk.storage.layout import Footer
 from dfs.chunk.storage.replicas import checksums_of
-from dfs.ids import id_text
 from dfs.net.parts import CopyReplica
+from dfs.rules.checksum import BLOCK_SIZE, block_checksums
+from dfs.rules.ids import id_text
 from dfs.system.files import opened_fd
 
 # (offset, size) -> the block as stored and its stored checksum, or b"" if the replica has lost its checksum list.

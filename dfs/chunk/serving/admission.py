@@ -14,13 +14,13 @@ from dfs.chunk.heartbeat import ClusterFacts
 from dfs.chunk.storage.backups import BACKUP_MESSAGES
 from dfs.chunk.streams import APPENDS_SIZE_MAX, RANGES_MEMORY_MAX, READS_MAX, STREAMS_MAX, KeyShares
 from dfs.errors import InvalidArgument, ProtocolError, TokenExpired, TokenInvalid
-from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net import messages as m
 from dfs.net.blocking.listener import CONNECTIONS_MAX
 from dfs.net.security.auth import ClusterKey, Rights, check_token, joint_handle, token_rights
 from dfs.net.security.caller import Caller, KeyGate
 from dfs.net.security.key_tokens import KEY_TOKEN_LIFETIME_S, KEY_TOKEN_PREFIX, Grant, Operation, check_key_token
 from dfs.net.security.port import check_key_connections
+from dfs.rules.ids import ID_SIZE, ChunkHandle, id_text
 
 KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 2  # of one access key, which 1,000 mounts may share
 ALL_KEYS_CONNECTIONS_MAX: Final = CONNECTIONS_MAX * 3 // 4  # the rest is reserved for nodes

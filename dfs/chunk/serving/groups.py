@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from dfs.checksum import Buffer
 from dfs.chunk.erasure.parity import verify_group, write_parity
 from dfs.chunk.erasure.sources import MemberAccess
 from dfs.chunk.erasure.stripes import REQUEST_SIZE, StripeReader
@@ -14,14 +13,15 @@ from dfs.chunk.master_addresses import MasterAddresses
 from dfs.chunk.replication.replicator import Replicator
 from dfs.chunk.serving.masking import MaskedReplica
 from dfs.chunk.storage.replicas import ReplicaReader, checksums_of, read_bytes
-from dfs.clock import Deadline
 from dfs.errors import InvalidArgument
-from dfs.ids import id_text
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.parts import CRC_HIDDEN, ReplicaReport
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.key_tokens import Grant
+from dfs.rules.checksum import Buffer
+from dfs.rules.ids import id_text
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 LOOKUP_TIMEOUT_S: Final = 1.0  # for one master's reply to `LocateGroup`, while a client waits
 

@@ -16,13 +16,13 @@ import os
 from dfs.chunk.serving.admission import Admission
 from dfs.chunk.storage.replicas import ChunkStore
 from dfs.chunk.streams import ChunkMeter, Slots
-from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, InvalidArgument, ProtocolError
-from dfs.ids import id_text
-from dfs.log import get_logger
 from dfs.net.blocking.channel import Channel, Received
 from dfs.net.messages import ErrorReply, OpenReplica, OpenReplicaReply, ReportLocalReads
 from dfs.net.security.auth import is_background_token
+from dfs.rules.ids import id_text
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 SOCKET_IDLE_S = 300.0  # idle timeout of a connection
 HAND_OVER_TIMEOUT_S = 10.0  # timeout for sending a reply

@@ -14,11 +14,11 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from dfs.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, covering, crc32c, edges_of
 from dfs.chunk.storage.replicas import ReplicaReader, checksums_of, read_bytes, read_ranges
 from dfs.errors import StaleReplica, TokenInvalid
-from dfs.ids import id_text
 from dfs.net.security.key_tokens import Grant
+from dfs.rules.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, covering, crc32c, edges_of
+from dfs.rules.ids import id_text
 
 _ZEROS: Final = memoryview(bytes(BLOCK_SIZE))
 

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from dfs import __version__
-from dfs.checksum import BLOCK_SIZE, EDGES_SIZE, Buffer, covering, first_bad_range_block
 from dfs.chunk.drain import DiskDrain
 from dfs.chunk.erasure.decoder import Decoder
 from dfs.chunk.erasure.layouts import LayoutCache, Lookup
@@ -40,16 +39,17 @@ from dfs.chunk.streams import (
     Streams,
 )
 from dfs.chunk.tails.service import TAIL_MESSAGES, TailService
-from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.errors import ChunkCorrupt, DeadlineExceeded, DfsError, DiskFailed, Overloaded, ProtocolError
-from dfs.ids import ID_SIZE, ChunkHandle, id_text
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received
 from dfs.net.parts import CRC_HIDDEN, ReplicaReport
 from dfs.net.security.auth import ClusterKey, is_background_token
 from dfs.net.security.caller import NODE
 from dfs.net.security.key_tokens import Grant
+from dfs.rules.checksum import BLOCK_SIZE, EDGES_SIZE, Buffer, covering, first_bad_range_block
+from dfs.rules.ids import ID_SIZE, ChunkHandle, id_text
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline
+from dfs.runtime.log import get_logger
 
 CONNECTION_IDLE_S = 300.0  # idle timeout of a connection
 REPLY_TIMEOUT_S = 30.0  # timeout for sending a small reply

@@ -18,13 +18,13 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from dfs.checksum import crc32c
 from dfs.chunk.storage.disk import Disk
 from dfs.errors import ChunkCorrupt, Conflict, DfsError, DiskFailed, DiskFull, InvalidArgument, NotFound
-from dfs.ids import ServerId
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.parts import ReplicaReport
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ServerId
+from dfs.runtime.log import get_logger
 from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd, sync_directory
 

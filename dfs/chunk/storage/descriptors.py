@@ -9,8 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from dfs.checksum import EdgeChecksumCache
 from dfs.chunk.storage.layout import Footer
+from dfs.rules.checksum import EdgeChecksumCache
 
 FD_CACHE_MAX = 256  # open replicas; each 64 MiB replica holds 4 KiB of checksums in memory
 

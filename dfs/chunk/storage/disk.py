@@ -23,12 +23,12 @@ from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, TRAILER_SIZE, Footer, data_
 from dfs.chunk.storage.quarantine import Quarantine
 from dfs.chunk.storage.replica_index import INDEX_FILE, ReplicaIndex
 from dfs.chunk.storage.replicas import Space, SpaceProbe
-from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, DfsError, DiskFailed, DiskFull, Overloaded
-from dfs.formatting import count_text, size_text
-from dfs.ids import ID_SIZE, ChunkHandle, id_text
-from dfs.log import get_logger
 from dfs.net.parts import DiskReport
+from dfs.rules.formatting import count_text, size_text
+from dfs.rules.ids import ID_SIZE, ChunkHandle, id_text
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
+from dfs.runtime.log import get_logger
 from dfs.system.files import opened_fd, sync_directory
 
 CHUNK_DIRECTORY_COUNT = 256  # subdirectories of chunks/, named after the first byte of the handle

@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence
 from dfs.chunk.storage.descriptors import path_exists
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.identity import IDENTITY_FILE
-from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ConfigError
-from dfs.log import get_logger
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
+from dfs.runtime.log import get_logger
 
 PROBE_EVERY_S = 5.0  # interval between probes of a disk
 PROBES_KEPT = 5  # the median of this many probes is reported, which ignores a single outlier

@@ -31,10 +31,10 @@ import msgspec
 from dfs.chunk.storage.descriptors import path_exists
 from dfs.config import directory_reason
 from dfs.errors import ConfigError, DiskFailed
-from dfs.formatting import shell_quote
-from dfs.ids import ID_SIZE, ServerId, id_text, new_server_id
-from dfs.log import get_logger
-from dfs.startup.data_mounts import NEW_DISK_FILE, STAMP_FILE, install_command, owner_names
+from dfs.rules.formatting import shell_quote
+from dfs.rules.ids import ID_SIZE, ServerId, id_text, new_server_id
+from dfs.runtime.data_mounts import NEW_DISK_FILE, STAMP_FILE, install_command, owner_names
+from dfs.runtime.log import get_logger
 from dfs.system.descriptors import lock_file
 from dfs.system.file_handle import file_handle
 from dfs.system.files import PRIVATE_MODE, Sync, make_directory, replace_file, sync_directory

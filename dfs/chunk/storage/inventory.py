@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Final
 
 from dfs.chunk.storage.disk import Disk
-from dfs.clock import SYSTEM_CLOCK, Clock
-from dfs.log import get_logger
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
+from dfs.runtime.log import get_logger
 
 CHECK_EVERY_S: Final = 1.0
 LIST_EVERY_S: Final = 600.0  # the shortest interval between periodic listings

@@ -19,9 +19,9 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass
 
-from dfs.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, block_count, crc32c
 from dfs.errors import ChunkCorrupt, VersionMismatch
-from dfs.ids import ChunkHandle, id_text
+from dfs.rules.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, block_count, crc32c
+from dfs.rules.ids import ChunkHandle, id_text
 
 MAGIC = b"DFSc"
 FORMAT_VERSION = 1
@@ -41,7 +41,7 @@ class Footer:
     handle: ChunkHandle
     length: int
     crc: int
-    checksums: bytes  # block checksum list, in the format of dfs.checksum
+    checksums: bytes  # block checksum list, in the format of dfs.rules.checksum
 
 
 def file_size(length: int) -> int:

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import msgspec
 
-from dfs.log import get_logger
 from dfs.net.messages import HistoryMark
+from dfs.runtime.log import get_logger
 from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd
 

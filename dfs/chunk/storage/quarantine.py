@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from dfs.ids import ID_SIZE, ChunkHandle
+from dfs.rules.ids import ID_SIZE, ChunkHandle
 from dfs.system.files import sync_directory
 
 

@@ -32,10 +32,10 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from dfs.checksum import crc32c
 from dfs.chunk.storage import layout
-from dfs.ids import ID_SIZE, ChunkHandle
-from dfs.log import get_logger
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ID_SIZE, ChunkHandle
+from dfs.runtime.log import get_logger
 from dfs.system.descriptors import write_at
 from dfs.system.files import Sync, opened_fd, replace_file
 

@@ -13,7 +13,11 @@ from itertools import islice
 from pathlib import Path
 from typing import Protocol
 
-from dfs.checksum import (
+from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, Footer
+from dfs.errors import ChunkCorrupt, DiskFailed, InvalidArgument, LimitExceeded
+from dfs.net.messages import RANGES_MAX, RANGES_SIZE_MAX
+from dfs.net.parts import DiskReport, ReplicaReport
+from dfs.rules.checksum import (
     BLOCK_SIZE,
     CRC_SIZE,
     Buffer,
@@ -23,11 +27,7 @@ from dfs.checksum import (
     covering,
     edges_of,
 )
-from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, Footer
-from dfs.errors import ChunkCorrupt, DiskFailed, InvalidArgument, LimitExceeded
-from dfs.ids import ChunkHandle, ServerId, id_text
-from dfs.net.messages import RANGES_MAX, RANGES_SIZE_MAX
-from dfs.net.parts import DiskReport, ReplicaReport
+from dfs.rules.ids import ChunkHandle, ServerId, id_text
 
 
 @dataclass(frozen=True, slots=True)

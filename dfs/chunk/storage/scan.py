@@ -18,8 +18,8 @@ from dfs.chunk.storage.progress import FILES_SHARE, INDEX_SHARE, LISTING_SHARE, 
 from dfs.chunk.storage.replica_index import recorded_crc
 from dfs.chunk.storage.replicas import Replica
 from dfs.errors import ChunkCorrupt
-from dfs.ids import ChunkHandle
-from dfs.log import get_logger
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime.log import get_logger
 from dfs.system.files import opened_fd, sync_directory
 
 SAVE_COUNT: Final = 1000  # footers read between two saves of the index, so that an interrupted start is not in vain

@@ -17,17 +17,17 @@ from pathlib import Path
 
 import msgspec
 
-from dfs.checksum import BLOCK_SIZE, combine_blocks, first_bad_block
 from dfs.chunk.storage.replicas import ChunkStore, Pace, Replica, ReplicaReader, checksums_of
 from dfs.chunk.storage.scrub_schedule import FILE_COST, PassSchedule, overdue_s
 from dfs.chunk.storage.writeback import drop_pages
-from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkNotFound, DfsError
-from dfs.ids import ChunkHandle, id_text
-from dfs.log import get_logger
 from dfs.net.parts import ScrubStatus
+from dfs.rules.checksum import BLOCK_SIZE, combine_blocks, first_bad_block
+from dfs.rules.ids import ChunkHandle, id_text
+from dfs.rules.token_bucket import TokenBucket
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
+from dfs.runtime.log import get_logger
 from dfs.system.files import Sync, replace_file
-from dfs.token_bucket import TokenBucket
 
 BUSY_STREAMS = 4  # the server counts as busy with this many active reads and writes per disk
 BUSY_WAIT_MAX_S = 30.0  # maximum wait per replica on a busy server

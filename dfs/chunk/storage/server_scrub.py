@@ -8,8 +8,8 @@ from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.scrubber import PositionFiles, Scrubber, SharedLimit
 from dfs.chunk.storage.store import FileStore
 from dfs.config import MIB, ClusterConfig
-from dfs.log import get_logger
 from dfs.net.parts import ScrubStatus
+from dfs.runtime.log import get_logger
 
 SLEEP_RATE_MIN = 100 * MIB  # bytes per second and disk with `disk_sleep`, so that a pass ends early
 

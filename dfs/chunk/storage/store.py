@@ -20,7 +20,6 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from dfs.checksum import BLOCK_SIZE, Buffer, first_bad_block
 from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica, path_exists
 from dfs.chunk.storage.disk import Disk, measure_space, read_open_footer
 from dfs.chunk.storage.disk_choice import DiskChoice
@@ -43,13 +42,14 @@ from dfs.chunk.storage.scrubber import find_corruption
 from dfs.chunk.storage.volumes.compaction import Compactor
 from dfs.chunk.storage.volumes.volumes import VOLUME_SIZE, OpenRecord, VolumeSet
 from dfs.chunk.storage.writeback import start_writeback
-from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFailed, DiskFull
-from dfs.ids import ChunkHandle, id_text
-from dfs.log import get_logger
-from dfs.metrics import Histogram
 from dfs.net.parts import DiskReport
-from dfs.small_data import VOLUME_CHUNK_MAX
+from dfs.rules.checksum import BLOCK_SIZE, Buffer, first_bad_block
+from dfs.rules.ids import ChunkHandle, id_text
+from dfs.rules.small_data import VOLUME_CHUNK_MAX
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
+from dfs.runtime.log import get_logger
+from dfs.runtime.metrics import Histogram
 from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd, sync_directory
 

@@ -40,14 +40,14 @@ from typing import TypeVar
 
 import msgspec
 
-from dfs.checksum import BLOCK_SIZE, Buffer, combine, crc32c
 from dfs.chunk.storage.identity import TAIL_SUFFIX
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, FOOTER_SIZE_MAX
 from dfs.chunk.storage.writeback import rewrite_pages, start_writeback
 from dfs.chunk.tails.order import Sequencer
 from dfs.errors import ChunkCorrupt, DfsError, TailClosed, VersionMismatch
-from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net.parts import AppenderState, RecordGroup
+from dfs.rules.checksum import BLOCK_SIZE, Buffer, combine, crc32c
+from dfs.rules.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd, sync_directory
 

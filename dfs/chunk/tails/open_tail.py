@@ -16,14 +16,14 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from dfs.checksum import Buffer
 from dfs.chunk.tails.log import Round, TailFile
 from dfs.chunk.tails.order import Admission, Sequencer
 from dfs.chunk.tails.pushes import Route
 from dfs.errors import DfsError, DiskFailed, InvalidArgument, StaleReplica, TailClosed
-from dfs.ids import id_text
 from dfs.net.messages import AppendRecords, AppendRecordsReply, ReplicateRecords
 from dfs.net.parts import RecordGroup
+from dfs.rules.checksum import Buffer
+from dfs.rules.ids import id_text
 
 BATCH_SIZE_MAX = 16 * 1024 * 1024  # bytes per batch, unless it consists of a single group
 BATCH_GROUPS_MAX = 256  # groups in one batch

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 import msgspec
 
 from dfs.errors import AppenderUnknown, Conflict, InvalidArgument, LimitExceeded, TailClosed
-from dfs.ids import ID_SIZE, id_text
 from dfs.net import messages as m
 from dfs.net.parts import AppenderState, RecordGroup
+from dfs.rules.ids import ID_SIZE, id_text
 
 
 @dataclass(slots=True)

@@ -23,16 +23,16 @@ from dataclasses import dataclass
 from typing import Final
 
 from dfs import errors
-from dfs.checksum import Buffer
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.streams import APPENDS_SIZE_MAX, ByteBudget
-from dfs.clock import Deadline, StallTimeout
-from dfs.ids import ChunkHandle, id_text
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received, expect
 from dfs.net.parts import RecordGroup
 from dfs.net.sockets import is_own_address
+from dfs.rules.checksum import Buffer
+from dfs.rules.ids import ChunkHandle, id_text
+from dfs.runtime.clock import Deadline, StallTimeout
+from dfs.runtime.log import get_logger
 
 PUSH_SIZE_MIN: Final = 128 * 1024  # bytes; smaller records cross a link faster than the additional messages
 PIECE_SIZE_MIN: Final = 64 * 1024  # bytes that a server receives before it forwards them

@@ -19,7 +19,6 @@ from typing import TypeVar
 import msgspec
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, Buffer, block_checksums, combine_blocks
 from dfs.chunk.heartbeat import LeaderConnection
 from dfs.chunk.master_addresses import MasterAddresses
 from dfs.chunk.replication.chain import PeerConnections, downstream_deadline, downstream_reply
@@ -43,14 +42,15 @@ from dfs.chunk.tails.log import (
 )
 from dfs.chunk.tails.open_tail import BATCH_SIZE_MAX, Forward, OpenTail, check_read
 from dfs.chunk.tails.pushes import PUSH_SIZE_MIN, Push, Pushes, Route
-from dfs.clock import Deadline, StallTimeout
-from dfs.ids import ID_SIZE, ChunkHandle, ServerId, id_text
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received, expect
 from dfs.net.blocking.stream import BufferPool
 from dfs.net.parts import HeldTail, RecordGroup
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.checksum import BLOCK_SIZE, Buffer, block_checksums, combine_blocks
+from dfs.rules.ids import ID_SIZE, ChunkHandle, ServerId, id_text
+from dfs.runtime.clock import Deadline, StallTimeout
+from dfs.runtime.log import get_logger
 from dfs.system.files import sync_directory
 
 TAILS_MAX = 1024  # tails per server that accept records; the leader may keep sealed ones for a backup

@@ -9,14 +9,14 @@ from typing import Any, Final
 
 import click
 
+from dfs.admin.local import backup_restore
+from dfs.admin.local.backup_rehearsal import BackupRehearsal, rehearse_backup
 from dfs.cli import exit_codes, output
 from dfs.cli.admin.rehearsal_report import rehearsal_json, rehearsal_lines
 from dfs.cli.context import Cli
 from dfs.client.filesystem import DfsClient
 from dfs.errors import DfsError
 from dfs.health.documents import backup_file_json
-from dfs.local import backup_restore
-from dfs.local.backup_rehearsal import BackupRehearsal, rehearse_backup
 from dfs.net.messages import KeptBackup
 from dfs.net.security.auth import ClusterKey
 

@@ -30,13 +30,13 @@ from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, exit_code_of
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.operands import REMOTE
-from dfs.client.admin import MasterAnswer
-from dfs.clock import Deadline
+from dfs.client.api.admin import MasterAnswer
 from dfs.config import MasterConfig
 from dfs.errors import DfsError, InvalidArgument, ProtocolError, Unsupported, VersionMismatch
-from dfs.feature_level import LEVEL_TLS
 from dfs.health.checks.masters import check_hanging_disk
 from dfs.net.messages import FinishUpgradeReply
+from dfs.rules.feature_level import LEVEL_TLS
+from dfs.runtime.clock import Deadline
 
 UPGRADE_WAIT_S: Final = 30.0  # default wait for every master to persist the new feature level
 IRREVERSIBLE: Final = "older versions will then refuse to start, so no node can be rolled back"

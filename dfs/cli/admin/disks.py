@@ -15,10 +15,10 @@ from dfs.cli.admin.servers import POLL_INTERVAL_S
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_REFUSED, CommandError
 from dfs.cli.group import Command, json_option, pass_cli
-from dfs.client.servers import ServerAdmin, StrayCount
+from dfs.client.api.servers import ServerAdmin, StrayCount
 from dfs.errors import Conflict, LocalError
-from dfs.formatting import count_text, size_text
 from dfs.net.messages import DrainDiskReply, LostTail
+from dfs.rules.formatting import count_text, size_text
 
 STRAYS_WARNING: Final = (
     "Any other copy of the metadata that refers to them (an export, a backup, a master's data directory) loses those"

@@ -34,7 +34,7 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     but no chunk data. Its last line has record counts and a checksum. The leader keeps serving requests during the
     export, and keeps the chunks that it references for export_keep.
     """
-    from dfs.recovery import exports
+    from dfs.admin.recovery import exports
 
     file = "-" if is_stdout(file) else file
     if file != "-":

@@ -13,7 +13,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
 from dfs.cli.progress import waiting_printer
 from dfs.cli.quantities import Seconds
-from dfs.client.admin import CHANGE_WAIT_S
+from dfs.client.api.admin import CHANGE_WAIT_S
 from dfs.config import ClusterConfig
 from dfs.net.members import differences
 

@@ -12,16 +12,16 @@ import click
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
-from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ConfigError, InvalidArgument, NotFound
-from dfs.formatting import shell_quote
+from dfs.rules.formatting import shell_quote
+from dfs.runtime.clock import SYSTEM_CLOCK
 
 if TYPE_CHECKING:
+    from dfs.admin.recovery.commands import CommandWriter, MachineCommand
+    from dfs.admin.recovery.copies import MetadataCopy
+    from dfs.admin.recovery.inventory import Inventory
+    from dfs.admin.recovery.plan import RecoveryPlan, RecoveryStep
     from dfs.config import ClusterConfig
-    from dfs.recovery.commands import CommandWriter, MachineCommand
-    from dfs.recovery.copies import MetadataCopy
-    from dfs.recovery.inventory import Inventory
-    from dfs.recovery.plan import RecoveryPlan, RecoveryStep
 
 
 @click.command("recover", cls=Command)
@@ -36,11 +36,11 @@ def admin_recover(cli: Cli, paths: tuple[Path, ...], name: str | None, as_json: 
     servers, and any EXPORT or DIRECTORY that you name. Run it on a master's machine, and again after any step that
     fails. It exits with 3 if it finds no copy.
     """
-    from dfs.local import backup_restore
+    from dfs.admin.local import backup_restore
+    from dfs.admin.recovery.copies import newest_copies
+    from dfs.admin.recovery.plan import RecoveryPlan, plan_recovery
+    from dfs.admin.recovery.search import take_inventory
     from dfs.net.security.auth import ClusterKey
-    from dfs.recovery.copies import newest_copies
-    from dfs.recovery.plan import RecoveryPlan, plan_recovery
-    from dfs.recovery.search import take_inventory
 
     config = masters_config(cli)
     key = ClusterKey.load(config.secret_file, config.name)
@@ -75,9 +75,9 @@ def masters_config(cli: Cli) -> ClusterConfig:
 
 def command_writer(cli: Cli, config: ClusterConfig) -> CommandWriter:
     from dfs import config as configuration
-    from dfs.local.served import is_served
+    from dfs.admin.local.served import is_served
+    from dfs.admin.recovery.commands import CommandWriter, Supervisor
     from dfs.net.sockets import is_own_address
-    from dfs.recovery.commands import CommandWriter, Supervisor
 
     local = frozenset(master.name for master in config.masters if is_own_address(master.address))
     if config.source == configuration.SYSTEM_CONFIG:
@@ -101,7 +101,7 @@ def command_lines(commands: Iterable[MachineCommand], write: CommandWriter, inde
 
 
 def _named(found: Inventory, name: str) -> MetadataCopy:
-    from dfs.recovery.copies import is_empty
+    from dfs.admin.recovery.copies import is_empty
 
     copies = [copy for copy in found.copies if not is_empty(copy.summary)]
     for copy in copies:
@@ -113,7 +113,7 @@ def _named(found: Inventory, name: str) -> MetadataCopy:
 
 def _standing(copy: MetadataCopy, found: Inventory, newest: Sequence[MetadataCopy]) -> str:
     """Return how a copy compares: newest, diverged (it has changes that the newest lacks), given up, older or empty."""
-    from dfs.recovery.copies import contains, is_abandoned, is_empty
+    from dfs.admin.recovery.copies import contains, is_abandoned, is_empty
 
     if is_empty(copy.summary):
         return "empty"
@@ -154,7 +154,7 @@ def _advice_lines(
     again: str,
     write: CommandWriter,
 ) -> Iterator[str]:
-    from dfs.recovery.copies import contains
+    from dfs.admin.recovery.copies import contains
 
     yield ""
     for other in newest:
@@ -183,8 +183,8 @@ def _advice_lines(
 
 
 def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, write: CommandWriter) -> Iterator[str]:
-    from dfs.recovery.copies import contains
-    from dfs.recovery.plan import restore_steps, served_copy
+    from dfs.admin.recovery.copies import contains
+    from dfs.admin.recovery.plan import restore_steps, served_copy
 
     if plan.action != "restore":
         verb = "serves" if found.leader is not None else "will serve"
@@ -220,7 +220,7 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
 
 def _waiting_lines(found: Inventory) -> Iterator[str]:
     """Advise waiting if the masters may only be electing a leader or loading their state."""
-    from dfs.recovery.inventory import MAY_BE_LOADING
+    from dfs.admin.recovery.inventory import MAY_BE_LOADING
 
     able = [it for it in found.masters if it.role not in ("", "joining") and it.has_state and not it.is_excluded]
     if found.leader is None and len(able) > len(found.masters) // 2:

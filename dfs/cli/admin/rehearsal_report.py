@@ -1,4 +1,4 @@
-"""The text and JSON output of a rehearsed restore (dfs.local.backup_rehearsal)."""
+"""The text and JSON output of a rehearsed restore (dfs.admin.local.backup_rehearsal)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dfs.cli import output
 
 if TYPE_CHECKING:
-    from dfs.local.backup_rehearsal import Rehearsal
+    from dfs.admin.local.backup_rehearsal import Rehearsal
 
 PATHS_SHOWN_MAX: Final = 10  # per kind of problem
 

@@ -25,7 +25,7 @@ from dfs.cli.output import (
     size_text,
     utc_time,
 )
-from dfs.client.servers import room
+from dfs.client.api.servers import room
 from dfs.health.documents import erasure_json, healing_json, server_json
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import MasterStatus, ServerLoad, ServerStatus

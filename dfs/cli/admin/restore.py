@@ -19,15 +19,15 @@ from dfs.cli.files.move import confirm
 from dfs.cli.group import Command, json_option, pass_cli
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import InvalidArgument
-from dfs.formatting import shell_quote
 from dfs.health.documents import backup_file_json
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.formatting import shell_quote
 
 if TYPE_CHECKING:
-    from dfs.local.backup_restore import Search
+    from dfs.admin.local.backup_restore import Search
+    from dfs.admin.recovery.commands import CommandWriter, MachineCommand
+    from dfs.admin.recovery.installation import Installation
     from dfs.master.raft_state import MasterState
-    from dfs.recovery.commands import CommandWriter, MachineCommand
-    from dfs.recovery.installation import Installation
 
 CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 
@@ -55,8 +55,8 @@ def admin_restore(cli: Cli, /, is_list: bool, backup_id: str | None, as_json: bo
     The command refuses while a master with a newer state is running. If it finds a newer copy elsewhere, it asks for
     confirmation on a terminal, but only warns in a script. It is safe to interrupt and run again.
     """
+    from dfs.admin.local import backup_restore
     from dfs.cli.cluster.key import disabled_keys
-    from dfs.local import backup_restore
 
     dialog = _Dialog(cli, masters_config(cli), **options)
     key = ClusterKey.load(dialog.config.secret_file, dialog.config.name)
@@ -137,9 +137,9 @@ def admin_import(cli: Cli, /, file: Path, is_verify: bool, **options: Any) -> No
 
 
 def _verify_export(config: ClusterConfig, file: Path) -> None:
+    from dfs.admin.local.backup_rehearsal import rehearse
+    from dfs.admin.recovery.search import read_export_file
     from dfs.cli.admin.rehearsal_report import rehearsal_lines
-    from dfs.local.backup_rehearsal import rehearse
-    from dfs.recovery.search import read_export_file
 
     result = rehearse(read_export_file(file), config, ClusterKey.load(config.secret_file, config.name))
     output.messages(rehearsal_lines(result))
@@ -163,7 +163,7 @@ class _Dialog:
 
     @cached_property
     def installation(self) -> Installation:
-        from dfs.recovery.installation import Installation
+        from dfs.admin.recovery.installation import Installation
 
         return Installation(self.config, self.names, self.write.local, self.replaces, self)
 

@@ -14,9 +14,9 @@ from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
 from dfs.cli.progress import waiting_printer
 from dfs.cli.quantities import Duration
-from dfs.formatting import shell_quote
 from dfs.health.documents import balance_json, eta_json
 from dfs.net.messages import BalanceServersReply
+from dfs.rules.formatting import shell_quote
 
 PERCENT: Final = click.FloatRange(0, 100, min_open=True)
 THRESHOLD_HELP: Final = "Allowed difference in disk usage, in percentage points (default 10)."

@@ -18,12 +18,12 @@ from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.local_files import is_special, replacing
 from dfs.errors import LocalError
-from dfs.formatting import count_text
+from dfs.rules.formatting import count_text
 from dfs.system.files import PRIVATE_MODE, make_directory
 
 if TYPE_CHECKING:
-    from dfs.site_settings.plan import Step
-    from dfs.site_settings.site import Applier
+    from dfs.admin.site_settings.plan import Step
+    from dfs.admin.site_settings.site import Applier
 
 
 @click.group("settings", cls=SubcommandGroup)
@@ -44,8 +44,8 @@ def settings_save(cli: Cli, file: str, force: bool) -> None:
 
     The file contains no secret, and changes only when the settings do.
     """
-    from dfs.site_settings.document import encode
-    from dfs.site_settings.site import read_settings
+    from dfs.admin.site_settings.document import encode
+    from dfs.admin.site_settings.site import read_settings
 
     if is_stdout(file):
         sys.stdout.buffer.write(encode(read_settings(cli.client)))
@@ -91,9 +91,9 @@ def settings_apply(
     Keys get new secrets. No setting is removed, no existing key is changed, and no directory is created. If a setting
     is blocked or fails, the others are applied and the exit code is 1. It is safe to run the command again.
     """
-    from dfs.site_settings.document import FILE_SIZE_MAX, decode
-    from dfs.site_settings.plan import KEY, KEY_FILE, Action, Consent, make_plan
-    from dfs.site_settings.site import Applier, observe
+    from dfs.admin.site_settings.document import FILE_SIZE_MAX, decode
+    from dfs.admin.site_settings.plan import KEY, KEY_FILE, Action, Consent, make_plan
+    from dfs.admin.site_settings.site import Applier, observe
 
     with click.open_file(file, "rb") as stream:
         saved = decode(stream.read(FILE_SIZE_MAX + 1), file)

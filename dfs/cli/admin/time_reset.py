@@ -8,7 +8,7 @@ from msgspec.structs import asdict
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
-from dfs.formatting import count_text, rough_duration
+from dfs.rules.formatting import count_text, rough_duration
 
 
 @click.command("reset-time", cls=Command)

@@ -17,7 +17,7 @@ from dfs.cli.quantities import Count, Duration
 from dfs.errors import LocalError
 
 if TYPE_CHECKING:
-    from dfs.chaos.session import RunOptions
+    from dfs.admin.chaos.session import RunOptions
 
 EXIT_REFUSED: Final = 2  # the run was refused before any fault, or was inconclusive
 DURATION_S_MAX: Final = 3600.0
@@ -112,7 +112,7 @@ def chaos_plan(cli: Cli, /, as_json: bool, **options: Any) -> None:
     The plan lists times, targets, signals and commands. It names the current leader; a real run targets whichever
     master is the leader at the time of the fault. Exits with 2 if the run would be refused.
     """
-    from dfs.chaos.session import plan
+    from dfs.admin.chaos.session import plan
 
     found = plan(_scenario(cli, options))
     if as_json:
@@ -145,8 +145,8 @@ def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, directory: s
 
     Exit codes: 0 all guarantees held, 1 a guarantee was violated, 2 refused or inconclusive.
     """
-    from dfs.chaos import report as reports
-    from dfs.chaos import session
+    from dfs.admin.chaos import report as reports
+    from dfs.admin.chaos import session
 
     run_options = _scenario(cli, options)
     if dry_run:
@@ -190,9 +190,9 @@ def _confirm(found: Any) -> None:
 
 
 def _scenario(cli: Cli, options: dict[str, Any]) -> RunOptions:
-    from dfs.chaos.nodes import Commands
-    from dfs.chaos.scenario import KINDS
-    from dfs.chaos.session import RunOptions
+    from dfs.admin.chaos.nodes import Commands
+    from dfs.admin.chaos.scenario import KINDS
+    from dfs.admin.chaos.session import RunOptions
 
     unknown = [kind for kind in options["faults"] if kind not in KINDS]
     if unknown:
@@ -241,7 +241,7 @@ def chaos_undo(is_list: bool, as_json: bool) -> None:
     A run normally cleans up after itself. This command is needed only after SIGKILL or a machine crash, and is
     idempotent. Exits with 1 if a step fails; that step stays recorded for the next attempt.
     """
-    from dfs.chaos.session import undo_unfinished
+    from dfs.admin.chaos.session import undo_unfinished
 
     found = undo_unfinished(is_list=is_list)
     if as_json:
@@ -265,7 +265,7 @@ def chaos_report(directory: str, as_json: bool) -> None:
 
     The exit code is that of the original run.
     """
-    from dfs.chaos import report
+    from dfs.admin.chaos import report
 
     found = report.load(Path(directory))
     written = report.write_pictures(Path(directory), found)

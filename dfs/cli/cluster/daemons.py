@@ -15,7 +15,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, pass_cli
 from dfs.config import NAME, ChunkServerConfig, ClusterConfig, MasterConfig
 from dfs.errors import ConfigError
-from dfs.log import FILE_VARIABLE
+from dfs.runtime.log import FILE_VARIABLE
 
 UMASK: Final = 0o077  # keep the daemon's files private however it is started, as deploy/*.service does
 

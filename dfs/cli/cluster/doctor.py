@@ -13,24 +13,24 @@ from typing import Final
 
 import click
 
+from dfs.admin.health_collector import Extra, observe
+from dfs.admin.local.cluster import LocalCluster, local_log_reasons
+from dfs.admin.local.machine import inspect_machine, is_writable_by_others
 from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli, default_config
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.config import BYTE_ORDER_MARKS, ClusterConfig, load_config
 from dfs.errors import ConfigError, ConnectionFailed, DfsError
-from dfs.feature_level import LEVEL_OBJECTS
 from dfs.health.checks.machine import diagnose_config, diagnose_machine, diagnose_secret
 from dfs.health.checks.masters import MASTER_DISK, check_relayed_leader
 from dfs.health.checks.servers import check_reach
 from dfs.health.codes import Code, Level
-from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import diagnose
 from dfs.health.findings import Finding, ok, problem, skipped
 from dfs.health.observation import Observation
-from dfs.local.cluster import LocalCluster, local_log_reasons
-from dfs.local.machine import inspect_machine, is_writable_by_others
 from dfs.net.messages import KeyRights
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.feature_level import LEVEL_OBJECTS
 from dfs.s3.setting_survey import survey_settings
 from dfs.system.host import IS_LINUX
 

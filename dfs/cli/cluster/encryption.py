@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from dfs.admin.health_collector import TRANSPORT_TIMEOUT_S, node_addresses
 from dfs.client import DfsClient
 from dfs.config import ClusterConfig
-from dfs.formatting import count_text, names_text
-from dfs.health.collector import TRANSPORT_TIMEOUT_S, node_addresses
 from dfs.net.messages import TransportStatus
+from dfs.rules.formatting import count_text, names_text
 
 
 def plaintext_connection_lines(client: DfsClient, config: ClusterConfig | None) -> Iterator[str]:

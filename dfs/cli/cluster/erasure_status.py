@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dfs.erasure import UNREADABLE
-from dfs.formatting import count_text, size_text
 from dfs.net.messages import ErasureStatus
-from dfs.protection import Losses, Topology
+from dfs.rules.erasure import UNREADABLE
+from dfs.rules.formatting import count_text, size_text
+from dfs.rules.protection import Losses, Topology
 
 
 def erasure_lines(status: ErasureStatus, topology: Topology) -> Iterator[str]:

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, NamedTuple
 from dfs.cli import output
 from dfs.cli.output import count_text, display, duration_text, size_text
 from dfs.cli.versions import VERSION_ADVICE, list_command, snapshot_text
-from dfs.erasure import UNREADABLE
-from dfs.formatting import shell_quote
 from dfs.health.checks.chunks import deleted_data_advice, has_room
 from dfs.health.fsck import ChunkVerdict, GroupVerdict, Member, Problem, Totals, locations
 from dfs.health.observation import is_starting, start_text
 from dfs.health.survival import reported_layout
-from dfs.ids import ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import FileStatus, Kind, ServerStatus
 from dfs.net.stamps import split_version
-from dfs.protection import Layout
+from dfs.rules.erasure import UNREADABLE
+from dfs.rules.formatting import shell_quote
+from dfs.rules.ids import ServerId
+from dfs.rules.protection import Layout
 
 if TYPE_CHECKING:
     from dfs.client.calls.versions import Version

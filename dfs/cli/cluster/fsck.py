@@ -24,13 +24,13 @@ from dfs.cli.operands import REMOTE, expand
 from dfs.cli.output import count_text
 from dfs.cli.versions import VERSION_ADVICE
 from dfs.errors import InvalidArgument
-from dfs.formatting import NAMES_MAX
 from dfs.health.checks.chunks import single_copy_remedy
 from dfs.health.fsck import ChunkVerdict, GroupVerdict, MemberFindings, Problem, Replica, Totals, classify_chunk
 from dfs.health.survival import reported_layout
 from dfs.net.messages import GetClusterStatusReply, SurveyFilesReply
 from dfs.net.parts import SurveyedFile
 from dfs.net.stamps import VERSION_INFIX
+from dfs.rules.formatting import NAMES_MAX
 
 _LABEL_WIDTH: Final = 28
 RAISED_GOAL: Final = (

@@ -10,19 +10,19 @@ from typing import Final
 import click
 
 from dfs import config as configuration
+from dfs.admin.local import install
+from dfs.admin.local.install_plan import plan_installation, select_nodes, unit_name
+from dfs.admin.local.new_cluster import CHUNK_PORT, SECRET_NAME, cluster_ini, parse_hosts
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.group import command, pass_cli
 from dfs.client.rpc.leftovers import find_leftover
 from dfs.config import REPLICATION_MAX, ClusterConfig, load_config
 from dfs.errors import ConfigError, Conflict, InvalidArgument, LocalError
-from dfs.formatting import shell_quote
-from dfs.local import install
-from dfs.local.install_plan import plan_installation, select_nodes, unit_name
-from dfs.local.new_cluster import CHUNK_PORT, SECRET_NAME, cluster_ini, parse_hosts
 from dfs.net.security.secret_file import make_secret
 from dfs.net.sockets import loopback_address_of
 from dfs.rules.addresses import host_of
+from dfs.rules.formatting import shell_quote
 
 DATA_DIRS: Final = "The data directories of each chunk server, one per disk (default: one in /var/lib/dfs)."
 

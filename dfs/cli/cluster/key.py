@@ -13,23 +13,23 @@ from typing import Any, Final
 
 import click
 
+from dfs.admin.health_collector import check_keys_are_usable
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import describe, report
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.owners import group_number, user_number
-from dfs.client.keys import parse_rights
-from dfs.clock import SYSTEM_CLOCK
+from dfs.client.api.keys import parse_rights
 from dfs.documents import key_json, s3_credentials_json
 from dfs.errors import ConfigError, DfsError, InvalidArgument, LocalError, NotFound, TargetExists
-from dfs.formatting import names_text, rough_duration, shell_quote
-from dfs.health.collector import check_keys_are_usable
 from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.parts import TIME_MS_MAX
 from dfs.net.security.access_key import KEY_ID_SIZE
-from dfs.quantities import parse_expiry
 from dfs.rules.addresses import host_of, is_loopback
+from dfs.rules.formatting import names_text, rough_duration, shell_quote
+from dfs.rules.quantities import parse_expiry
+from dfs.runtime.clock import SYSTEM_CLOCK
 
 AHEAD_SHOWN_MS: Final = 5_000  # a smaller difference between the clocks may be message delay
 

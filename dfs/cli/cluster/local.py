@@ -13,21 +13,21 @@ from typing import Final
 import click
 
 from dfs import config as configuration
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.local.health import check_started, single_copy_notes, unresponsive_nodes
+from dfs.admin.local.node_disks import has_node_data, refuse_missing_run_files
 from dfs.cli import output
 from dfs.cli.context import Cli, default_config, new_cluster_hint
 from dfs.cli.group import command, pass_cli
 from dfs.cli.quantities import Seconds
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.rpc.cluster_search import system_config
-from dfs.clock import Deadline
 from dfs.config import DEFAULT_CONFIG, load_config, parse_config
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InvalidArgument, LocalError
-from dfs.formatting import shell_quote
-from dfs.local.cluster import LocalCluster
-from dfs.local.health import check_started, single_copy_notes, unresponsive_nodes
-from dfs.local.node_disks import has_node_data, refuse_missing_run_files
 from dfs.net.parts import NewAttributes
 from dfs.net.sockets import is_own_address
+from dfs.rules.formatting import shell_quote
+from dfs.runtime.clock import Deadline
 
 WAIT: Final = (
     "Seconds to wait for the cluster to become healthy, or for a loading master to make progress (default 60)."

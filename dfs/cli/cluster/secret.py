@@ -8,20 +8,20 @@ from typing import Final
 
 import click
 
+from dfs.admin.health_collector import node_addresses
+from dfs.admin.local.rotation import Rotation
 from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
-from dfs.clock import SYSTEM_CLOCK
 from dfs.config import ClusterConfig
 from dfs.errors import Unsupported
-from dfs.feature_level import LEVEL_TLS
-from dfs.formatting import names_text
-from dfs.health.collector import node_addresses
-from dfs.local.rotation import Rotation
 from dfs.net.members import with_members
 from dfs.net.messages import TransportStatus
 from dfs.net.security.access_key import SECRET_NUMBER_MAX
 from dfs.net.security.secret_file import Secret, SecretState, read_secrets, replace_secrets
+from dfs.rules.feature_level import LEVEL_TLS
+from dfs.rules.formatting import names_text
+from dfs.runtime.clock import SYSTEM_CLOCK
 
 NODES_TIMEOUT_S: Final = 10.0  # for the replies of all nodes
 

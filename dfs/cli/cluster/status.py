@@ -8,6 +8,9 @@ from typing import Final
 
 import click
 
+from dfs.admin.health_collector import Extra, observe
+from dfs.admin.local.cluster import local_log_reasons
+from dfs.admin.local.log_reasons import group_by_message
 from dfs.cli import exit_codes, output
 from dfs.cli.cluster.compaction import compaction_lines
 from dfs.cli.cluster.erasure_status import erasure_lines
@@ -15,21 +18,18 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.mirror_table import mirror_table
 from dfs.cli.output import count_text, duration_text, keyed_table, size_text
-from dfs.formatting import shell_quote
 from dfs.health.checks.backups import backup_text
 from dfs.health.checks.chunks import deleted_data_advice, lost_count
 from dfs.health.codes import Code
-from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import Diagnosis, diagnose
 from dfs.health.documents import encryption_json, status_json
 from dfs.health.observation import Observation, is_starting, start_text
 from dfs.health.selections import STATUS_EXPLAINS
 from dfs.health.survival import Survival, survival
-from dfs.local.cluster import local_log_reasons
-from dfs.local.log_reasons import group_by_message
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import HealingStatus, ServerStatus, SpaceStatus
 from dfs.net.probes import LARGE_PACKETS
+from dfs.rules.formatting import shell_quote
 
 _COLOUR: Final = {"healthy": "good", "degraded": "doubtful", "unreachable": "bad"}
 

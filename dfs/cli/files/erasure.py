@@ -13,14 +13,14 @@ from dfs.cli.context import Cli
 from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.quantities import Duration
-from dfs.client.servers import room
+from dfs.client.api.servers import room
 from dfs.documents import coded_share, erasure_policy_json
-from dfs.erasure import AFTER_DEFAULT_S, Code, coded_capacity
 from dfs.errors import InvalidArgument
-from dfs.formatting import shell_quote, size_text
 from dfs.health.survival import reported_layout
 from dfs.net.messages import ErasurePolicy, GetClusterStatusReply
-from dfs.protection import Layout, promised_losses
+from dfs.rules.erasure import AFTER_DEFAULT_S, Code, coded_capacity
+from dfs.rules.formatting import shell_quote, size_text
+from dfs.rules.protection import Layout, promised_losses
 
 USED_SHARE_MIN: Final = 0.9  # of the disks; if coded data cannot use that much, `set` says why
 HEADER: Final = ("CODE", "AFTER", "CODED%", "CODED", "PENDING", "RECENT", "SMALL", "EXCLUDED", "DIRECTORY")

@@ -18,9 +18,9 @@ from dfs.cli.files.version_space import emptiness_test
 from dfs.cli.group import F, command, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.quantities import AgeBound, Bound, Count, SizeBound
-from dfs.formatting import shell_quote
 from dfs.net.parts import FileStatus, Kind
 from dfs.paths import from_local
+from dfs.rules.formatting import shell_quote
 
 Condition = Callable[[Operand, FileStatus], bool]
 

@@ -9,9 +9,9 @@ from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
 from dfs.cli.mirror_table import mirror_table
 from dfs.cli.operands import REMOTE
-from dfs.clock import SYSTEM_CLOCK
 from dfs.documents import mirror_json
 from dfs.paths import join, shown
+from dfs.runtime.clock import SYSTEM_CLOCK
 
 UNRECORDED = "see the output of the pull"
 

@@ -11,7 +11,6 @@ from typing import Any
 
 import click
 
-from dfs import acl
 from dfs import paths as path_rules
 from dfs.cli import output
 from dfs.cli.context import Cli, without_address
@@ -33,10 +32,11 @@ from dfs.errors import (
     NotFound,
     Unsupported,
 )
-from dfs.formatting import shell_quote
 from dfs.net.attributes import inheritance_of
 from dfs.net.messages import DeleteReply, VersioningStatus
 from dfs.net.parts import FileStatus, Kind
+from dfs.rules import acl
+from dfs.rules.formatting import shell_quote
 
 
 @command("rm")

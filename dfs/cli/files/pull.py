@@ -22,9 +22,9 @@ from dfs.cli.progress import Progress
 from dfs.cli.quantities import Count, Duration, Size
 from dfs.client import DfsClient
 from dfs.errors import ConfigError, DfsError, Fenced, InvalidArgument, NotADirectory, NotFound
-from dfs.formatting import names_text, shell_quote
 from dfs.mirror.guards import is_same_cluster
 from dfs.net.parts import SnapshotStatus
+from dfs.rules.formatting import names_text, shell_quote
 from dfs.system.signals import handled
 
 REPORT_S: Final = 60.0  # between two lines of progress, if stderr is not a terminal

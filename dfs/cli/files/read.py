@@ -19,7 +19,7 @@ from dfs.cli.quantities import Seconds, Size
 from dfs.errors import Conflict, IsADirectory
 from dfs.net.parts import Kind
 from dfs.paths import encode_name
-from dfs.quantities import parse_size
+from dfs.rules.quantities import parse_size
 
 FIRST_READ_SIZE: Final = 256 * 1024  # enough for `head` of a typical text file
 BACKWARD_READ_SIZE: Final = 64 * 1024  # size of the first backward read of `tail`; doubles with each read

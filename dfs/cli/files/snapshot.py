@@ -17,14 +17,14 @@ from dfs.cli.files.schedule import schedule_command
 from dfs.cli.group import Command, SubcommandGroup, human_option, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.cli.progress import waiting_printer
-from dfs.client.snapshots import Change, ChangeKind, name_for_now
+from dfs.client.api.snapshots import Change, ChangeKind, name_for_now
 from dfs.client.versioning.documents import saved_version_json
 from dfs.documents import snapshot_json
 from dfs.errors import AccessDenied, LinkLoop, NotADirectory, NotFound
-from dfs.formatting import shell_quote
 from dfs.net.messages import ChangedRange, SnapshotSpace
 from dfs.net.parts import Kind, SnapshotStatus
 from dfs.paths import from_local, is_below, join, normalise
+from dfs.rules.formatting import shell_quote
 
 _SIGNS: Final = {ChangeKind.CREATED: "+", ChangeKind.DELETED: "-", ChangeKind.MODIFIED: "M", ChangeKind.RENAMED: "R"}
 

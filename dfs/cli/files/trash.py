@@ -19,9 +19,9 @@ from dfs.cli.quantities import Count
 from dfs.cli.versions import count_newer_entries, newer_entries_text, recovery_hint
 from dfs.documents import trash_entry_json
 from dfs.errors import DfsError, NotFound
-from dfs.formatting import count_text
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import TrashEntry
+from dfs.rules.formatting import count_text
 
 
 @command("undelete")

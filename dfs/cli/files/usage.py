@@ -21,7 +21,7 @@ from dfs.cli.files.version_space import REMEDY, report_share, roots_below, roots
 from dfs.cli.group import command, human_option, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.output import count_text
-from dfs.client.servers import room
+from dfs.client.api.servers import room
 from dfs.documents import df_json, disk_usage, quota_json, share_json, space_figures_for_key, withheld
 from dfs.net.messages import CompactionStatus, ErasureStatus, VersioningStatus
 from dfs.net.parts import FileStatus, Kind, QuotaStatus, SpaceStatus

@@ -25,13 +25,13 @@ from dfs.client.versioning.documents import restore_json, version_json
 from dfs.client.versioning.locks import LockReport, survey_locks
 from dfs.client.versioning.lookup import entry_at
 from dfs.client.versioning.report import VersionsReport
-from dfs.clock import SYSTEM_CLOCK
 from dfs.documents import versioning_json
 from dfs.errors import NotFound, NotPermitted
-from dfs.formatting import shell_quote
 from dfs.net.messages import DAY_MS, DefaultRetention, VersioningState, VersioningStatus
 from dfs.net.parts import Kind
 from dfs.net.stamps import LockMode
+from dfs.rules.formatting import shell_quote
+from dfs.runtime.clock import SYSTEM_CLOCK
 
 ALIGNED_ROWS_MAX: Final = 1000  # a longer listing is printed in parts
 ERRORS_SHOWN_MAX: Final = 10  # a locked directory has one for each version

@@ -28,8 +28,8 @@ from dfs.cli.transfer.cluster_directories import (
 from dfs.cli.transfer.filters import PatternCommand, pattern_options
 from dfs.cli.transfer.runner import run_transfer
 from dfs.errors import LocalError
-from dfs.formatting import shell_quote
-from dfs.partial_names import KEPT_S
+from dfs.rules.formatting import shell_quote
+from dfs.rules.partial_names import KEPT_S
 from dfs.sync.attributes import Preserve
 from dfs.sync.direction import RunOptions
 from dfs.sync.download import Download

@@ -15,10 +15,10 @@ import msgspec
 from dfs import paths
 from dfs.client.rpc.masters import Caller
 from dfs.errors import DfsError, InvalidArgument, NoAttribute
-from dfs.feature_level import LEVEL_EARLY_TIMES
 from dfs.net import messages as m
 from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN, TIME_NOW, FileStatus, Kind, LocatedFile, NewAttributes, split_time
 from dfs.net.stamps import STAMP_XATTR
+from dfs.rules.feature_level import LEVEL_EARLY_TIMES
 from dfs.system import users
 from dfs.system.file_names import LongPath
 

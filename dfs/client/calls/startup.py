@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dfs.errors import NoQuorum, OutcomeUnknown, Overloaded
-from dfs.log import get_logger
+from dfs.runtime.log import get_logger
 
 log = get_logger(__name__)
 

@@ -22,9 +22,9 @@ from typing import Final
 from dfs import paths
 from dfs.client.rpc.masters import Caller
 from dfs.errors import AccessDenied, DfsError, IsADirectory, LimitExceeded, NotFound, Unsupported
-from dfs.feature_level import LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind
+from dfs.rules.feature_level import LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 
 DRAFT_PREFIX: Final = ".dfs-cp-"
 _LINKS_SIZE_MAX: Final = 256 * 1024  # characters of hard links per step; the last group may exceed it

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.net.parts import MasterStatus
+from dfs.runtime.clock import Deadline
 
 POLL_S: Final = 0.1
 ROUNDS_MAX: Final = 3  # a master misses a round if it restarts or receives a checkpoint meanwhile

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, TypeAlias
 
 from dfs.errors import Unsupported
-from dfs.feature_level import LEVEL_VERSIONS
 from dfs.net import messages as m
+from dfs.rules.feature_level import LEVEL_VERSIONS
 
 Ask: TypeAlias = Callable[[m.Message, type[Any]], Any]
 

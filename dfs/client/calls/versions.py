@@ -23,7 +23,7 @@ from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFo
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, SnapshotStatus, TrashEntry
 from dfs.net.stamps import Stamp, split_version, stamp_of, stored_stamp, version_path
-from dfs.upload_names import UPLOADS
+from dfs.rules.upload_names import UPLOADS
 
 ROUTES_MAX: Final = 41  # a path, and one more for each of the 40 symbolic links that the masters follow
 _UNREACHABLE: Final = (NotFound, NotADirectory, LinkLoop, InvalidName, AccessDenied)

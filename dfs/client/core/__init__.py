@@ -18,11 +18,11 @@ from dfs.client.rpc.connections import READ_RULES, ChannelPool, ClusterAccess, F
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.rpc.master_addresses import address_file
 from dfs.client.rpc.masters import Caller, Calls, Masters
-from dfs.clock import Deadline
 from dfs.errors import DfsError, InvalidArgument
-from dfs.feature_level import LEVEL_EXTENT_PAGES
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
+from dfs.rules.feature_level import LEVEL_EXTENT_PAGES
+from dfs.runtime.clock import Deadline
 
 if TYPE_CHECKING:
     from dfs.client.core.transfers import Transfers

@@ -13,9 +13,9 @@ from typing import Final
 from dfs.client.plan import Located, located_in
 from dfs.client.read.download import Download, is_hole
 from dfs.client.write.upload import NO_CALL, Upload
-from dfs.clock import random_fraction
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
+from dfs.runtime.clock import random_fraction
 
 MERGE_AT_COUNT: Final = 1024  # a file with more extents is fragmented
 MERGE_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes that one commit rewrites

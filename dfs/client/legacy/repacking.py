@@ -23,10 +23,10 @@ from dfs.client.unpacking import UnpackItem, is_packable, plan_runs, read_run
 from dfs.client.write.pack_builder import PackBuilder
 from dfs.client.write.upload import Upload
 from dfs.errors import Conflict
-from dfs.ids import ChunkHandle
 from dfs.net import messages as m
 from dfs.net.parts import Kind, PackedFile
-from dfs.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
+from dfs.rules.ids import ChunkHandle
+from dfs.rules.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
 
 LIVE_SHARE_MIN: Final = 0.5  # repack below this live fraction, so that a byte moves O(log n) times
 WASTE_MIN: Final = 64 * 1024  # dead bytes in a chunk; less is not worth a commit

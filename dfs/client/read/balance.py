@@ -20,9 +20,9 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from dfs.checksum import BLOCK_SIZE
-from dfs.ids import ServerId
 from dfs.net.parts import ServerInfo
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import ServerId
 
 LARGE_SIZE: Final = 256 * 1024  # bytes; the time of a smaller request says more about latency than about load
 PIECE_SIZE_MIN: Final = 512 * 1024

@@ -26,21 +26,21 @@ from typing import Final
 from weakref import WeakSet
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import Decoder, Located, MissingReplicas, ReadPlan, Relocate, ServerHealth, backoff_s, patience_s
 from dfs.client.read.balance import LARGE_SIZE, Balancer, Split
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas
 from dfs.client.read.requests import Asked, ChunkRead, RangeReading, Slice, check_range, inline_content
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, ForkGuard, KeyRefused, stalled, too_slow
-from dfs.clock import Deadline, StallTimeout, random_fraction
 from dfs.errors import DfsError, Retry
-from dfs.ids import ChunkHandle, id_text
-from dfs.log import get_logger
 from dfs.net.blocking.channel import Channel, expect, first_readable
 from dfs.net.messages import ReadChunk, ReadRanges, ReadRangesReply, VerifyReplica, VerifyReplicaReply
 from dfs.net.parts import LocatedExtent, ServerInfo
 from dfs.net.sockets import OWN_ADDRESS_AGE_S, is_own_address
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import ChunkHandle, id_text
+from dfs.runtime.clock import Deadline, StallTimeout, random_fraction
+from dfs.runtime.log import get_logger
 
 READ_STALL_S = 5.0  # fail over after this long without data; doubles after each round in which all replicas fail
 READ_STALL_GROWTH_MAX = 8

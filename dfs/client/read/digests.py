@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dfs.client.plan import Decoder, Located
 from dfs.client.read.requests import check_chunk
 from dfs.client.rpc.connections import ChannelPool
-from dfs.clock import Deadline
 from dfs.errors import ProtocolError
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
 from dfs.net.parts import ServerInfo
+from dfs.runtime.clock import Deadline
 
 
 def digest_servers(located: Located) -> list[ServerInfo]:

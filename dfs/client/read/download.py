@@ -13,7 +13,6 @@ from typing import BinaryIO, TypeGuard
 from msgspec import structs
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, block_count, combine, crc32c
 from dfs.client.local_files import NewFile, check_absent, is_special, local_error, open_special
 from dfs.client.parallel import Cancellation, Meter, in_order
 from dfs.client.plan import (
@@ -35,12 +34,13 @@ from dfs.client.read.open_file import DfsFile
 from dfs.client.read.requests import BlockReading, InPieces, IntoMemory, inline_content, sums_match
 from dfs.client.read.versions import WHOLE_FILE, FileVersion, Locator
 from dfs.client.rpc.connections import ChannelPool
-from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.net import messages as m
 from dfs.net.blocking.stream import BufferPool
 from dfs.net.frames import PAYLOAD_SIZE_MAX
 from dfs.net.parts import FileStatus, LocatedExtent
+from dfs.rules.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, block_count, combine, crc32c
+from dfs.runtime.clock import Deadline
 
 STREAM_PIECE_SIZE = 4 * 1024 * 1024  # bytes of one piece that `read` yields
 STREAM_WINDOW = 4  # pieces read ahead, which limits a stream's readahead to 16 MiB

@@ -21,13 +21,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from dfs.checksum import BLOCK_SIZE, CRC_SIZE, block_count, combine_blocks, first_bad_block
 from dfs.client.local_files import SharedFd
 from dfs.client.plan import Decoder, ReadPlan, patience_s
-from dfs.clock import NOW, Deadline
 from dfs.errors import ChunkCorrupt, DfsError
-from dfs.ids import ChunkHandle, ServerId, id_text
-from dfs.log import get_logger
 from dfs.net.blocking.channel import expect
 from dfs.net.blocking.local import LocalChannel
 from dfs.net.blocking.stream import BufferPool
@@ -35,6 +31,10 @@ from dfs.net.messages import STORE_SIZE_MAX, OpenReplica, OpenReplicaReply, Repo
 from dfs.net.parts import LocatedExtent, ServerInfo
 from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import is_own_address
+from dfs.rules.checksum import BLOCK_SIZE, CRC_SIZE, block_count, combine_blocks, first_bad_block
+from dfs.rules.ids import ChunkHandle, ServerId, id_text
+from dfs.runtime.clock import NOW, Deadline
+from dfs.runtime.log import get_logger
 from dfs.system.page_cache import NO_WAIT, read_with_flags
 
 HELD_MAX: Final = 64  # cached descriptors per client; each 64 MiB replica also needs 4 KiB of checksums

@@ -13,7 +13,6 @@ from contextlib import closing
 from itertools import chain, pairwise
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, Relocate
 from dfs.client.read.balance import PIECE_COUNT, PIECE_SIZE_MIN, Split
@@ -25,6 +24,7 @@ from dfs.client.rpc.connections import ForkGuard
 from dfs.errors import InvalidArgument
 from dfs.net.messages import RANGES_SIZE_MAX
 from dfs.net.parts import FileStatus
+from dfs.rules.checksum import BLOCK_SIZE
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer

@@ -15,16 +15,16 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from dfs.checksum import BLOCK_SIZE, CRC_SIZE, block_count, first_bad_block
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, Relocate
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.requests import Asked, BlockReading, IntoMemory, check_blocks, corrupt
-from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError
 from dfs.net.blocking.channel import expect
 from dfs.net.messages import ReadChunkReply
+from dfs.rules.checksum import BLOCK_SIZE, CRC_SIZE, block_count, first_bad_block
+from dfs.runtime.clock import Deadline
 
 ANSWER_SIZE_MIN: Final = 1024 * 1024  # initial request size in bytes; many readers need only the start of a file
 ANSWER_SIZE_MAX: Final = 8 * 1024 * 1024  # maximum request size, about the capacity of the socket buffers

@@ -9,7 +9,14 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from dfs.checksum import (
+from dfs.client.parallel import Cancellation
+from dfs.client.plan import ReadPlan
+from dfs.client.read.local_replicas import LocalReplica
+from dfs.errors import ChunkCorrupt, Conflict, DfsError, ProtocolError, StaleReplica
+from dfs.net import messages as m
+from dfs.net.blocking.channel import Channel, expect
+from dfs.net.parts import CRC_HIDDEN, LocatedExtent, ServerInfo
+from dfs.rules.checksum import (
     BLOCK_SIZE,
     CRC_SIZE,
     EDGES_SIZE,
@@ -21,15 +28,8 @@ from dfs.checksum import (
     first_bad_block,
     first_bad_range_block,
 )
-from dfs.client.parallel import Cancellation
-from dfs.client.plan import ReadPlan
-from dfs.client.read.local_replicas import LocalReplica
-from dfs.clock import NOW, Deadline, StallTimeout
-from dfs.errors import ChunkCorrupt, Conflict, DfsError, ProtocolError, StaleReplica
-from dfs.ids import id_text
-from dfs.net import messages as m
-from dfs.net.blocking.channel import Channel, expect
-from dfs.net.parts import CRC_HIDDEN, LocatedExtent, ServerInfo
+from dfs.rules.ids import id_text
+from dfs.runtime.clock import NOW, Deadline, StallTimeout
 
 PIECE_SIZE = 1024 * 1024  # bytes received and verified at a time; the measured optimum, and a bound on memory
 LOCAL_PIECE_SIZE = 256 * 1024  # the same for local reads; verified while still in the CPU cache

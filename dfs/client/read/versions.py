@@ -18,10 +18,10 @@ from dfs import errors
 from dfs.client.appender import TailSource
 from dfs.client.plan import ExtentMoved, Located, ReadPlan, backoff_s, located_in
 from dfs.client.rpc.connections import ChannelPool
-from dfs.clock import Deadline, random_fraction
 from dfs.errors import DfsError
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
+from dfs.runtime.clock import Deadline, random_fraction
 
 WHOLE_FILE: Final = range(1 << 62)
 T = TypeVar("T", bound=m.Message)

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from typing import Final
 
 from dfs.client.rpc.connections import exchange
-from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, NoQuorum
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 WARNING_INTERVAL_S: Final = 60.0
 

@@ -18,7 +18,6 @@ from pathlib import Path
 from dfs.client.plan import MASTERS_MAX
 from dfs.client.rpc.link import QUEUE_DELAY_S, Link
 from dfs.client.settings import Settings
-from dfs.clock import NOW, SYSTEM_CLOCK, Clock, Deadline, StallTimeout
 from dfs.config import ClusterConfig
 from dfs.errors import (
     IDLE_CLOSED,
@@ -32,7 +31,6 @@ from dfs.errors import (
     ProtocolError,
     TokenInvalid,
 )
-from dfs.formatting import size_text
 from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.pacing import Bandwidth
 from dfs.net.key_file import KeyFile
@@ -40,6 +38,8 @@ from dfs.net.messages import PROGRESS_ID_MIN, ErrorReply, Message
 from dfs.net.security.access_key import AccessKey
 from dfs.net.security.auth import ClusterKey
 from dfs.rules.addresses import split_proxy
+from dfs.rules.formatting import size_text
+from dfs.runtime.clock import NOW, SYSTEM_CLOCK, Clock, Deadline, StallTimeout
 from dfs.system.host import after_fork
 
 CONNECT_TIMEOUT_S = 2.0  # for a chunk server; short, because other replicas exist

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
-from dfs.clock import Deadline
+from dfs.runtime.clock import Deadline
 
 HANDSHAKES_MAX: Final = 8
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
-from dfs.clock import Deadline
 from dfs.net import messages as m
 from dfs.net.parts import CallId
+from dfs.runtime.clock import Deadline
 
 T = TypeVar("T", bound=m.Message)
 Stage = TypeVar("Stage")

@@ -12,11 +12,11 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 from dfs.client.rpc.masters import ATTEMPT_TIMEOUT_S, LEADER_POLL_DIVISOR, Masters
-from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError, NotFound
 from dfs.net import messages as m
 from dfs.net.aio.channel import AioChannel
 from dfs.net.security.auth import ClusterKey
+from dfs.runtime.clock import Deadline
 
 REPLY_TIMEOUT_S: Final = ATTEMPT_TIMEOUT_S / LEADER_POLL_DIVISOR  # after which `Masters` looks for another leader too
 RECONNECT_S: Final = 1.0  # between the starts of two connection attempts

@@ -14,9 +14,9 @@ from pathlib import Path
 from dfs import config as configuration
 from dfs.config import ClusterConfig, decode_text, load_config, parse_config
 from dfs.errors import ConfigError
-from dfs.formatting import shell_quote
-from dfs.log import get_logger
 from dfs.net.security.secret_file import Secret, parse_secrets
+from dfs.rules.formatting import shell_quote
+from dfs.runtime.log import get_logger
 
 log = get_logger(__name__)
 

@@ -32,8 +32,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from dfs.clock import SLOW_REPORT_S
 from dfs.net.blocking.pacing import Bandwidth
+from dfs.runtime.clock import SLOW_REPORT_S
 
 SLOW_S: Final = 60.0  # the link counts as slow for this long after the last report of a slow transfer
 CONFIRM_S: Final = 3.0  # the link is slow once a later report follows the first within this time

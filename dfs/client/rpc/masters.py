@@ -33,7 +33,6 @@ from dfs.client.rpc.handshake_queue import HandshakeQueue
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send, chain
 from dfs.client.rpc.master_addresses import MasterAddresses
 from dfs.client.rpc.outage import Outage, is_network_failure
-from dfs.clock import Deadline, StallTimeout, boot_s, random_fraction, running_s
 from dfs.config import way_to_start
 from dfs.errors import (
     IDLE_CLOSED,
@@ -52,13 +51,14 @@ from dfs.errors import (
     SessionExpired,
     Unsupported,
 )
-from dfs.feature_level import LEVEL_ATTRIBUTES
-from dfs.ids import ID_SIZE, SessionId, new_session_id
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.members import hinted_masters
 from dfs.net.parts import CallId
+from dfs.rules.feature_level import LEVEL_ATTRIBUTES
+from dfs.rules.ids import ID_SIZE, SessionId, new_session_id
+from dfs.runtime.clock import Deadline, StallTimeout, boot_s, random_fraction, running_s
+from dfs.runtime.log import get_logger
 
 ATTEMPT_TIMEOUT_S = 2.0  # for the first attempt; doubles each time the same master times out
 LEADER_POLL_DIVISOR = 4  # poll the other masters each time 1/4 of the attempt timeout passes without a reply

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dfs.client.calls.versions import Version
 from dfs.client.versioning.report import VersionsReport
 from dfs.documents import Json, fields, file_json, snapshot_json, trash_entry_json
-from dfs.formatting import utc_time
+from dfs.rules.formatting import utc_time
 
 
 def saved_version_json(version: Version) -> Json:

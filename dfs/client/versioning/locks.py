@@ -15,14 +15,14 @@ from typing import Final, TypeAlias
 from dfs import paths
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.versioning.lookup import root_of
-from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import DfsError, InvalidArgument, NotFound, NotPermitted
-from dfs.formatting import utc_time
 from dfs.net import messages as m
 from dfs.net.lock_coverage import LockCoverage
 from dfs.net.parts import Kind
 from dfs.net.stamps import Stamp, VersionLock, is_temporary, stamp_of
-from dfs.upload_names import UPLOADS
+from dfs.rules.formatting import utc_time
+from dfs.rules.upload_names import UPLOADS
+from dfs.runtime.clock import SYSTEM_CLOCK
 
 PAGE_SIZE: Final = 1000  # files per listing request
 SURVEY_PAGES_MAX: Final = 100  # for all directories together, so that a survey takes seconds

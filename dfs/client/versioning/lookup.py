@@ -13,11 +13,11 @@ from dfs.client.calls.versioning import list_roots
 from dfs.client.calls.versions import Version, versions_below, versions_of_name
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.errors import AccessDenied, InvalidArgument, LinkLoop, NotADirectory, NotFound
-from dfs.formatting import utc_time
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.stamps import NULL_ID, is_version_id, stored_stamp
 from dfs.paths import shown
+from dfs.rules.formatting import utc_time
 
 
 def entry_at(client: NamespaceCalls, path: str) -> FileStatus | None:

@@ -13,8 +13,8 @@ from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.versioning.lookup import by_name, history, root_of, roots_below, with_id
 from dfs.client.versioning.report import VersionsReport
 from dfs.errors import InvalidArgument
-from dfs.feature_level import LEVEL_TIMELINES
 from dfs.net import messages as m
+from dfs.rules.feature_level import LEVEL_TIMELINES
 
 BATCH_MAX: Final = 250  # versions per command, so that the masters' other clients do not wait long
 

@@ -12,10 +12,10 @@ from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.versioning.lookup import entry_at, root_of
 from dfs.client.versioning.report import RestoreStep, VersionsReport
 from dfs.errors import AlreadyExists, InvalidArgument, QuotaExceeded, Unsupported
-from dfs.feature_level import LEVEL_INODES, LEVEL_PRESERVING_COPIES
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 from dfs.paths import shown
+from dfs.rules.feature_level import LEVEL_INODES, LEVEL_PRESERVING_COPIES
 
 
 def keeps_versions(root: m.VersioningStatus | None) -> bool:

@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs import acl, paths
+from dfs import paths
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.versioning.lookup import root_of
@@ -26,11 +26,12 @@ from dfs.client.versioning.report import RestoreStep, VersionsReport, recording_
 from dfs.client.versioning.restore import advising_on_quotas, check_replaceable, keeps_versions, make_missing
 from dfs.client.versioning.sources import read_tree
 from dfs.errors import AccessDenied, Conflict, NotFound
-from dfs.formatting import utc_time
 from dfs.net import messages as m
 from dfs.net.attributes import removal
 from dfs.net.parts import CONTENT_XATTRS, DEVICE_XATTR, FileStatus, Kind, NewAttributes
 from dfs.paths import shown
+from dfs.rules import acl
+from dfs.rules.formatting import utc_time
 
 REQUESTS_MAX: Final = 16  # concurrent changes, which share the masters' log writes
 _ACLS: Final = acl.ACCESS, acl.DEFAULT

@@ -18,11 +18,11 @@ from dfs.client.core import Core
 from dfs.client.watch.schedule import BATCH_MAX, Schedule, is_ignored
 from dfs.client.watch.table import Table, WatchEvent
 from dfs.errors import DfsError, Retry
-from dfs.feature_level import LEVEL_INODES
-from dfs.ids import new_session_id
 from dfs.net import messages as m
 from dfs.net.messages.changes import coarsened
 from dfs.net.parts import FileStatus, Kind
+from dfs.rules.feature_level import LEVEL_INODES
+from dfs.rules.ids import new_session_id
 
 WAIT_MS: Final = 400  # of an idle poll; after a longer silence, the client would look for another leader
 POLL_INTERVAL_S: Final = 0.1  # the least time between two polls, so that the changes of a busy cluster share them

@@ -18,8 +18,8 @@ from dfs import paths
 from dfs.client.watch.table import Table
 from dfs.net import messages as m
 from dfs.net.stamps import HISTORY
-from dfs.partial_names import is_in_saved_upload
-from dfs.upload_names import UPLOADS
+from dfs.rules.partial_names import is_in_saved_upload
+from dfs.rules.upload_names import UPLOADS
 
 BATCH_MAX: Final = 200  # lookups between two polls of the feed
 STALE_PATHS_MAX: Final = 100_000  # beyond this, the whole tree is listed instead

@@ -9,7 +9,6 @@ from typing import Final
 
 import msgspec
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.client.filesystem import DfsClient
 from dfs.client.local_files import PIECE_SIZE
 from dfs.client.namespace import core_of
@@ -19,12 +18,13 @@ from dfs.client.read.chunks import ReplicaReader
 from dfs.client.unpacking import GAP_MAX, read_blocks
 from dfs.client.workers.entry import Leader, run_worker
 from dfs.client.write.chunks import ChunkNotWritten, ChunkWriter, WriteTarget
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.ids import id_text
 from dfs.net.copy_orders import CopyOrder, CopyResult
 from dfs.net.messages import ErrorReply
 from dfs.net.parts import NewExtent
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import id_text
+from dfs.runtime.clock import Deadline
 
 SALVAGE_S: Final = 120.0  # spent on reading one damaged chunk; a later pass tries the rest
 

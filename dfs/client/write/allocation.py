@@ -25,11 +25,11 @@ from dfs.client.plan import ServerHealth
 from dfs.client.rpc.connections import ForkGuard
 from dfs.client.rpc.masters import Masters
 from dfs.client.write.chunks import WriteTarget
-from dfs.clock import Deadline, boot_s
 from dfs.errors import Conflict, DeadlineExceeded, DfsError, NotEnoughServers, Overloaded, ProtocolError
-from dfs.ids import ChunkHandle, ServerId
-from dfs.log import get_logger
 from dfs.net import messages as m
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.runtime.clock import Deadline, boot_s
+from dfs.runtime.log import get_logger
 
 RESERVE_MAX: Final = 32  # preallocated chunks for each replication factor
 AGE_MAX_S: Final = 20.0  # an older allocation may name servers that have since filled up or died

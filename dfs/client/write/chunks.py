@@ -21,19 +21,19 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from dfs.checksum import block_checksums, combine_blocks
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ServerHealth, patience_s, servers_to_exclude
 from dfs.client.rpc.connections import CONNECT_TIMEOUT_S, ChannelPool, close_reason, next_request_id, stalled, too_slow
 from dfs.client.rpc.link import FAST_SPEED, SLOW_S
-from dfs.clock import NOW, Deadline, StallTimeout
 from dfs.errors import ChainBroken, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded, ProtocolError
-from dfs.ids import ChunkHandle, ServerId, id_text
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.parts import NewChunk, ServerInfo
-from dfs.small_data import FAN_OUT_SIZE_MAX
+from dfs.rules.checksum import block_checksums, combine_blocks
+from dfs.rules.ids import ChunkHandle, ServerId, id_text
+from dfs.rules.small_data import FAN_OUT_SIZE_MAX
+from dfs.runtime.clock import NOW, Deadline, StallTimeout
+from dfs.runtime.log import get_logger
 
 WRITE_STALL_S = 15.0  # fail after this long without progress; longer than the timeouts within a chain
 FINISH_TIMEOUT_S = 10.0  # for fsync and publishing the replica, plus `sync_s` of its length

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dfs.checksum import Buffer
 from dfs.net.parts import NewExtent
+from dfs.rules.checksum import Buffer
 
 Extents = tuple[NewExtent, ...]  # of one file: none if it is empty, otherwise one
 

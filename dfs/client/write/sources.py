@@ -7,8 +7,8 @@ from os import PathLike
 from pathlib import Path
 from typing import BinaryIO
 
-from dfs.checksum import Buffer
 from dfs.errors import InvalidArgument
+from dfs.rules.checksum import Buffer
 from dfs.system.file_names import LongPath
 
 Source = str | PathLike[str] | Buffer | BinaryIO  # a local file name, the content itself, or a binary stream

@@ -18,7 +18,6 @@ from typing import BinaryIO, NamedTuple, Protocol, TypeVar
 from msgspec.structs import replace
 
 from dfs import errors, paths
-from dfs.checksum import BLOCK_SIZE, crc32c
 from dfs.client.calls.versioning import list_roots
 from dfs.client.local_files import PIECE_SIZE, SourceFile, StreamChunk, open_source
 from dfs.client.parallel import Cancellation, Meter, in_order
@@ -28,13 +27,14 @@ from dfs.client.write.allocation import Allocator, ChunkReserve
 from dfs.client.write.chunks import ChunkNotWritten, ChunkSource, ChunkWriter, sync_s
 from dfs.client.write.pace import PacedPart, store_in_steps
 from dfs.client.write.sparse import FileData, extents_around, select_holes
-from dfs.clock import random_fraction, running_s
-from dfs.feature_level import LEVEL_HOLES
-from dfs.formatting import shell_quote, size_text
-from dfs.ids import ChunkHandle, ServerId, SessionId
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind, NewChunk, PackedFile
+from dfs.rules.checksum import BLOCK_SIZE, crc32c
+from dfs.rules.feature_level import LEVEL_HOLES
+from dfs.rules.formatting import shell_quote, size_text
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
+from dfs.runtime.clock import random_fraction, running_s
+from dfs.runtime.log import get_logger
 
 T = TypeVar("T", bound=m.Message)
 Commit = m.CommitFile | m.AppendExtents | m.WriteRange  # the mutations that add stored chunks to a file

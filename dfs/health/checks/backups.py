@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dfs.formatting import duration_text, size_text
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
 from dfs.net.messages import BackupStatus
+from dfs.rules.formatting import duration_text, size_text
 
 _RISK = "if all masters lose their disks, only the files in the newest metadata backup can be recovered"
 

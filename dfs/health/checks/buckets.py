@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from dfs import paths
-from dfs.formatting import NAMES_MAX, count_text, names_text
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import BucketSetting, Observation
+from dfs.rules.formatting import NAMES_MAX, count_text, names_text
 
 _EFFECTS: Final = {  # the name of a setting, and the consequence if it has no effect
     "policy": ("bucket policy", "anonymous requests to the bucket are denied"),

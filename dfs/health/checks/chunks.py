@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dfs.config import ClusterConfig
-from dfs.feature_level import LEVEL_RETAINED_REPLICAS
-from dfs.formatting import count_text, names_text, size_text
 from dfs.health.checks.state import time_text
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation, is_running
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import ProtectionStatus, ServerStatus
+from dfs.rules.feature_level import LEVEL_RETAINED_REPLICAS
+from dfs.rules.formatting import count_text, names_text, size_text
 
 
 def check_chunks(seen: Observation) -> Iterator[Finding]:

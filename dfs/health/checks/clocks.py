@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
-from dfs.feature_level import LEVEL_CLOCK_RESET
-from dfs.formatting import duration_text, names_text
 from dfs.health.checks.nodes import ROLES
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
+from dfs.rules.feature_level import LEVEL_CLOCK_RESET
+from dfs.rules.formatting import duration_text, names_text
 
 SKEW_MAX_S: Final = 1.0  # beyond the error of the measurement
 WRONG_S: Final = 60.0  # larger skew means that NTP is not working

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import reduce
 
-from dfs.erasure import UNREADABLE
-from dfs.formatting import count_text
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation, is_running
 from dfs.net.messages import ErasureStatus
-from dfs.protection import Losses
+from dfs.rules.erasure import UNREADABLE
+from dfs.rules.formatting import count_text
+from dfs.rules.protection import Losses
 
 
 def check_erasure(seen: Observation) -> Iterator[Finding]:

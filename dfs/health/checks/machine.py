@@ -9,13 +9,13 @@ from pathlib import Path
 
 from dfs.config import FSYNC_WARNING, ClusterConfig
 from dfs.errors import DfsError
-from dfs.formatting import NAMES_MAX, count_text, names_text, shell_quote, size_text
 from dfs.health.checks.masters import check_master_space
 from dfs.health.checks.nodes import PLAINTEXT_RISK
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem, skipped
 from dfs.net.parts import ServerInfo
 from dfs.rules.addresses import host_of, is_loopback
+from dfs.rules.formatting import NAMES_MAX, count_text, names_text, shell_quote, size_text
 
 SYNC_FAST_S = 10e-6  # no medium persists a write faster, so a cache must be acknowledging early
 SYNC_FAST_SPINNING_S = 1e-3  # one rotation of a hard disk takes 4 to 11 ms

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from typing import Final
 
 from dfs.config import way_to_start
-from dfs.formatting import count_text, size_text
 from dfs.health.checks.nodes import unreported_log_reason
 from dfs.health.checks.state import RECOVER_HINT
 from dfs.health.codes import Code
@@ -14,6 +13,7 @@ from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
 from dfs.net.members import differences
 from dfs.net.parts import MasterStatus
+from dfs.rules.formatting import count_text, size_text
 
 LAG_MAX: Final = 10_000  # log entries by which a follower may lag
 JOURNAL_LONG: Final = 1_000_000  # entries since the last checkpoint; masters write one after at most 800,000

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dfs.documents import mirror_age_s, mirror_state
-from dfs.formatting import count_text, duration_text, shell_quote
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
 from dfs.net.messages import LOCAL_CHANGES, LOST_AT_SOURCE, MirrorStatus
 from dfs.paths import shown
+from dfs.rules.formatting import count_text, duration_text, shell_quote
 
 
 def check_mirrors(seen: Observation) -> Iterator[Finding]:

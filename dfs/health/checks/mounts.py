@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dfs.formatting import count_text
 from dfs.health.checks.state import time_text
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, problem
 from dfs.health.observation import Observation
 from dfs.paths import shown
+from dfs.rules.formatting import count_text
 
 
 def check_rejections(seen: Observation) -> Iterator[Finding]:

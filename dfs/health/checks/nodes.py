@@ -9,14 +9,14 @@ from typing import Final
 from dfs import __version__
 from dfs.config import way_to_start
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded, VersionMismatch
-from dfs.feature_level import LEVEL, LEVEL_FIRST
-from dfs.formatting import count_text, names_text, shell_quote
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
 from dfs.net.probes import NodeAnswer
 from dfs.net.sockets import NameUnknown, NoRoute
 from dfs.rules.addresses import host_of, is_loopback, is_one_machine
+from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
+from dfs.rules.formatting import count_text, names_text, shell_quote
 
 SHARED_VERSION: Final = "0.1.0"  # reported by the releases of formats 1 to 3, which differ only in their feature level
 PLAINTEXT_RISK: Final = "anyone on the network can read and change files in transit, and access keys are refused"

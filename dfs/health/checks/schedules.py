@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from dfs.formatting import NAMES_MAX, count_text
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
 from dfs.net.messages import period_length_s
 from dfs.paths import shown
+from dfs.rules.formatting import NAMES_MAX, count_text
 
 LATE_MS: Final = 10 * 60 * 1000  # a snapshot that has been due for this long is reported even without an error
 LATE_MIN_MS: Final = 2 * 60 * 1000  # allows for an election and for clock skew

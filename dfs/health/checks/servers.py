@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from dfs.formatting import count_text, duration_text, names_text
 from dfs.health.checks.nodes import unreported_log_reason
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
@@ -15,6 +14,7 @@ from dfs.health.observation import Observation, is_intentionally_offline, is_run
 from dfs.net.parts import DiskReport, ServerStatus
 from dfs.net.probes import LARGE_PACKETS
 from dfs.rules.addresses import RACK_UNSET
+from dfs.rules.formatting import count_text, duration_text, names_text
 
 DISK_WAIT_SLOW_MS: Final = 200
 DISK_WAIT_HANGING_MS: Final = 10_000  # a client has given up on the server by then

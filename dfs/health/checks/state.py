@@ -13,11 +13,11 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from dfs.formatting import count_text
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, problem
 from dfs.health.observation import Observation
 from dfs.net.messages import LOST_TAILS_DIRECTORY, GetClusterStatusReply
+from dfs.rules.formatting import count_text
 
 RECOVER_HINT: Final = (
     "run `dfs admin recover`, which changes nothing: it lists the copies of the metadata and the commands to run (see"

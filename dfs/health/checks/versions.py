@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dfs import paths
-from dfs.feature_level import LEVEL_CONSENT
-from dfs.formatting import count_text, names_text, shell_quote, size_text
 from dfs.health.checks.buckets import why_inactive
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem, skipped
 from dfs.health.observation import Observation
 from dfs.net.messages import KeyRights, VersioningState
+from dfs.rules.feature_level import LEVEL_CONSENT
+from dfs.rules.formatting import count_text, names_text, shell_quote, size_text
 
 
 def check_version_expiry(seen: Observation) -> Iterator[Finding]:

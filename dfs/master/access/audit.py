@@ -30,16 +30,16 @@ from typing import Any, Final
 
 import msgspec
 
-from dfs.clock import Clock
 from dfs.errors import AccessDenied, AuthenticationFailed, NoQuorum, NotLeader, Overloaded, SessionExpired, TokenInvalid
-from dfs.log import get_logger
-from dfs.log_output import rotate
 from dfs.master.state.tree.tails import named_paths
 from dfs.net import messages as m
 from dfs.net.security.access_key import KEY_ID_SIZE
 from dfs.net.security.caller import NODE, Caller
 from dfs.net.security.forwarding import HttpOrigin
 from dfs.paths import INODE_MARK
+from dfs.runtime.clock import Clock
+from dfs.runtime.log import get_logger
+from dfs.runtime.log_output import rotate
 
 FILE_NAME: Final = "audit.jsonl"
 FILE_SIZE_MAX: Final = 64 * 1024 * 1024  # bytes before the file is rotated

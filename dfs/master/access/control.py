@@ -14,7 +14,6 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import asdict, replace
 
-from dfs.clock import Clock
 from dfs.errors import (
     IN_PROGRESS,
     AccessDenied,
@@ -49,6 +48,7 @@ from dfs.net.security.caller import Caller, KeyGate
 from dfs.net.security.forwarding import HttpOrigin, is_authentic
 from dfs.net.security.port import check_key_connections
 from dfs.raft.log import PENDING_COMMANDS_MAX
+from dfs.runtime.clock import Clock
 
 KEY_CONNECTIONS_MAX: Final = CONNECTIONS_MAX // 2  # per key and master; 1,000 busy mounts use about 3,000
 KEYS_CONNECTIONS_MAX: Final = CONNECTIONS_MAX * 3 // 4  # for all keys; the rest is reserved for nodes

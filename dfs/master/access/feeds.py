@@ -11,7 +11,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from dfs.clock import Clock, Deadline
 from dfs.master.files.recent_changes import NO_SESSION, FeedItem, RecentChanges, changed_paths
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -20,6 +19,7 @@ from dfs.master.state.operations.declarations import Change
 from dfs.master.state.queries.confinement import places_of
 from dfs.net import messages as m
 from dfs.paths import INODE_MARK, ROOT, overlap, parent
+from dfs.runtime.clock import Clock, Deadline
 
 CHANGES_MAX: Final = 10_000  # changes retained per feed
 RANGES_MAX: Final = 100_000  # in the watches of one feed

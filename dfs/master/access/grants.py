@@ -11,10 +11,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from dfs.checksum import crc32c
-from dfs.clock import Clock
 from dfs.errors import InvalidArgument, LimitExceeded
-from dfs.ids import ChunkHandle
 from dfs.master.state.operations.declarations import new_chunks_of, with_new_chunks
 from dfs.net import messages as m
 from dfs.net.parts import CRC_HIDDEN, LocatedChunk, LocatedExtent, LocatedTail, NewChunk
@@ -31,6 +28,9 @@ from dfs.net.security.key_tokens import (
     sign_receipt,
     write_scope,
 )
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime.clock import Clock
 
 MessageT = TypeVar("MessageT", bound=m.Message)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dfs.clock import Clock
 from dfs.errors import NotFound
 from dfs.master.access.control import AccessControl
 from dfs.master.component import Component
@@ -14,6 +13,7 @@ from dfs.master.state.operations.declarations import read, request
 from dfs.master.state.operations.rights import ANY, LIST, NODE_ONLY, Need, Rights, on_root
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.runtime.clock import Clock
 
 
 class KeyRequests:

@@ -10,11 +10,7 @@ from collections.abc import Sized
 from dataclasses import dataclass, field
 from typing import Final
 
-from dfs.clock import Clock
 from dfs.errors import LimitExceeded, Overloaded, QuotaExceeded
-from dfs.formatting import size_text
-from dfs.ids import ChunkHandle, allocated_ms
-from dfs.log import get_logger
 from dfs.master.files.chunk_locator import KEEP_WITHIN_S
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.unclaimed import Unclaimed
@@ -26,6 +22,10 @@ from dfs.master.state.queries.confinement import Subtree
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.master.state.tree.tails import APPENDERS_MAX
 from dfs.net import messages as m
+from dfs.rules.formatting import size_text
+from dfs.rules.ids import ChunkHandle, allocated_ms
+from dfs.runtime.clock import Clock
+from dfs.runtime.log import get_logger
 
 KEY_PUTS_MAX: Final = WRITERS_MAX // KEY_SHARE  # uploads that last long enough to need keepalives
 KEY_APPENDERS_MAX: Final = APPENDERS_MAX // KEY_SHARE

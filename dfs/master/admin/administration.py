@@ -12,9 +12,6 @@ from pathlib import Path
 
 from dfs.config import DiskRate
 from dfs.errors import Conflict, InvalidArgument, NotFound, Overloaded
-from dfs.formatting import shell_quote
-from dfs.ids import ServerId, id_text
-from dfs.log import get_logger
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.component import Component
 from dfs.master.deletion.pins import Pins
@@ -37,6 +34,9 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import CheckpointStatus, PlannedMove
 from dfs.raft.replicated_log import ReplicatedLog
+from dfs.rules.formatting import shell_quote
+from dfs.rules.ids import ServerId, id_text
+from dfs.runtime.log import get_logger
 
 UNKNOWN_SHOWN_MAX = 8  # maximum number of servers listed in an error message
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dfs.feature_level import LEVEL
-from dfs.ids import ServerId
 from dfs.master.access.audit import AuditLog
 from dfs.master.access.replies import cluster_status
 from dfs.master.backup.coordinator import BackupCoordinator
@@ -31,6 +29,8 @@ from dfs.master.state.queries.space import tallied_space
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.parts import ServerStatus
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ServerId
 
 AVOIDED_AFTER_S = 15.0  # of exclusions by clients; one failure makes a client exclude a server for 10 s
 

@@ -22,7 +22,7 @@ from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, rea
 from dfs.raft.storage.journal import Journal, disk_error
 from dfs.raft.storage.offline import DRAFT, LogEnd, keep_stopped, read_data_dir, require_stopped
 from dfs.raft.storage.origin import Origin, digest_of, save_origin
-from dfs.startup.data_mounts import NEW_DISK_FILE
+from dfs.runtime.data_mounts import NEW_DISK_FILE
 from dfs.system.files import sync_directory
 
 NOTHING = b"\x01"  # a log entry without commands

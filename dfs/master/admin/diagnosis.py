@@ -11,7 +11,6 @@ from functools import cache
 
 from dfs import paths
 from dfs.errors import InvalidArgument
-from dfs.ids import ChunkHandle
 from dfs.master.component import Component
 from dfs.master.files.chunk_locator import ServerTable
 from dfs.master.files.inline import InlineChunks
@@ -44,6 +43,7 @@ from dfs.net.parts import (
 )
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 from dfs.net.stamps import public_path
+from dfs.rules.ids import ChunkHandle
 
 
 class Diagnosis:

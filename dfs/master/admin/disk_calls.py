@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Final, TypeVar
 
 from dfs import errors
-from dfs.clock import Clock, Deadline
-from dfs.feature_level import LEVEL_DISKS
 from dfs.master.connections import Connections
 from dfs.master.raft_state import MasterState
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
 from dfs.net.security.auth import Rights, sign_token
+from dfs.rules.feature_level import LEVEL_DISKS
+from dfs.runtime.clock import Clock, Deadline
 
 CALL_TIMEOUT_S: Final = 5.0  # for a chunk server to answer a question
 DELETE_TIMEOUT_S: Final = 20.0  # for it to delete one page of strays; also the lifetime of the tokens

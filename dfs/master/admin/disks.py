@@ -6,8 +6,6 @@ The leader keeps no state for it, so the request can be repeated on any leader.
 from __future__ import annotations
 
 from dfs import errors
-from dfs.formatting import size_text
-from dfs.log import get_logger
 from dfs.master.admin.administration import ServerAdministration
 from dfs.master.admin.disk_calls import NOT_REACHED, DiskCalls
 from dfs.master.component import Component
@@ -21,6 +19,8 @@ from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.rules.formatting import size_text
+from dfs.runtime.log import get_logger
 
 log = get_logger(__name__)
 

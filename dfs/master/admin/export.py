@@ -2,7 +2,7 @@
 
 Line 1 is the header. It is followed by one record per line in dump order, and by a trailer with the number of records
 of each type and the CRC32C of all preceding bytes. IDs are hexadecimal, sizes are in bytes, and times are in
-milliseconds since the epoch. The header includes the feature level (dfs.feature_level) unless that is level 1.
+milliseconds since the epoch. The header includes the feature level (dfs.rules.feature_level) unless that is level 1.
 
 An import validates all lines before dfs.master.admin.data_directory writes anything.
 
@@ -20,10 +20,7 @@ from typing import Any
 
 import msgspec
 
-from dfs.checksum import crc32c
 from dfs.errors import DfsError, StorageCorrupt, VersionMismatch
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES
-from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import rows
 from dfs.master.state.checkpoint.checkpoint import PIECE_SIZE, read_piece
@@ -36,6 +33,9 @@ from dfs.master.state.tree.snapshots import SnapshotRow
 from dfs.master.state.tree.trash import TrashRow
 from dfs.master.state.tree.unlinked import UnlinkedRow
 from dfs.paths import SNAPSHOTS, join
+from dfs.rules.checksum import crc32c
+from dfs.rules.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES
+from dfs.rules.ids import ChunkHandle
 
 FORMAT = "dfs-export"
 FORMAT_VERSION = 1

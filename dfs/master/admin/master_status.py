@@ -7,8 +7,6 @@ import shutil
 import dfs
 from dfs.config import ClusterConfig
 from dfs.errors import ConfigError
-from dfs.feature_level import LEVEL
-from dfs.log import unexpected
 from dfs.master.admin.state_summary import summarize_state
 from dfs.master.component import Component
 from dfs.master.host import Host
@@ -20,6 +18,8 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import MasterStatus
 from dfs.raft.replicated_log import ReplicatedLog
+from dfs.rules.feature_level import LEVEL
+from dfs.runtime.log import unexpected
 from dfs.system.boot import boot_id, is_boot_id_masked
 
 

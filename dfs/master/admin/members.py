@@ -6,11 +6,8 @@ import asyncio
 import contextlib
 from typing import Final, Literal
 
-from dfs.clock import Deadline
 from dfs.config import NAME, load_config
 from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument, NotLeader, Unsupported
-from dfs.feature_level import LEVEL_MEMBERS
-from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.connections import Connections
 from dfs.master.leadership import Leadership
@@ -22,6 +19,9 @@ from dfs.net.aio.server import RequestContext
 from dfs.raft.change_plan import MemberChange
 from dfs.raft.replicated_log import ReplicatedLog
 from dfs.rules.addresses import split_address
+from dfs.rules.feature_level import LEVEL_MEMBERS
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 WORK_S: Final = 0.5  # after this time a request reports its progress, well within a client's attempt timeout
 PING_TIMEOUT_S: Final = 0.7

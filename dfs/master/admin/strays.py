@@ -15,10 +15,6 @@ from collections.abc import Callable
 from typing import Final
 
 from dfs import errors
-from dfs.clock import Deadline
-from dfs.formatting import count_text
-from dfs.ids import ChunkHandle
-from dfs.log import get_logger
 from dfs.master.admin.administration import ServerAdministration
 from dfs.master.admin.disk_calls import DELETE_TIMEOUT_S, NOT_REACHED, DiskCalls
 from dfs.master.backup.coordinator import BackupCoordinator
@@ -41,6 +37,10 @@ from dfs.master.state.queries.space import space_status
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.rules.formatting import count_text
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 TAILS_PER_PAGE: Final = 16  # each needs a call to every server, and a seal
 STATE_MISSING: Final = (

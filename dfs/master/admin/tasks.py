@@ -15,15 +15,15 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dfs.clock import Deadline
 from dfs.errors import IN_PROGRESS, DfsError, Overloaded
-from dfs.feature_level import LEVEL_ID_SKIPS
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.healing.tasks import Removal
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.rules.feature_level import LEVEL_ID_SKIPS
+from dfs.runtime.clock import Deadline
 
 KINDS: Final = (
     m.TakeBackup,

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 
 from dfs.errors import Conflict, DfsError
-from dfs.log import get_logger
 from dfs.master.cluster_clock import TOLERANCE_MS, poll_clock
 from dfs.master.component import Component
 from dfs.master.connections import Connections
@@ -20,6 +19,7 @@ from dfs.master.state.operations.levels import require_level
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.runtime.log import get_logger
 
 NAMES_SHOWN_MAX = 10
 

@@ -1,4 +1,4 @@
-"""Finish an upgrade: find nodes that run an older version, and raise the feature level (dfs.feature_level).
+"""Finish an upgrade: find nodes that run an older version, and raise the feature level (dfs.rules.feature_level).
 
 Only an administrator finishes an upgrade; until then, every node can be rolled back to the previous release. A cluster
 that has never stored a file has nothing to roll back to, so it moves to the newest level once all its masters are up.
@@ -12,12 +12,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from dfs.clock import Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import Overloaded
-from dfs.feature_level import LEVEL, LEVEL_FIRST
-from dfs.ids import new_nonzero_id
-from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.legacy.released_readers import HOLD_MS
@@ -30,6 +26,10 @@ from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.raft.replicated_log import ReplicatedLog
+from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
+from dfs.rules.ids import new_nonzero_id
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 MISSING_SHOWN_MAX = 100  # maximum number of nodes listed in one reply
 RAISE_WAIT_S = 1.0  # for all masters to persist the new level; shorter than a client's request timeout

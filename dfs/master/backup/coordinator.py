@@ -16,10 +16,6 @@ from itertools import islice
 from typing import Final
 
 from dfs.errors import Conflict, DfsError, DiskFailed, NotEnoughServers, NotFound, Overloaded, Unsupported
-from dfs.feature_level import LEVEL_BACKUPS
-from dfs.formatting import names_text, size_text
-from dfs.ids import ServerId
-from dfs.log import get_logger
 from dfs.master.backup import retention, schedule
 from dfs.master.backup.copies import BackupCopies, file_crc
 from dfs.master.backup.offline_exports import send_request
@@ -44,6 +40,10 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.raft.replicated_log import ReplicatedLog
 from dfs.raft.storage.checkpoint import WRITE_TIMEOUT_S, verify_checkpoint
+from dfs.rules.feature_level import LEVEL_BACKUPS
+from dfs.rules.formatting import names_text, size_text
+from dfs.rules.ids import ServerId
+from dfs.runtime.log import get_logger
 
 OVERDUE_MARGIN_S: Final = 300.0  # a backup is overdue this long after two intervals
 SERVERS_TRIED_MAX: Final = 32  # per backup

@@ -12,16 +12,16 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from dfs.checksum import crc32c
-from dfs.clock import Clock, Deadline
 from dfs.errors import DfsError, DiskFailed, ProtocolError
-from dfs.ids import ServerId
-from dfs.log import get_logger
 from dfs.master.backup.schedule import Server
 from dfs.master.connections import Connections
 from dfs.net import messages as m
 from dfs.net.aio.channel import AioChannel
 from dfs.net.security.auth import Rights, sign_token
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ServerId
+from dfs.runtime.clock import Clock, Deadline
+from dfs.runtime.log import get_logger
 
 CALL_TIMEOUT_S: Final = 15.0
 DISK_RATE_MIN: Final = 5 * 1024 * 1024  # bytes per second; extends the timeout of calls that process a whole backup

@@ -11,10 +11,7 @@ from typing import Final
 
 import msgspec
 
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.feature_level import LEVEL_BACKUPS
-from dfs.log import get_logger
 from dfs.master.connections import Connections
 from dfs.master.deletion.pins import allocation_times
 from dfs.master.leader_calls import call_leader
@@ -22,6 +19,9 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.request_files import write_request
 from dfs.net import messages as m
+from dfs.rules.feature_level import LEVEL_BACKUPS
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 REQUEST_FILE: Final = Path("raft", "export.json")
 RETRY_S: Final = 0.2

@@ -7,8 +7,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from dfs.ids import ServerId
 from dfs.master.deletion.pins import GarbageUsage
+from dfs.rules.ids import ServerId
 
 COPIES_MIN: Final = 3  # copies of a backup, even if files have fewer replicas
 COPIES_DURABLE: Final = 2  # copies without which a backup does not replace the previous one

@@ -22,9 +22,6 @@ import msgspec
 
 from dfs import paths
 from dfs.errors import DfsError, InvalidArgument, NotADirectory, NotEnoughServers, Overloaded, ReadOnly, Unsupported
-from dfs.feature_level import LEVEL_COMPACTION
-from dfs.ids import ID_SIZE, ChunkHandle
-from dfs.log import get_logger
 from dfs.master.children import Child
 from dfs.master.compaction.copies import CopiedFiles
 from dfs.master.compaction.coverage import Coverage, coverage_fingerprint, member_size_min
@@ -48,6 +45,9 @@ from dfs.net.aio.server import RequestContext
 from dfs.net.messages import CompactionStatus, SpaceUsage
 from dfs.net.parts import SpaceStatus
 from dfs.net.security.caller import NODE, Caller
+from dfs.rules.feature_level import LEVEL_COMPACTION
+from dfs.rules.ids import ID_SIZE, ChunkHandle
+from dfs.runtime.log import get_logger
 
 WORKER: Final = "dfs.client.workers.compaction"
 SURVEY_DUTY: Final = 0.05  # largest share of one CPU that background surveys use

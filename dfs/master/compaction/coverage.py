@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from dfs import paths
-from dfs.ids import ChunkHandle, allocated_ms
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_tree import Page
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below
 from dfs.master.state.tree.sharing import Visited
+from dfs.rules.ids import ChunkHandle, allocated_ms
 
 MEMBER_SIZE_MIN: Final = 1024 * 1024  # a smaller chunk is not worth the memory of a group, and is packed first
 AGE_CHECKS: Final = 8  # surveys of an unchanged state within a policy's delay

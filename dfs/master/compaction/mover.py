@@ -14,9 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from dfs.erasure import Code
 from dfs.errors import DeadlineExceeded, DfsError, NotEnoughServers
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.children import Child
 from dfs.master.compaction.plan import Job
 from dfs.master.files.chunk_locator import ChunkLocator, ServerTable, server_info
@@ -33,7 +31,9 @@ from dfs.net.copy_orders import CopyOrder, CopyResult
 from dfs.net.messages import ErrorReply
 from dfs.net.parts import LocatedChunk, NewChunk, NewExtent
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
-from dfs.protection import Losses, promised_losses, replica_losses
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.rules.protection import Losses, promised_losses, replica_losses
 
 COPY_TIMEOUT_S: Final = 240.0  # shorter than the time after which an uncommitted chunk is abandoned
 TRIES_MAX: Final = 3  # replication chains for one job

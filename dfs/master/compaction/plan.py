@@ -22,8 +22,6 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from dfs.feature_level import LEVEL_CODED_COPIES
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.compaction.coverage import MEMBER_SIZE_MIN
 from dfs.master.compaction.survey import Area, Range, Survey, Use, covered, union
 from dfs.master.state.content import extent_tree, extents
@@ -34,6 +32,8 @@ from dfs.master.state.queries.files import is_held
 from dfs.master.state.queries.groups import code_to_keep
 from dfs.master.state.tree.namespace import files_below
 from dfs.master.state.tree.nodes import File, Node
+from dfs.rules.feature_level import LEVEL_CODED_COPIES
+from dfs.rules.ids import ChunkHandle, ServerId
 
 COPIED_PER_RECLAIMED: Final = 4  # a chunk is rewritten when that copies at most this many bytes per reclaimed byte
 EXTENT_WEIGHT: Final = 1024  # removing an extent is worth as much as reclaiming this many bytes

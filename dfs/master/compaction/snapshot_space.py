@@ -13,13 +13,13 @@ from functools import lru_cache, reduce
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple, TypeAlias
 
-from dfs.ids import ChunkHandle
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_pages import PageTable
 from dfs.master.state.content.extent_tree import Page
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node
 from dfs.net.messages import SnapshotSpace, SnapshotUsage
+from dfs.rules.ids import ChunkHandle
 
 Vertex: TypeAlias = EntryTable[Node] | tuple[Node, ...] | Page
 Range: TypeAlias = tuple[int, int]  # start, stop

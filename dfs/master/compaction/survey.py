@@ -12,13 +12,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple, TypeAlias
 
 from dfs import paths
-from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_tree import Page
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import Directory, File, Node, decode_names
 from dfs.master.state.tree.sharing import Visited
 from dfs.net.messages import SpaceUsage
+from dfs.rules.ids import ID_SIZE, ChunkHandle
 
 Range: TypeAlias = tuple[int, int]  # start, stop
 

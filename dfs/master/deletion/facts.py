@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dfs.clock import Clock
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.deletion.pins import Pins
 from dfs.master.deletion.rule import Facts, Form, Membership, is_stray
@@ -14,7 +12,9 @@ from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state.queries.groups import is_protecting
 from dfs.master.state.views import ChunkView
 from dfs.net.parts import ReplicaReport
-from dfs.protection import DOMAINS_PROMISED, group_losses
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.rules.protection import DOMAINS_PROMISED, group_losses
+from dfs.runtime.clock import Clock
 
 
 class FactFinder:

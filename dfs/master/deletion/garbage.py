@@ -6,9 +6,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import islice
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.servers.delete_queue import DeleteOrders
 from dfs.master.state.views import GarbageChunk
+from dfs.rules.ids import ChunkHandle, ServerId
 
 SCAN_MAX = 10_000  # garbage chunks examined per task run: about 5 ms
 WATERMARK_CHUNKS = 2  # a server is under space pressure if it has no room for this many chunks,

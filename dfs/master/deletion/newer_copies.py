@@ -16,10 +16,7 @@ from typing import Final
 
 import msgspec
 
-from dfs.clock import Deadline
 from dfs.errors import Conflict, DfsError, ProtocolError
-from dfs.feature_level import LEVEL_IMPORTS, LEVEL_KEPT_COPIES
-from dfs.log import get_logger
 from dfs.master.connections import Connections
 from dfs.master.deletion.legacy.descriptions import describes
 from dfs.master.deletion.rollback import RollbackGuard
@@ -33,6 +30,9 @@ from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.blocking.channel import expect
+from dfs.rules.feature_level import LEVEL_IMPORTS, LEVEL_KEPT_COPIES
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 REQUEST_FILE: Final = Path("raft", "newer-copies.json")
 ASK_TIMEOUT_S: Final = 2.0

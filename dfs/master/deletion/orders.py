@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from dfs.clock import Clock
-from dfs.ids import ChunkHandle, ServerId, allocated_ms
 from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.rule import Decision, Facts, Form, Membership, decide, is_redundant
@@ -20,6 +18,8 @@ from dfs.master.servers.sessions import ServerSession
 from dfs.master.servers.view import ClusterView
 from dfs.net import messages as m
 from dfs.net.parts import DeleteReplica, ReplicaReport
+from dfs.rules.ids import ChunkHandle, ServerId, allocated_ms
+from dfs.runtime.clock import Clock
 
 DAMAGED_PER_BEAT: Final = 200  # damaged replicas considered for deletion per heartbeat: about 2 ms
 TAILS_PER_SLICE: Final = 200  # tails decided between two yields to the event loop: about 2 ms

@@ -15,13 +15,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dfs.errors import Overloaded
-from dfs.ids import ChunkHandle, ServerId, allocated_ms
 from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.backups import Backups, Pin
 from dfs.master.state.commands import ChangeReplicas
 from dfs.master.state.views import GarbageChunk
 from dfs.net.messages import Message
+from dfs.rules.ids import ChunkHandle, ServerId, allocated_ms
 
 SLICE_SIZE: Final = 2000  # chunks examined between two yields to the event loop: a few milliseconds
 

@@ -13,11 +13,7 @@ from __future__ import annotations
 
 import os
 
-from dfs.clock import Deadline
 from dfs.errors import Conflict
-from dfs.feature_level import LEVEL_HISTORY
-from dfs.ids import ServerId, id_text, new_nonzero_id
-from dfs.log import get_logger
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness, replaced_servers
@@ -25,7 +21,11 @@ from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.protection import is_enough_to_start
+from dfs.rules.feature_level import LEVEL_HISTORY
+from dfs.rules.ids import ServerId, id_text, new_nonzero_id
+from dfs.rules.protection import is_enough_to_start
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 BARRIER_TIMEOUT_S = 2.0  # less than a chunk server waits for the reply to a heartbeat
 SERVER_WAIT_S = 10.0  # for a running chunk server to find a new leader; well within a client's timeout

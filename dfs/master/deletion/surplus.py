@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import takewhile
 
-from dfs.ids import ChunkHandle, ServerId
+from dfs.rules.ids import ChunkHandle, ServerId
 
 TRIMS_WAITING_MAX = 20_000  # per server: unlisted replicas awaiting deletion
 

@@ -8,15 +8,15 @@ from collections.abc import Mapping
 from itertools import takewhile
 from typing import Final
 
-from dfs.clock import Clock, Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import DfsError
-from dfs.ids import ChunkHandle, ServerId
-from dfs.log import get_logger
 from dfs.master.connections import Connections
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
 from dfs.net.security.auth import Rights, sign_token
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.runtime.clock import Clock, Deadline
+from dfs.runtime.log import get_logger
 
 VERIFY_TIMEOUT_S: Final = 60.0  # for a busy disk to read a whole chunk
 WAIT_S: Final = 1.0  # within one tail report; a slower verification serves the server's next report

@@ -8,8 +8,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from dfs.errors import Conflict, DfsError, NotEnoughServers
-from dfs.ids import ChunkHandle, ServerId, id_text
-from dfs.log import get_logger
 from dfs.master.erasure.placement import Placement
 from dfs.master.erasure.plan import Job
 from dfs.master.files.chunk_locator import ChunkLocator
@@ -23,7 +21,9 @@ from dfs.master.servers.view import ClusterView, Liveness, why_ineligible
 from dfs.master.state.commands import FormGroups
 from dfs.master.state.queries.groups import replicas_to_leave
 from dfs.master.state.views import ChunkView
-from dfs.protection import group_losses, promised_losses, replica_losses
+from dfs.rules.ids import ChunkHandle, ServerId, id_text
+from dfs.rules.protection import group_losses, promised_losses, replica_losses
+from dfs.runtime.log import get_logger
 
 log = get_logger(__name__)
 

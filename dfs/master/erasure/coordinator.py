@@ -13,9 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.erasure import Code
 from dfs.errors import DfsError, NotEnoughServers
-from dfs.log import get_logger
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.compaction.compactor import POLL_S, SURVEY_DUTY, SURVEY_TIMEOUT_S, Compactor
 from dfs.master.compaction.coverage import Coverage, coverage_fingerprint, member_size_min
@@ -41,7 +39,9 @@ from dfs.master.state.queries.groups import why_code_is_refused
 from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.protection import domain_limit, why_unplaceable
+from dfs.rules.erasure import Code
+from dfs.rules.protection import domain_limit, why_unplaceable
+from dfs.runtime.log import get_logger
 
 PASS_MIN_S: Final = 30.0  # a pass ends after this time, once the duty cycle allows a new plan
 FAILURES_MAX: Final = 8  # failed jobs that end a pass

@@ -7,13 +7,13 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from itertools import islice
 from typing import Final
 
-from dfs.erasure import Code
-from dfs.ids import ServerId
 from dfs.master.healing.copysets import copysets
 from dfs.master.healing.placement import choose_server
 from dfs.master.healing.server_set import ServerSnapshot
 from dfs.master.state.views import ChunkView
-from dfs.protection import Occupancy, domain_limit
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ServerId
+from dfs.rules.protection import Occupancy, domain_limit
 
 TRIES_MAX: Final = 200  # assignments of data members to their replicas; the first nearly always fits
 SETS_TRIED_MAX: Final = 8  # copysets, before any servers are used

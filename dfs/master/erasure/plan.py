@@ -14,8 +14,6 @@ from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from dfs.erasure import DESCRIPTION_SIZE_MAX, UNREADABLE, Code
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.compaction.coverage import Claim, Coverage
 from dfs.master.healing.group_health import GroupHealth, can_leave
 from dfs.master.healing.server_set import ServerSet
@@ -24,6 +22,8 @@ from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.groups import replicas_to_leave
 from dfs.master.state.views import ChunkView, Group
 from dfs.net.messages import ErasureUsage
+from dfs.rules.erasure import DESCRIPTION_SIZE_MAX, UNREADABLE, Code
+from dfs.rules.ids import ChunkHandle, ServerId
 
 LENGTH_RATIO: Final = 1.15  # chunks whose lengths differ by less than this factor are grouped in file order
 FILL_MIN: Final = 0.9  # share of a group's capacity below which it is sparse

@@ -12,13 +12,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dfs.checksum import crc_of_zeros
-from dfs.clock import Clock
 from dfs.config import ClusterConfig
 from dfs.errors import SERVERS_FULL, InvalidArgument, NotEnoughServers, Unsupported
-from dfs.feature_level import LEVEL_INLINE, LEVEL_WRITERS
-from dfs.formatting import size_text
-from dfs.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
 from dfs.master.files.file_versions import FileVersions
 from dfs.master.files.sampling import ChainSampler, candidate_of, fast_enough
 from dfs.master.healing.group_layout import GroupLocations
@@ -36,8 +31,13 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import saturated
 from dfs.net.security.auth import TOKEN_CACHE_SIZE, ClusterKey, Rights, sign_token
-from dfs.protection import promised_losses, replica_losses
-from dfs.small_data import INLINE_SIZE_MAX
+from dfs.rules.checksum import crc_of_zeros
+from dfs.rules.feature_level import LEVEL_INLINE, LEVEL_WRITERS
+from dfs.rules.formatting import size_text
+from dfs.rules.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
+from dfs.rules.protection import promised_losses, replica_losses
+from dfs.rules.small_data import INLINE_SIZE_MAX
+from dfs.runtime.clock import Clock
 
 LOCATE_MANY_EXTENTS_MAX = 4_000  # per LocateManyReply; takes the master about 20 ms
 INLINE_REPLY_SIZE_MAX = 512 * 1024  # a reply ends after this many bytes of inline chunks; the next page has the rest

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dfs.errors import Overloaded
-from dfs.ids import ID_SIZE
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.files.recalls import Recalls
 from dfs.master.leadership import Leadership
@@ -25,6 +24,7 @@ from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.paths import ROOT
+from dfs.rules.ids import ID_SIZE
 
 GRANT_WITHIN_S: Final = 5.0  # a delegate that is not in the state this long after its last request is forgotten
 # Fractions of the recall timeout at which a delegate is narrowed:

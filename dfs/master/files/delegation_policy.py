@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from dfs.errors import Conflict, NotEnoughServers
-from dfs.ids import ID_SIZE
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.files.recalls import Recalls
@@ -17,6 +16,7 @@ from dfs.master.state.operations.levels import require_level
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.paths import is_below, shown
+from dfs.rules.ids import ID_SIZE
 
 CONTESTED_S: Final = 2.0  # a path that a request has waited for is not delegated for this long, so its retry succeeds
 CONTESTED_MAX: Final = 1000  # paths; the oldest is forgotten

@@ -13,10 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dfs.clock import Clock
 from dfs.errors import Conflict, InvalidArgument, IsADirectory, NotADirectory, NotFound
-from dfs.feature_level import LEVEL_EXTENT_PAGES
-from dfs.ids import ChunkHandle, allocated_ms
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import PAGE_MAX, Page
@@ -26,6 +23,9 @@ from dfs.master.state.views import ChunkView, ExtentsView
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.paths import shown
+from dfs.rules.feature_level import LEVEL_EXTENT_PAGES
+from dfs.rules.ids import ChunkHandle, allocated_ms
+from dfs.runtime.clock import Clock
 
 RETAIN_S: Final = 3600.0  # after the last request for a version, and after the release of a chunk
 VERSIONS_MAX: Final = 4096  # the least recently used version is dropped first

@@ -19,12 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs.checksum import crc32c
-from dfs.clock import Clock, Deadline
 from dfs.errors import DfsError, NotEnoughServers, Overloaded, ProtocolError
-from dfs.feature_level import LEVEL_INLINE
-from dfs.ids import ChunkHandle, ServerId
-from dfs.log import get_logger
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.connections import Connections
 from dfs.master.files.chunk_locator import ChunkLocator
@@ -42,6 +37,11 @@ from dfs.net.aio.server import RequestContext
 from dfs.net.messages import STORE_MANY_SIZE_MAX
 from dfs.net.parts import NewChunk, ReplicaReport
 from dfs.net.security.auth import Rights, joint_handle, sign_token
+from dfs.rules.checksum import crc32c
+from dfs.rules.feature_level import LEVEL_INLINE
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.runtime.clock import Clock, Deadline
+from dfs.runtime.log import get_logger
 
 KEPT_MAX: Final = MEMORY_MAX // 2  # the newest chunks stay inline up to this many bytes of memory
 MOVE_BATCH: Final = 1000  # chunks per move; each move is recorded by one command

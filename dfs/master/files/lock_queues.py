@@ -27,10 +27,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs.clock import Clock
 from dfs.errors import DfsError, Unsupported
-from dfs.feature_level import LEVEL_LOCK_QUEUES
-from dfs.ids import ID_SIZE
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -44,6 +41,9 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict
 from dfs.net.security.caller import Caller
+from dfs.rules.feature_level import LEVEL_LOCK_QUEUES
+from dfs.rules.ids import ID_SIZE
+from dfs.runtime.clock import Clock
 
 PRESENT_S: Final = 2.0  # a waiter that is silent for longer, or does not use its turn within this time, delays nobody
 FORGET_S: Final = 60.0  # a silent waiter keeps its place for this long

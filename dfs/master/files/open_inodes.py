@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dfs.errors import InvalidArgument, LimitExceeded, Unsupported
-from dfs.ids import ID_SIZE
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -14,6 +13,7 @@ from dfs.master.state.operations.rights import LIST, on_root
 from dfs.master.state.queries.open_files import plan_pins
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.rules.ids import ID_SIZE
 
 
 class OpenInodes:

@@ -14,10 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from dfs.clock import Clock, Deadline
 from dfs.errors import DfsError
-from dfs.ids import id_text
-from dfs.log import get_logger
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -33,6 +30,9 @@ from dfs.master.state.operations.rights import ANY, on_root
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.lock_ranges import LockKey
+from dfs.rules.ids import id_text
+from dfs.runtime.clock import Clock, Deadline
+from dfs.runtime.log import get_logger
 
 WAIT_MAX_S: Final = 1.0  # how long the leader holds a request; clients treat a longer silence as a failure
 STEP_MAX_S: Final = 3.0  # a longer time between two requests counts as this much, because the leader may have stalled

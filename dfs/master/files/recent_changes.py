@@ -13,9 +13,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final, TypeAlias
 
-from dfs.clock import Clock, Deadline
 from dfs.errors import InvalidArgument
-from dfs.ids import SessionId
 from dfs.master.component import Component
 from dfs.master.files.watches import Watch, Watches
 from dfs.master.leadership import Leadership
@@ -24,6 +22,8 @@ from dfs.master.state.operations.declarations import Change, select
 from dfs.net import messages as m
 from dfs.net.messages.changes import WATCH_RANGES_MAX, WATCH_SHIFT_MAX
 from dfs.paths import INODE_MARK
+from dfs.rules.ids import SessionId
+from dfs.runtime.clock import Clock, Deadline
 
 CHANGES_MAX: Final = 100_000  # changes retained, about 200 bytes each
 PATHS_MAX: Final = 10_000  # paths and inodes per reply; more are reported as a gap

@@ -19,10 +19,6 @@ from itertools import islice
 from typing import Final
 
 from dfs import errors
-from dfs.feature_level import LEVEL_YIELDING_TRASH
-from dfs.formatting import size_text
-from dfs.ids import ServerId
-from dfs.log import get_logger
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.deletion.garbage import SCAN_MAX, shortfall
@@ -38,6 +34,10 @@ from dfs.master.state.tree.key_trash import STEP_MAX
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import saturated
+from dfs.rules.feature_level import LEVEL_YIELDING_TRASH
+from dfs.rules.formatting import size_text
+from dfs.rules.ids import ServerId
+from dfs.runtime.log import get_logger
 
 STEP_CHUNKS: Final = 4  # the most space that one step frees on each server; a step delays writes by some seconds
 SETTLE_BEATS: Final = 3  # heartbeats until a server reports the space of deleted replicas

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from statistics import median_low
 
-from dfs.clock import Clock
 from dfs.config import ClusterConfig
-from dfs.ids import ServerId
 from dfs.master.healing.placement import Candidate, DomainIndex, plan_chains
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.suspects import LINK
 from dfs.master.servers.view import ClusterView, ServerView, why_ineligible, working_disk_count
-from dfs.protection import Location
+from dfs.rules.ids import ServerId
+from dfs.rules.protection import Location
+from dfs.runtime.clock import Clock
 
 SAMPLES_MAX = 3  # tried per chunk before the caller examines all servers
 

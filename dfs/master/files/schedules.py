@@ -8,9 +8,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dfs.clock import Deadline
 from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown, Overloaded
-from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.leadership import TASK_TIMEOUT_S, Leadership
@@ -21,6 +19,8 @@ from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import LIST, on_path
 from dfs.net import messages as m
 from dfs.paths import ROOT
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 RUNS_MAX: Final = 50  # commands per run; the next run continues
 RETRY_S: Final = 30.0  # between the attempts of a failing schedule

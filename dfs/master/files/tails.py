@@ -18,12 +18,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 
 from dfs import errors
-from dfs.clock import Clock, Deadline
 from dfs.config import ClusterConfig
-from dfs.feature_level import LEVEL_ATTRIBUTES
-from dfs.formatting import shell_quote, size_text
-from dfs.ids import ChunkHandle, ServerId
-from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.connections import Connections
 from dfs.master.deletion.orders import Deletions
@@ -55,6 +50,11 @@ from dfs.net.parts import Kind, ReplicaReport
 from dfs.net.security.auth import Rights
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import is_below, shown
+from dfs.rules.feature_level import LEVEL_ATTRIBUTES
+from dfs.rules.formatting import shell_quote, size_text
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.runtime.clock import Clock, Deadline
+from dfs.runtime.log import get_logger
 
 CREATE_TRIES_MAX = 4  # chains tried for one tail
 QUOTA_SHARES = 8  # a tail reserves one share of the remaining quota; each open tail under it adds a share

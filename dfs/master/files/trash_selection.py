@@ -7,12 +7,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from dfs.ids import ChunkHandle
 from dfs.master.state.content import extents
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node
 from dfs.master.state.tree.trash import Trashed
 from dfs.paths import is_saved_path
+from dfs.rules.ids import ChunkHandle
 
 SCANNED_MAX: Final = 10_000  # files, directories and extents that one selection reads
 SELECTED_MAX: Final = 20_000  # entries

@@ -5,10 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.ids import new_session_id
-from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.connections import Connections
 from dfs.master.leader_calls import call_leader
@@ -18,8 +15,11 @@ from dfs.master.state.tree.file_walk import entries_in, visible_after
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.parts import CallId
-from dfs.partial_names import KEPT_S, is_partial_file, is_saved_upload
 from dfs.paths import basename
+from dfs.rules.ids import new_session_id
+from dfs.rules.partial_names import KEPT_S, is_partial_file, is_saved_upload
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 STEP_MAX: Final = 1000  # entries examined per run, which takes about a millisecond
 FIRST_REST_RUNS: Final = 60  # a master that has just started has more urgent work
@@ -29,7 +29,7 @@ log = get_logger(__name__)
 
 
 class UploadExpiryTask:
-    """Scans the namespace for the directories of dfs.partial_names. A deletion is an ordinary request to the leader."""
+    """Scans for the directories of dfs.rules.partial_names. A deletion is an ordinary request to the leader."""
 
     name = "upload_expiry"
     interval_s = 1.0

@@ -8,7 +8,6 @@ from itertools import islice
 from typing import Final
 
 from dfs.errors import Conflict, Overloaded
-from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.files.pacing import Pacer
 from dfs.master.leadership import Leadership
@@ -16,6 +15,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireVersions
 from dfs.master.state.tree.nodes import Directory
 from dfs.master.state.versions.expiry import ExpiryScan
+from dfs.runtime.log import get_logger
 
 STEP_MAX: Final = 200  # names and versions examined at a time; the paths of all fit in one command
 STEPS_MAX: Final = 25  # per run, which then takes a few percent of the leader's time

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from dfs.feature_level import LEVEL_SWEEP_TURNS
 from dfs.master.component import Component
 from dfs.master.files.pacing import Pacer
 from dfs.master.leadership import Leadership
@@ -14,6 +13,7 @@ from dfs.master.state.commands import ContinueSweep, ExpireTrash
 from dfs.master.state.tree.nodes import count_nodes
 from dfs.master.state.versions import sweeps
 from dfs.master.tasks import run_and_log_errors
+from dfs.rules.feature_level import LEVEL_SWEEP_TURNS
 
 # Pauses make a sweep about five times as long. Without them, the move of a tree of this size takes about as long as
 # the default timeout of the requests that wait for it.

@@ -10,11 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from dfs.clock import Clock
 from dfs.errors import Conflict, Overloaded
-from dfs.feature_level import LEVEL_WRITERS
-from dfs.ids import allocated_ms, new_nonzero_id
-from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.files.chunk_locator import KEEP_WITHIN_S
 from dfs.master.healing.reports import CLASSIFIED_PER_SLICE, Reports
@@ -26,6 +22,10 @@ from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import APPEND, on_root
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.rules.feature_level import LEVEL_WRITERS
+from dfs.rules.ids import allocated_ms, new_nonzero_id
+from dfs.runtime.clock import Clock
+from dfs.runtime.log import get_logger
 
 CLOCK_LATE_MAX_MS = 10_000  # maximum lag of the state clock while uncommitted chunks are waiting to expire
 PAUSE_DETECTION_RUNS = 3  # missed runs after which the master assumes that it may have missed keepalives too

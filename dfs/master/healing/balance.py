@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from heapq import heapify, heappop, heappush
 
-from dfs.ids import ServerId
+from dfs.rules.ids import ServerId
 
 STEPS_MAX = 1000  # steps per plan; the smallest flow is 1/STEPS_MAX of all stored bytes
 THRESHOLD_DEFAULT = 0.1  # tolerated difference in utilization: 10 percentage points

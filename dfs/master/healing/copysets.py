@@ -14,7 +14,7 @@ from hashlib import blake2b
 from math import comb
 from typing import Final, TypeAlias
 
-from dfs.ids import ServerId
+from dfs.rules.ids import ServerId
 
 RINGS: Final = 5  # sets per server
 FREE_SETS_MAX: Final = 200  # a cluster with no more possible sets than this needs no restriction

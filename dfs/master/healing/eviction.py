@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import random
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.healing.group_repair import GroupRepairTask
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import MOVE_SOURCES_MAX
@@ -17,6 +16,7 @@ from dfs.master.healing.server_set import ServerSet
 from dfs.master.healing.survey import Work, assess, may_move
 from dfs.master.healing.tasks import PLANNED_PER_SLICE, CopyScheduler
 from dfs.master.raft_state import MasterState
+from dfs.rules.ids import ChunkHandle, ServerId
 
 
 class EvictionTask:

@@ -7,10 +7,7 @@ import random
 from collections.abc import Awaitable, Container, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
 
-from dfs.clock import Deadline
-from dfs.erasure import Code
 from dfs.errors import Conflict, ProtocolError
-from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.master.connections import Connections
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.reports import Reports
@@ -22,6 +19,9 @@ from dfs.master.state.views import ChunkView
 from dfs.net import messages as m
 from dfs.net.parts import CopyReplica, GroupLayout, GroupMember, NewChunk, ReplicaReport
 from dfs.net.security.auth import Rights, sign_token
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ChunkHandle, ServerId, id_text
+from dfs.runtime.clock import Deadline
 
 CALL_TIMEOUT_S: Final = 20.0  # of a request to a chunk server, plus the time to read its group
 READ_RATE_MIN: Final = 5 * 1024 * 1024  # bytes per second

@@ -18,13 +18,13 @@ from functools import reduce
 from itertools import islice
 from typing import NamedTuple
 
-from dfs.erasure import UNREADABLE, Code
-from dfs.ids import ServerId
 from dfs.master.healing.copysets import is_restricted, replacement_rank
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Work, assess
 from dfs.master.state.content.groups import Slot
-from dfs.protection import Losses, Occupancy, domain_limit, group_losses, promised_losses, replica_losses
+from dfs.rules.erasure import UNREADABLE, Code
+from dfs.rules.ids import ServerId
+from dfs.rules.protection import Losses, Occupancy, domain_limit, group_losses, promised_losses, replica_losses
 
 HOMES_PREFERRED = 2  # of the possible new homes of a member, in a large cluster
 _MAY_RETURN = (Availability.AWAITED, Availability.EXCUSED)

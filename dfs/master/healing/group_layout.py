@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state.parts import StateParts
 from dfs.master.state.views import ChunkView, Group
 from dfs.net.parts import GroupLayout, GroupMember
+from dfs.rules.ids import ChunkHandle, ServerId
 
 
 class GroupLocations:

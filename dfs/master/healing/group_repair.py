@@ -12,8 +12,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from dataclasses import dataclass, field
 from itertools import islice
 
-from dfs.ids import ChunkHandle, ServerId
-from dfs.log import get_logger
 from dfs.master.healing.balance import MoveBudget
 from dfs.master.healing.group_health import GroupHealth, WantedCopy, dependents, undecodable
 from dfs.master.healing.group_survey import GroupSurvey
@@ -30,7 +28,9 @@ from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.content.groups import Shape
 from dfs.master.state.queries.groups import is_backed_up
 from dfs.master.state.views import Group
-from dfs.protection import Occupancy
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.rules.protection import Occupancy
+from dfs.runtime.log import get_logger
 
 ASSESSED_PER_SLICE = 25  # shapes or groups between two yields to the event loop: about 3 ms
 GROUPS_PER_BUCKET = 250  # groups examined per run and priority

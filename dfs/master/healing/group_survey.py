@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 
-from dfs.erasure import UNREADABLE
 from dfs.master.healing.group_health import GroupHealth
 from dfs.master.healing.server_set import Availability, ServerSet
 from dfs.master.healing.survey import MANY, Bucket, Survey, Work
 from dfs.master.state.content.chunkmap import Tally
 from dfs.master.state.content.groups import Shape
 from dfs.net.messages import ErasureStatus, GroupCount
-from dfs.protection import promised_losses
+from dfs.rules.erasure import UNREADABLE
+from dfs.rules.protection import promised_losses
 
 UNUSED = Bucket(Work.TRIM, (-1, 0))  # groups that no file uses
 

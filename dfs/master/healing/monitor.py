@@ -14,8 +14,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
-from dfs.ids import ChunkHandle, ServerId
-from dfs.log import get_logger
 from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.deletion.garbage import GRACE_MIN_MS, shortened_grace_ms, shortfall
 from dfs.master.healing.balance import THRESHOLD_DEFAULT, Filled
@@ -29,6 +27,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, room_of
 from dfs.master.state.commands import BALANCE_ASKED, BALANCE_STOPPED
 from dfs.master.state.content.chunkmap import Tally
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.runtime.log import get_logger
 
 BUCKET_MAX = 20_000  # chunks kept per bucket; the next scan finds the rest
 MOVES_MAX = 500  # the same limit for the bucket of one balancing flow

@@ -11,12 +11,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.deletion.surplus import SurplusReplicas
 from dfs.master.healing.repair import CopyLoad, CopyPlan
 from dfs.master.healing.server_set import ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Work
 from dfs.net.parts import COPY_PREEMPTED, CopyFailure
+from dfs.rules.ids import ChunkHandle, ServerId
 
 RESEND_BEATS = 2  # resend an order after this many heartbeats that do not list it
 UNSEEN_MAX_S = 15.0  # an order not listed in a heartbeat for this long is lost (longer if heartbeats are infrequent)

@@ -1,7 +1,7 @@
 """Choose the chunk servers for a new chunk or an additional replica. Pure: randomness is an argument.
 
 As in GFS (SOSP 2003, section 4.2), placement prefers servers with free space, limits bursts of creations on one server,
-and spreads replicas across failure domains (dfs.protection). Unlike GFS, it uses a continuous weight instead of a
+and spreads replicas across failure domains (dfs.rules.protection). Unlike GFS, it uses a continuous weight instead of a
 threshold, so that a new, empty server is not flooded. In a large cluster, each chunk chooses among a random sample of
 the servers (`DomainIndex`), so that the cost of placement does not grow with their number.
 """
@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from dfs.ids import ServerId
-from dfs.protection import Occupancy
+from dfs.rules.ids import ServerId
+from dfs.rules.protection import Occupancy
 
 REPLICAS_MIN_AUTOMATIC = 2
 SCAN_MAX = 32  # up to this many eligible servers, all of them are candidates for every chunk

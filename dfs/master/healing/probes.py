@@ -14,13 +14,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from dfs.clock import Clock, Deadline
 from dfs.errors import DfsError
-from dfs.log import get_logger
 from dfs.master.connections import Connections
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness, ServerView
 from dfs.net.probes import PROBE_PINGS, PROBE_TIMEOUT_S, probe_failure
+from dfs.runtime.clock import Clock, Deadline
+from dfs.runtime.log import get_logger
 
 PROBES_MAX: Final = 32  # per run, so that the handshakes do not stall the event loop
 

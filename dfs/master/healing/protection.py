@@ -1,4 +1,4 @@
-"""Applies the measure of dfs.protection to the whole cluster, and to the open tails, which repair does not see."""
+"""Applies dfs.rules.protection to the whole cluster, and to the open tails, which repair does not see."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from collections.abc import Collection, Iterable, Iterator
 from functools import reduce
 from typing import Final
 
-from dfs.clock import Clock
-from dfs.ids import ChunkHandle, ServerId, allocated_ms
 from dfs.master.healing.group_survey import GroupSurvey
 from dfs.master.healing.server_set import ServerSet
 from dfs.master.servers.view import ClusterView, why_ineligible
@@ -16,7 +14,9 @@ from dfs.master.state.content.chunkmap import Tally
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import File
 from dfs.net.parts import ProtectionStatus
-from dfs.protection import Location, Losses, disk_losses, promised_losses, replica_losses
+from dfs.rules.ids import ChunkHandle, ServerId, allocated_ms
+from dfs.rules.protection import Location, Losses, disk_losses, promised_losses, replica_losses
+from dfs.runtime.clock import Clock
 
 WEAK_TAIL_MS: Final = 20_000  # the age at which a weak tail is sealed; its successor may get the same chain
 

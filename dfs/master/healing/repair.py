@@ -11,13 +11,13 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.healing.placement import choose_server
 from dfs.master.healing.server_set import ServerSet, ServerSnapshot
 from dfs.master.healing.survey import Assessment, Work, assess, may_move
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import COPIES_WAITING_MAX
-from dfs.protection import Occupancy
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.rules.protection import Occupancy
 
 SOURCE_COPIES_MAX = 2 * COPIES_WAITING_MAX  # outstanding copies per source server
 CLUSTER_COPIES_MAX = 4096  # outstanding copies in the cluster; bounds the leader's memory use

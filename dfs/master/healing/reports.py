@@ -15,12 +15,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
-from dfs.clock import Deadline
 from dfs.config import DATA_DIRS_MAX
 from dfs.errors import ConfigError, DfsError, InvalidArgument
-from dfs.feature_level import LEVEL_MACHINES
-from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
-from dfs.log import get_logger
 from dfs.master.component import Component
 from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.orders import Deletions
@@ -47,6 +43,10 @@ from dfs.master.state.queries.groups import is_backed_up
 from dfs.net import messages as m
 from dfs.net.parts import CopyReplica, GroupLayout, ReplicaReport
 from dfs.rules.addresses import split_address
+from dfs.rules.feature_level import LEVEL_MACHINES
+from dfs.rules.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 SLICE_S = 0.005  # work between two yields to the event loop; short enough not to delay requests noticeably
 SLICE_STEPS = 512  # handle lookups between two clock checks: about 0.5 ms

@@ -15,8 +15,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from dfs.erasure import UNREADABLE
-from dfs.ids import ChunkHandle
 from dfs.master.healing.group_health import GroupHealth
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import FailureHistory
@@ -26,6 +24,8 @@ from dfs.master.healing.survey import Work
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView
 from dfs.master.state.views import ChunkView
+from dfs.rules.erasure import UNREADABLE
+from dfs.rules.ids import ChunkHandle
 
 EXAMINED_PER_SLICE = 300  # chunks between two yields to the event loop: about 3 ms
 SALVAGES_MAX = 64  # outstanding copies per target, beyond which a damaged chunk waits

@@ -7,12 +7,12 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 
-from dfs.ids import ServerId
 from dfs.master.deletion.garbage import headroom
 from dfs.master.healing.placement import Candidate, DomainIndex
 from dfs.master.servers.view import ClusterView, Liveness, ServerView, room_of, why_ineligible, working_disk_count
 from dfs.master.state.cluster.server_registry import ServerRegistry
 from dfs.master.state.views import RegisteredServer
+from dfs.rules.ids import ServerId
 
 
 class Availability(enum.Enum):
@@ -48,7 +48,7 @@ class ServerSnapshot:
     is_reachable: bool = True  # see `ClusterView.is_unreachable`
     kept_free: int = 0  # the part of `room` below the low watermark, which is left to users and to repair
     has_codec: bool = True  # it can encode and decode erasure groups
-    machine: str = ""  # with `domain` and `disk`, see dfs.protection
+    machine: str = ""  # with `domain` and `disk`, see dfs.rules.protection
     disk: str = ""
     disk_count: int = 1  # of those that accept replicas
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache
 
-from dfs.clock import Clock
 from dfs.config import ClusterConfig
-from dfs.log import get_logger
 from dfs.master.deletion.garbage import Pressure, plan_garbage, shortened_grace_ms, shortfall
 from dfs.master.deletion.pins import Pins
 from dfs.master.healing.reports import Reports
@@ -15,6 +13,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness, Transition, room_of
 from dfs.master.state.queries.space import space_status
 from dfs.net.parts import ReplicaReport, SpaceStatus
+from dfs.runtime.clock import Clock
+from dfs.runtime.log import get_logger
 
 PAUSE_DETECTION_RUNS = 3  # missed liveness runs after which the master assumes that it was itself paused
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dfs.ids import ServerId
 from dfs.master.healing.balance import plan_balance, spread_of
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.orders import UNKNOWN_S
@@ -14,6 +13,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BALANCE_STOPPED
 from dfs.master.state.views import RegisteredServer
 from dfs.net.parts import BalanceStatus, HealingStatus
+from dfs.rules.ids import ServerId
 
 
 def healing_status(state: MasterState, monitor: ReplicationMonitor) -> HealingStatus:

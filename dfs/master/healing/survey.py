@@ -13,10 +13,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from dfs.ids import ServerId
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.state.content.chunkmap import ReplicaSet
-from dfs.protection import Occupancy, promised_losses, replica_losses
+from dfs.rules.ids import ServerId
+from dfs.rules.protection import Occupancy, promised_losses, replica_losses
 
 MANY = 2  # chunks with at least this many live replicas share the last slot of `Survey.waiting`
 

@@ -7,8 +7,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from dfs.ids import ServerId
-from dfs.log import get_logger
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.leadership import Leadership
@@ -20,6 +18,8 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.raft.fitness import CAMPAIGN_LAST_S, Fitness
 from dfs.rules.addresses import host_of
+from dfs.rules.ids import ServerId
+from dfs.runtime.log import get_logger
 
 IN_USE_S: Final = 30.0  # the links are checked for this long after clients have moved data, and while one is bad
 STRANDED_AFTER_S: Final = 3.0  # a server that a follower has redirected for this long cannot reach the leader

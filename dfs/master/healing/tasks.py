@@ -11,11 +11,8 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from dfs.clock import Clock, Deadline
 from dfs.config import ClusterConfig
 from dfs.errors import Conflict
-from dfs.ids import ChunkHandle, ServerId, id_text
-from dfs.log import get_logger
 from dfs.master.deletion.orders import Deletions
 from dfs.master.deletion.pins import Pins
 from dfs.master.healing.balance import MoveBudget, plan_balance
@@ -41,6 +38,9 @@ from dfs.master.servers.view import ClusterView, Liveness
 from dfs.master.state import commands as c
 from dfs.master.state.views import ChunkView, RegisteredServer
 from dfs.net.parts import ReplicaReport
+from dfs.rules.ids import ChunkHandle, ServerId, id_text
+from dfs.runtime.clock import Clock, Deadline
+from dfs.runtime.log import get_logger
 
 PLANNED_PER_SLICE = 100  # chunks planned between two yields to the event loop: about 3 ms
 PLANNED_MAX = 2_000  # chunks examined per task run

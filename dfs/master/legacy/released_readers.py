@@ -7,11 +7,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.feature_level import LEVEL_COMPACTION
-from dfs.ids import ID_SIZE
-from dfs.log import get_logger
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.connections import Connections
 from dfs.master.leader_calls import call_leader
@@ -21,6 +17,10 @@ from dfs.master.state.commands import HoldFile
 from dfs.master.state.queries.files import regular_file
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.rules.feature_level import LEVEL_COMPACTION
+from dfs.rules.ids import ID_SIZE
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 HOLD_MS: Final = 7 * 86_400_000  # the minimum time for which a file is held after a `Locate`
 RENEW_MS: Final = 86_400_000  # a hold is committed for this much longer, so that most requests need no log entry

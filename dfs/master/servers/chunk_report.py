@@ -16,10 +16,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, pairwise, takewhile
 
 from dfs.errors import InvalidArgument
-from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import ChunkReport
 from dfs.net.parts import ReplicaReport
+from dfs.rules.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms
 
 HEARTBEATS_AWAITED = 2  # after a comparison, before a replica counts as missing (see the module docstring)
 CHANGE_MEMORY_S = 60.0  # four times the timeout after which a chunk server restarts an unanswered report

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.views import ChunkView
+from dfs.rules.ids import ChunkHandle, ServerId
 
 DAMAGED_MAX = 200_000  # replicas tracked per server; further ones stay in its quarantine until it registers again
 

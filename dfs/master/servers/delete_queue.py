@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import islice
 
-from dfs.ids import ChunkHandle
 from dfs.net.parts import ReplicaReport
+from dfs.rules.ids import ChunkHandle
 
 ORDERS_WAITING_MAX = 5_000  # per server; further garbage stays in the state until the queue has room
 RESEND_AFTER_S = 10.0  # confirmations arrive in a later heartbeat; a busy disk may need several

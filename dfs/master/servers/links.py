@@ -68,7 +68,7 @@ def _loss(samples: Sequence[LinkSample]) -> float:
 
 
 class Links:
-    """The samples of one leadership. A machine is named as in dfs.protection."""
+    """The samples of one leadership. A machine is named as in dfs.rules.protection."""
 
     def __init__(self, heartbeat_interval_s: float) -> None:
         scale = max(1.0, heartbeat_interval_s)  # orders and samples travel with the heartbeats

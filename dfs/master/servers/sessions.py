@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import deque
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.servers.chunk_report import STALLED_AFTER_S, RecentChanges, ReportReceiver, ReportTally
 from dfs.master.servers.delete_queue import DeleteOrders
+from dfs.rules.ids import ChunkHandle, ServerId
 
 REPORT_EVERY_S = 3600.0  # interval between full reports, which find new orphans and any missed changes
 

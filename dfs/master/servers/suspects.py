@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from statistics import median, median_low
 from typing import Final, NamedTuple
 
-from dfs.formatting import size_text
-from dfs.ids import ServerId
 from dfs.master.servers.links import LOSS_MIN, WITNESS_COUNT, Links, Quality
-from dfs.protection import Location
+from dfs.rules.formatting import size_text
+from dfs.rules.ids import ServerId
+from dfs.rules.protection import Location
 
 SERVERS_MIN: Final = 3  # with only two servers, the median cannot identify the slow one
 FAILING_WEIGHT: Final = 1e9  # stands for an infinite factor, which could not be doubled

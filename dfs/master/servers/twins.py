@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from dfs.ids import ServerId
+from dfs.rules.ids import ServerId
 
 FORGET_AFTER_S: Final = 25.0  # a refused server tries again every 10 s
 

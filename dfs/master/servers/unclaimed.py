@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import islice
 
-from dfs.ids import ChunkHandle, ServerId
+from dfs.rules.ids import ChunkHandle, ServerId
 
 UNCLAIMED_MAX = 100_000  # chunks tracked; any others reappear in the next full report
 

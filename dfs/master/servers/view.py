@@ -12,8 +12,6 @@ import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-from dfs.feature_level import LEVEL_FIRST
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.servers.damage import DamagedReplicas
 from dfs.master.servers.links import Links
 from dfs.master.servers.starts import Starts
@@ -23,7 +21,9 @@ from dfs.master.servers.unclaimed import Unclaimed
 from dfs.master.state.views import RegisteredServer
 from dfs.net.messages import LINK_SAMPLES_MAX, Heartbeat
 from dfs.net.parts import ClientTraffic, DiskReport, ScrubStatus
-from dfs.protection import Layout
+from dfs.rules.feature_level import LEVEL_FIRST
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.rules.protection import Layout
 
 SMOOTHING = 0.2  # weight of a heartbeat after a full interval; the average spans about ten heartbeats
 ABSENCE_INTERVALS = 3  # a longer gap between heartbeats is an outage or restart, not slowness

@@ -3,8 +3,8 @@
 A client's mutation (`dfs.net.messages.Mutation`) is logged as it is. The commands below are internal: no port accepts
 their type codes. The leader chooses timestamps, IDs and replica placement beforehand and includes them in the command.
 
-A new command needs a feature level (dfs.feature_level), which `leader_command` declares on its handler. A new field of
-an existing command goes last, has an empty default (0, False, ""), and stays empty until the cluster reaches its level.
+A new command needs a feature level (dfs.rules.feature_level), which `leader_command` declares on its handler. A new
+field of an existing command goes last, has an empty default (0, False, ""), and stays empty until its level is reached.
 
 msgspec ignores unknown trailing fields. That suits the client protocol, but here it would make masters diverge
 silently. A master therefore refuses a log entry or checkpoint with unknown content before it applies any of it. Unknown
@@ -18,12 +18,12 @@ from typing import Any, Final
 import msgspec
 
 from dfs.errors import ProtocolError, VersionMismatch
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.cluster.backups import Pin
 from dfs.net import messages as m
 from dfs.net.parts import AppenderState, NewChunk, Part
 from dfs.net.security.caller import Caller
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, ServerId
 
 ORPHAN_GRACE_MS = 24 * 60 * 60 * 1000  # the default until a leader proposes its configured value
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from dfs.errors import Template
-from dfs.formatting import size_text
+from dfs.rules.formatting import size_text
 
 
 class Size(NamedTuple):

@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from dfs.errors import LimitExceeded
-from dfs.feature_level import LEVEL_EXTENT_PAGES
 from dfs.master.state import error_texts
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.chunkmap import ChunkMap
@@ -20,6 +19,7 @@ from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import File
 from dfs.master.state.views import Extent
 from dfs.paths import shown
+from dfs.rules.feature_level import LEVEL_EXTENT_PAGES
 
 EXTENTS_TOTAL_MAX: Final = 100_000_000  # in the pages of all files; about 4 GB of memory on each master
 

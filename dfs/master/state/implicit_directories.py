@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dfs.errors import MISSING_ROOT, InvalidArgument, NotADirectory, NotFound
-from dfs.feature_level import LEVEL_EMPTIED_DIRECTORIES
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node
@@ -14,6 +13,7 @@ from dfs.net.attributes import (
 )
 from dfs.net.directory_keys import EMPTIED, IMPLICIT, is_directory_key, is_stored
 from dfs.paths import parent, shown, split
+from dfs.rules.feature_level import LEVEL_EMPTIED_DIRECTORIES
 
 
 def require_root(parts: StateParts, path: str, root_depth: int) -> None:

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from dfs.ids import ChunkHandle
 from dfs.master.state.content import extents
 from dfs.master.state.content.inline import on_servers
 from dfs.master.state.parts import BOUND_TABLES, StateParts
@@ -19,6 +18,7 @@ from dfs.master.state.tree.share_counts import ShareCounts
 from dfs.master.state.versions.roots import history_of
 from dfs.net.attributes import with_stamps_of
 from dfs.paths import ROOT, join
+from dfs.rules.ids import ChunkHandle
 
 Contents = dict[tuple[int, int], tuple[int, int]]  # (inode, version) -> (size, hole size)
 

@@ -9,21 +9,6 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVarTuple
 
 from dfs.errors import HasSnapshots, LimitExceeded, NotADirectory, NotFound, Overloaded, QuotaExceeded, Unsupported
-from dfs.feature_level import (
-    LEVEL_ATTRIBUTES,
-    LEVEL_EDITS,
-    LEVEL_FILE_SIZES,
-    LEVEL_FIRST,
-    LEVEL_INHERITANCE,
-    LEVEL_INODES,
-    LEVEL_REMOVED_QUOTAS,
-    LEVEL_TIMELINES,
-    LEVEL_VERSIONED_LINKS,
-    LEVEL_VERSIONS,
-    LEVEL_WRITERS,
-    LEVEL_YIELDING_TAILS,
-)
-from dfs.ids import ChunkHandle
 from dfs.master.state import error_texts
 from dfs.master.state.clients.delegates import DELEGATES, DelegateTable
 from dfs.master.state.clients.keys import KEYS, KeyTable
@@ -75,7 +60,22 @@ from dfs.master.state.versions.sweeps import SWEEPS, SweepQueue
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.net.stamps import split_version
 from dfs.paths import ROOT, SNAPSHOTS_MARK, overlap, shown, split
-from dfs.protection import staying_servers
+from dfs.rules.feature_level import (
+    LEVEL_ATTRIBUTES,
+    LEVEL_EDITS,
+    LEVEL_FILE_SIZES,
+    LEVEL_FIRST,
+    LEVEL_INHERITANCE,
+    LEVEL_INODES,
+    LEVEL_REMOVED_QUOTAS,
+    LEVEL_TIMELINES,
+    LEVEL_VERSIONED_LINKS,
+    LEVEL_VERSIONS,
+    LEVEL_WRITERS,
+    LEVEL_YIELDING_TAILS,
+)
+from dfs.rules.ids import ChunkHandle
+from dfs.rules.protection import staying_servers
 
 EventTs = TypeVarTuple("EventTs")
 
@@ -159,7 +159,7 @@ class StateParts:
     """All replicated tables. Only command handlers modify them, and only after validating the whole command."""
 
     def __init__(self, trash_keep_ms: int, replication: int) -> None:
-        self.level = LEVEL_FIRST  # the cluster's feature level (dfs.feature_level); never decreases
+        self.level = LEVEL_FIRST  # the cluster's feature level (dfs.rules.feature_level); never decreases
         self.clock_ms = 0  # the state clock: the highest leader timestamp seen; never decreases
         self.clock_offset_ms = 0  # how far it is ahead of the calendar time (dfs.master.state.handlers.calendar)
         self.now_us = 0  # the timestamp that the current command gives to files; unique from LEVEL_ATTRIBUTES on

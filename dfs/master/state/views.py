@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from dfs.erasure import Code
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.parts import FileStatus
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ChunkHandle, ServerId
 
 NO_HOME: Final = ServerId(b"")  # of a member whose home has lost its replica
 

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Final
 
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.device import mount_point_names
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.invalidation import Notification
 from dfs.net.parts import Kind
+from dfs.runtime.log import get_logger
 
 ROUNDS_PER_LIMIT: Final = 10  # a round follows each tenth of the limit in new entries, and makes room for as many
 PRUNED_MAX: Final = 1000  # nodes in one notification

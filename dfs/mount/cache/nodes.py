@@ -24,7 +24,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.clock import random_fraction
 from dfs.errors import Conflict
 from dfs.mount.cache.freshness import NEVER, Freshness
 from dfs.mount.cache.interest import ALWAYS, Interest
@@ -34,6 +33,7 @@ from dfs.mount.fuse.protocol import ROOT
 from dfs.mount.handover.state import HandoverState, NodeNote, Orphan
 from dfs.mount.status import NO_VERSION, GrowingStatus, LastRecord, growing, is_growing, is_set_back
 from dfs.net.parts import FileStatus, Kind
+from dfs.runtime.clock import random_fraction
 
 LISTED_MAX: Final = 100_000  # entries in all cached listings, about 50 MiB
 ABSENT_MAX: Final = 1000  # long-lived negative dentries per directory

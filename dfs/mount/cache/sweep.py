@@ -12,11 +12,11 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.invalidation import SENDERS_MAX, Notification
 from dfs.net.parts import Kind
+from dfs.runtime.log import get_logger
 
 BLOCKED_S: Final = 0.1  # without progress for this long, the senders are waiting for directory locks
 

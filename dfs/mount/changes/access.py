@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import stat
 
-from dfs import acl
 from dfs.net.attributes import CAPABILITY, SET_IDS
 from dfs.net.parts import FileStatus, NewAttributes
+from dfs.rules import acl
 
 
 def sets_access(new: NewAttributes) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from copy import copy
 from typing import Final, NamedTuple
 
-from dfs.checksum import Buffer
+from dfs.rules.checksum import Buffer
 
 RUN_OVERHEAD: Final = 256  # bytes that a run needs besides its data: its objects, and its handover record
 Range = tuple[int, int]  # offset and length

@@ -8,7 +8,7 @@ from typing import Final
 from dfs.mount.changes.commit_plan import Rules
 from dfs.mount.changes.dirty_ranges import Part
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, NewChunk, NewExtent
-from dfs.small_data import PACK_SIZE
+from dfs.rules.small_data import PACK_SIZE
 
 COPIED_SIZE_MAX: Final = 1024 * 1024  # a longer part gets chunks of its own, and is sent without being copied
 

@@ -14,8 +14,8 @@ import threading
 import time
 from typing import Final
 
-from dfs.checksum import Buffer
 from dfs.mount.fuse.protocol import WRITE_SIZE_MAX
+from dfs.rules.checksum import Buffer
 
 APPENDED_SIZE_MAX: Final = 1024 * 1024  # bytes per commit, unless one write is larger
 WHOLE_SIZE_MAX: Final = 16 * 1024 * 1024  # a write of up to this size is not split between commits

@@ -10,7 +10,6 @@ from typing import Final
 from msgspec import structs
 
 from dfs.errors import DfsError, LimitExceeded
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import is_changed
@@ -23,6 +22,7 @@ from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import NO_VERSION, LastRecord, Version, version_of
 from dfs.net.parts import TIME_NOW, FileStatus, NewAttributes
+from dfs.runtime.log import get_logger
 
 TOUCH_INTERVAL_S: Final = 1.0  # between mtime updates of a file that receives records
 

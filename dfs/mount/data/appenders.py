@@ -19,10 +19,10 @@ from typing import Final, NamedTuple
 
 from dfs.client.appender import Appender
 from dfs.errors import AppenderUnknown, Conflict, DfsError
-from dfs.log import get_logger
 from dfs.mount.remote.client import MountClient
 from dfs.net.messages import RECORDS_PER_CHUNK_MIN
 from dfs.net.parts import FileStatus
+from dfs.runtime.log import get_logger
 
 EXTENTS_MIN: Final = 16  # a file with this many small extents is treated as a log
 EXTENT_SIZE_MAX: Final = 64 * 1024  # the limit for the average extent of a log, and for one record

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dfs import paths
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
@@ -13,6 +12,7 @@ from dfs.mount.remote.fencing import Scope
 from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import Version, version_of
 from dfs.net.parts import Kind
+from dfs.runtime.log import get_logger
 
 log = get_logger(__name__)
 

@@ -33,7 +33,6 @@ from dfs.errors import (
     QuotaExceeded,
     Retry,
 )
-from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.access import may_join_commit, without_set_ids
@@ -56,6 +55,7 @@ from dfs.mount.remote.lost_versions import lost_error
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
+from dfs.runtime.log import get_logger
 
 COMMIT_AFTER_S: Final = 5.0  # the age of the oldest dirty change at which a background commit starts
 BACKOFF_MAX: Final = 12  # times that age, while the cluster refuses the commit

@@ -29,7 +29,6 @@ from msgspec import structs
 
 from dfs.client.read.open_file import DfsFile, inline_bytes
 from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute, NotEnoughServers, QuotaExceeded
-from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER, is_end_current
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.access import exposes_nothing, is_redundant, may_join_commit, sets_access
@@ -48,6 +47,7 @@ from dfs.mount.remote.lost_versions import is_distant
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
 from dfs.net.attributes import CAPABILITY, SET_IDS
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
+from dfs.runtime.log import get_logger
 
 FIRST_WRITE_WAIT_S: Final = 1.0  # for the current version of an emptied file
 

@@ -14,7 +14,6 @@ from typing import Final
 import msgspec
 
 from dfs import errors, paths
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Nodes
 from dfs.mount.changes.dirty_ranges import RUN_OVERHEAD, DirtyRanges
 from dfs.mount.data.memory import Memory
@@ -24,6 +23,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.fencing import changing
 from dfs.mount.status import GONE, NOT_STORED
 from dfs.net.parts import FileStatus
+from dfs.runtime.log import get_logger
 
 RETRY_S: Final = 30.0
 _REFUSALS: Final = (errors.QuotaExceeded, errors.LimitExceeded, errors.AccessDenied, errors.NotFound, *NOT_STORED)

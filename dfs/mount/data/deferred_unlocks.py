@@ -6,11 +6,11 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.content import Content
 from dfs.mount.handover.state import HandoverState
 from dfs.net.parts import FileLock
+from dfs.runtime.log import get_logger
 
 POLL_S: Final = 0.2  # between checks of the deferred unlocks
 

@@ -20,7 +20,6 @@ from dfs import paths
 from dfs.client.object_metadata import portable
 from dfs.client.object_metadata.record import Metadata
 from dfs.errors import AlreadyExists, Conflict, DfsError, NoAttribute, NotFound, Unsupported
-from dfs.feature_level import LEVEL_OBJECTS
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.commit import send_attributes
@@ -30,6 +29,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE, GrowingStatus, version_of, with_mtime
 from dfs.net.attributes import XATTR_CREATE, XATTR_REPLACE
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
+from dfs.rules.feature_level import LEVEL_OBJECTS
 
 
 class ObjectMetadata:

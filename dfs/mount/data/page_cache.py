@@ -16,7 +16,6 @@ from typing import Final
 
 from dfs import paths
 from dfs.errors import DfsError
-from dfs.log import get_logger
 from dfs.mount.cache.freshness import NEVER, Freshness, may_keep_pages
 from dfs.mount.cache.nodes import Node
 from dfs.mount.data.content import Content
@@ -24,6 +23,7 @@ from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes
 from dfs.mount.fuse.invalidation import Notification
 from dfs.mount.status import GONE, NO_VERSION
+from dfs.runtime.log import get_logger
 
 FOLLOWERS: Final = 4  # threads that revalidate open files
 # An invalidation makes the kernel discard the reply to a running GETATTR, and a read then stops at the old size. A

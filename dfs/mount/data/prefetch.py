@@ -21,18 +21,18 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.checksum import crc32c
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import located_in
 from dfs.client.read.open_file import DfsFile
 from dfs.client.unpacking import Run, UnpackItem, is_packable, plan_runs, read_run
 from dfs.errors import DfsError
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import is_growing, version_of
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, LocatedExtent, LocatedFile
+from dfs.rules.checksum import crc32c
+from dfs.runtime.log import get_logger
 
 AGE_MAX_S: Final = 5.0  # of a window
 DIRECTORIES_MAX: Final = 16  # with a window; the least recently used one is dropped first

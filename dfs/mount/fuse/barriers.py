@@ -20,8 +20,8 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from dfs.log import get_logger
 from dfs.mount.fuse import protocol as k
+from dfs.runtime.log import get_logger
 
 POLL_S: Final = 0.002
 # How long a GETATTR waits, by what is known about its caller:

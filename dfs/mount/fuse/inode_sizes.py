@@ -16,8 +16,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from dfs.log import get_logger
 from dfs.mount.fuse import protocol as k
+from dfs.runtime.log import get_logger
 
 REFETCH_TIMEOUT_S: Final = 10.0
 _PROT_NONE: Final = 0

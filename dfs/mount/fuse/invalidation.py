@@ -11,8 +11,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from dfs.clock import Deadline
-from dfs.log import get_logger
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 SENDERS_MAX: Final = 8  # queues that are served concurrently
 WAITING_MAX: Final = 10_000  # queued notifications; beyond this, the change feed waits

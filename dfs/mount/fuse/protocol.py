@@ -16,9 +16,9 @@ import struct
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from dfs.checksum import Buffer
 from dfs.errors import ProtocolError, VersionMismatch
 from dfs.paths import decode_name, encode_name
+from dfs.rules.checksum import Buffer
 
 MAJOR: Final = 7
 MINOR: Final = 38  # the newest supported minor version; both sides use the lower of theirs

@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from dfs.log import get_logger
 from dfs.mount.fuse.standby import Standby
+from dfs.runtime.log import get_logger
 
 THREADS_MAX: Final = 64  # the last one only reads, and queues further requests
 

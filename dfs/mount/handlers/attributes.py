@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from dfs import acl, paths
+from dfs import paths
 from dfs.errors import DfsError, LimitExceeded, NoAttribute
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
@@ -31,6 +31,7 @@ from dfs.mount.handlers.open_files import OpenFiles
 from dfs.mount.status import with_mtime
 from dfs.net.attributes import SET_IDS
 from dfs.net.parts import MOUNT_XATTR, PORTABLE_XATTR, SYSTEM_XATTRS, FileStatus, NewAttributes
+from dfs.rules import acl
 
 UNSTORED_MAX: Final = 5  # paths in a message
 _OWNED: Final = k.SET_MODE | k.SET_UID | k.SET_GID

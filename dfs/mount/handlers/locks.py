@@ -19,7 +19,6 @@ from typing import Final
 
 from dfs.client.calls.locks import PAUSE_MAX_S, PAUSE_MIN_S
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, LimitExceeded, NoQuorum, Overloaded
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.content import Content
 from dfs.mount.data.deferred_unlocks import DeferredUnlocks
@@ -37,6 +36,7 @@ from dfs.mount.status import GONE
 from dfs.net import messages as m
 from dfs.net.lock_ranges import lock_inode
 from dfs.net.parts import LOCK_END, FileLock
+from dfs.runtime.log import get_logger
 
 SIGNALS_KEPT: Final = 256  # INTERRUPT requests that overtook the request they refer to
 _OUTAGES: Final = (ConnectionFailed, DeadlineExceeded, NoQuorum, Overloaded)  # a blocked request outlasts these

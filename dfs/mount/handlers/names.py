@@ -19,9 +19,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs import acl, errors, paths
+from dfs import errors, paths
 from dfs.client.object_metadata.portable import INACTIVE
-from dfs.inheritance import Inheritance
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.cache.freshness import NEVER, is_superseded
 from dfs.mount.cache.nodes import NO_ACLS, Listing, Node, Nodes
@@ -34,6 +33,8 @@ from dfs.mount.handlers.stale_paths import StalePaths, directory_in
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import DIRTY_VERSION, GrowingStatus, Version, attributes_of, version_of
 from dfs.net.parts import FileStatus, Kind, NewAttributes
+from dfs.rules import acl
+from dfs.rules.inheritance import Inheritance
 
 VALID_S: Final = 0.7  # one second, together with the age of a cached listing
 TRACKED_VALID_S: Final = 60.0

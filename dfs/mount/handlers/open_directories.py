@@ -17,7 +17,6 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from dfs import errors, paths
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Listing, Node, Nodes
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.invalidation import Notification
@@ -28,6 +27,7 @@ from dfs.mount.handover.state import HandleNote, HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import is_growing
 from dfs.net.parts import FileStatus
+from dfs.runtime.log import get_logger
 
 LISTED_S: Final = TRACKED_VALID_S - 10.0  # how long the kernel caches a listing; its attributes must outlast it
 # The kernel may keep a listing only if it is smaller than this. If a cached listing ends at a page boundary and lacks

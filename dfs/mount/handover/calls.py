@@ -17,12 +17,12 @@ from typing import Final
 import msgspec
 
 from dfs.client.rpc.interceptors import Interceptor, Send
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.log import get_logger
 from dfs.mount.handover.records import Record, Records
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 # Record kinds
 CALL: Final = 1  # key: the operation

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from dfs import paths
-from dfs.log import get_logger
 from dfs.mount import device
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.handover.saved import copies_directory, sync_parents
+from dfs.runtime.log import get_logger
 
 _BLOCK_SIZE: Final = 4096
 _PARTIAL: Final = ".partial"

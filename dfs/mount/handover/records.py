@@ -17,7 +17,7 @@ import threading
 from collections.abc import Iterable
 from typing import BinaryIO, Final, NamedTuple
 
-from dfs.checksum import Buffer
+from dfs.rules.checksum import Buffer
 from dfs.system.syscalls import memfd_create
 
 MEMORY_SIZE: Final = 64 * 1024**3  # address space; only pages that were written use memory

@@ -15,9 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from dfs.checksum import Buffer
 from dfs.client.rpc.cluster_identity import ClusterIdentity
-from dfs.ids import new_session_id
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.changes.dirty_ranges import RUN_OVERHEAD, DirtyRanges
 from dfs.mount.changes.truncation import Layout
@@ -27,6 +25,8 @@ from dfs.mount.handover.records import Record, Records, make_memory
 from dfs.net.lock_ranges import Lock, LockKey
 from dfs.net.messages import Delegation
 from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes
+from dfs.rules.checksum import Buffer
+from dfs.rules.ids import new_session_id
 
 # Record kinds; 1, 2, 13 and 24 belong to the call journal. The key is a node ID or a handle.
 MOUNT: Final = 3

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dfs import errors
 from dfs.client.core import Core
 from dfs.client.write.upload import NO_CALL
-from dfs.feature_level import LEVEL_COMPACTION
 from dfs.mount.changes.commit_plan import CONFLICTS_MAX
 from dfs.mount.changes.dirty_ranges import Part, Range
 from dfs.mount.changes.truncation import Extent, Layout, layout_of
@@ -19,6 +18,7 @@ from dfs.mount.changes.truncation_steps import LateTruncation, Steps, Truncated
 from dfs.mount.legacy.extent_comparison import Erase, Replace, resolve, resolve_again
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewExtent
+from dfs.rules.feature_level import LEVEL_COMPACTION
 
 
 class TruncationByExtents:

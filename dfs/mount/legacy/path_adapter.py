@@ -25,8 +25,6 @@ from msgspec.structs import replace
 from dfs import errors, paths
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate
 from dfs.client.write.upload import NO_CALL
-from dfs.clock import Deadline
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.commit_plan import BY_INODE, Strategy
 from dfs.mount.fuse.protocol import ROOT
@@ -35,6 +33,8 @@ from dfs.mount.handover.state import Orphan
 from dfs.mount.status import GONE
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 HIDDEN_PREFIX: Final = ".dfs-unlinked-"
 MOVES_MAX: Final = 20  # how often one request follows a file that keeps moving

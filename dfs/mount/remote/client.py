@@ -11,21 +11,19 @@ from msgspec.structs import replace
 
 from dfs import errors
 from dfs.client import ClusterAccess
+from dfs.client.api.keys import Keys
+from dfs.client.api.quotas import Quotas
+from dfs.client.api.servers import room
 from dfs.client.appender import Appender
 from dfs.client.calls.locks import LockHolder
 from dfs.client.core import Core
-from dfs.client.keys import Keys
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.object_metadata import portable
-from dfs.client.quotas import Quotas
 from dfs.client.read.download import is_hole
 from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.interceptors import Interceptor
-from dfs.client.servers import room
 from dfs.client.write.upload import NO_CALL
-from dfs.clock import Deadline
-from dfs.feature_level import LEVEL_WHITEOUTS
 from dfs.mount.cache.versions import DirectoryVersions
 from dfs.mount.changes.commit_plan import changed_spans
 from dfs.mount.changes.dirty_ranges import DirtyRanges
@@ -50,6 +48,8 @@ from dfs.net.parts import (
     FileStatus,
     NewAttributes,
 )
+from dfs.rules.feature_level import LEVEL_WHITEOUTS
+from dfs.runtime.clock import Deadline
 
 OPEN_EXTENTS: Final = 64  # extents located with a file's status, unless the range being read has more
 INODES_MAX: Final = 20_000_000  # the capacity to report if the masters do not tell theirs

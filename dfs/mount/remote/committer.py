@@ -14,8 +14,6 @@ from dfs.client.core import Core
 from dfs.client.parallel import Cancellation
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
-from dfs.clock import Deadline
-from dfs.feature_level import LEVEL_EDITS
 from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.commit_plan import (
     CONFLICTS_MAX,
@@ -47,6 +45,8 @@ from dfs.net.parts import (
     NewChunk,
     NewExtent,
 )
+from dfs.rules.feature_level import LEVEL_EDITS
+from dfs.runtime.clock import Deadline
 
 T = TypeVar("T", bound=m.Message)
 

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from dfs.client.calls.locks import END_TIMEOUT_S, LockHolder
 from dfs.client.rpc.interceptors import Interceptor, Send
 from dfs.client.rpc.masters import Caller, Calls, Masters
-from dfs.clock import Deadline
 from dfs.errors import Conflict, Fenced
 from dfs.mount.handover.calls import CallJournal
 from dfs.net import messages as m
 from dfs.net.parts import FileLock
+from dfs.runtime.clock import Deadline
 
 _UNFENCED: Final = (m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation)
 

@@ -26,9 +26,6 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from dfs import errors
-from dfs.feature_level import LEVEL_LOCK_RETENTION
-from dfs.ids import ID_SIZE, new_session_id
-from dfs.log import get_logger
 from dfs.mount.handover.state import DelegationNote, HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.fencing import (
@@ -44,6 +41,9 @@ from dfs.mount.remote.fencing import (
 from dfs.net import messages as m
 from dfs.net.lock_ranges import SNAPSHOT_INODES, Lock, LockKey, first_conflict, with_lock, without_range
 from dfs.net.parts import LOCK_END, FileLock
+from dfs.rules.feature_level import LEVEL_LOCK_RETENTION
+from dfs.rules.ids import ID_SIZE, new_session_id
+from dfs.runtime.log import get_logger
 
 UNLOCKS_MIN: Final = 3  # a file is delegated after this many unlocks, each within `KEEP_S` of the previous one
 KEEP_S: Final = 2.0  # a delegation is returned this long after its last confirmation, even if a lock is still held

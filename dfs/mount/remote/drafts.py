@@ -16,10 +16,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.client.rpc.interceptors import Interceptor, Send
-from dfs.clock import Deadline
-from dfs.ids import ID_SIZE
 from dfs.net import messages as m
 from dfs.net.stamps import SETTLE_US
+from dfs.rules.ids import ID_SIZE
+from dfs.runtime.clock import Deadline
 
 _DRAFTED: Final = (m.CommitFile, m.WriteRange, m.Truncate, m.Concat)
 _current: ContextVar[bytes] = ContextVar("current_draft", default=b"")

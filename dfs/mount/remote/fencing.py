@@ -23,11 +23,11 @@ from typing import Final
 import msgspec
 
 from dfs.client.calls.locks import HolderListener, LockHolder, OwnerKey, owner_key
-from dfs.ids import ID_SIZE
 from dfs.mount.handover.state import HandoverState, HeldLocksNote
 from dfs.net.lock_ranges import Lock, LockKey, with_lock, without_range
 from dfs.net.messages import ANY_SESSION
 from dfs.net.parts import FileLock
+from dfs.rules.ids import ID_SIZE
 
 UNKNOWN: Final = ANY_SESSION  # the session of a process that the daemon cannot see; it matches every session
 SESSIONS_MAX: Final = 64  # per file; further ones count as unknown

@@ -8,9 +8,9 @@ from typing import Final, TypeVar
 
 from dfs import errors
 from dfs.client.rpc.interceptors import Ask, Interceptor
-from dfs.clock import Deadline
 from dfs.errors import DfsError, NotEnoughServers, Retry, is_out_of_space
 from dfs.net import messages as m
+from dfs.runtime.clock import Deadline
 
 CONFIRM_S: Final = 1.5  # a new leader may report a full cluster until it has a heartbeat from every server
 PAUSE_S: Final = 0.1

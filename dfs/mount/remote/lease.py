@@ -12,12 +12,12 @@ from contextlib import suppress
 from typing import Final
 
 from dfs.client.calls.locks import END_TIMEOUT_S
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.log import get_logger
 from dfs.mount.cache.nodes import Node
 from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.net import messages as m
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 RENEW_S: Final = m.KEEP_OPEN_EVERY_MS / 1000
 RETRY_S: Final = 1.0  # after a failed renewal

@@ -12,10 +12,10 @@ from typing import Final
 
 from dfs.client.core import Core
 from dfs.errors import Conflict
-from dfs.feature_level import LEVEL_ID_SKIPS
 from dfs.mount.status import version_of
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
+from dfs.rules.feature_level import LEVEL_ID_SKIPS
 
 # The masters continue far above the lost numbers: by 1,000 for each millisecond of the outage, or by billions.
 DISTANCE_MIN: Final = 10_000

@@ -21,11 +21,11 @@ from typing import Final, ParamSpec, TypeVar
 from dfs import errors
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send
 from dfs.client.rpc.masters import RESEND_WITHIN_S
-from dfs.clock import Deadline, boot_s
 from dfs.errors import DfsError, Retry
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.parts import CallId
+from dfs.runtime.clock import Deadline, boot_s
+from dfs.runtime.log import get_logger
 
 PAUSE_S: Final = 0.2  # between two attempts
 LOG_INTERVAL_S: Final = 60.0  # between log entries about one outage

@@ -8,9 +8,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.client.rpc.interceptors import Interceptor, Send
-from dfs.clock import Deadline
 from dfs.mount.write_back.view import split_request_path
 from dfs.net import messages as m
+from dfs.runtime.clock import Deadline
 
 _NAMING: Final = {  # the path fields of the calls that change a directory
     m.CreateFile: ("path",),

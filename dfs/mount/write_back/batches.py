@@ -14,14 +14,14 @@ from msgspec.structs import replace
 from dfs.client.core import Core
 from dfs.client.write.pack_builder import build_packs
 from dfs.client.write.upload import NO_CALL, inline_chunk
-from dfs.feature_level import LEVEL_WORKING_SETS
-from dfs.log import get_logger
 from dfs.mount.status import NOT_STORED
 from dfs.mount.write_back.delegate import Delegate
 from dfs.mount.write_back.queue import Queued
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
-from dfs.small_data import INLINE_FILE_SIZE_MAX, PACK_SIZE
+from dfs.rules.feature_level import LEVEL_WORKING_SETS
+from dfs.rules.small_data import INLINE_FILE_SIZE_MAX, PACK_SIZE
+from dfs.runtime.log import get_logger
 
 INLINE_BATCH_SIZE_MAX: Final = 1024 * 1024  # bytes of data in one log entry
 

@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from dfs.clock import boot_s
 from dfs.mount.write_back.pace import Pace
 from dfs.mount.write_back.queue import Queued
 from dfs.mount.write_back.view import View
 from dfs.net import messages as m
+from dfs.runtime.clock import boot_s
 
 LEASE_FRACTION: Final = 0.25  # of the recall timeout; the rest allows for clock drift, and for sending the changes
 _MASTER_RESOLUTION_US: Final = 1000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dfs.small_data import MOUNT_PACKED_SIZE_MAX, PACK_SIZE
+from dfs.rules.small_data import MOUNT_PACKED_SIZE_MAX, PACK_SIZE
 
 QUEUE_S: Final = 2.0  # the time to send a full queue
 CONCLUSIVE_S: Final = 0.25  # a faster batch may have been too small to show the speed of the link

@@ -11,13 +11,14 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dfs import acl, paths
+from dfs import paths
 from dfs.errors import DfsError
 from dfs.mount.write_back.view import Undecided, View, as_replied, split_request_path
 from dfs.net import attributes as rules
 from dfs.net import messages as m
 from dfs.net.directory_keys import IMPLICIT
 from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes, split_time
+from dfs.rules import acl
 
 _NOTHING: Final = NewAttributes()
 _EXTENTS_MAX: Final = 32  # a longer list may count towards the limit of the cluster

@@ -21,11 +21,8 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from dfs import errors, paths
-from dfs.checksum import crc32c
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate
 from dfs.client.write.upload import NO_CALL
-from dfs.clock import Deadline
-from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.write_back.activity import Activity
@@ -37,7 +34,10 @@ from dfs.mount.write_back.view import Undecided, Unloaded, View, as_replied, spl
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
 from dfs.net.parts import CallId, FileStatus, Kind, LocatedExtent
-from dfs.small_data import MOUNT_PACKED_SIZE_MAX
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ID_SIZE, ChunkHandle
+from dfs.rules.small_data import MOUNT_PACKED_SIZE_MAX
+from dfs.runtime.clock import Deadline
 
 QUEUED_CHANGES_MAX: Final = 2048  # a recall must be able to send them all in time; `Pace` limits their size
 VIEW_ENTRIES_MAX: Final = 50_000  # about 30 MiB

@@ -18,9 +18,6 @@ from msgspec.structs import replace
 from dfs import errors, paths
 from dfs.client.core import Core
 from dfs.client.write.upload import NO_CALL
-from dfs.clock import Deadline, boot_s
-from dfs.ids import new_session_id
-from dfs.log import get_logger
 from dfs.mount.handover.state import DELEGATE, HandoverState
 from dfs.mount.status import GONE
 from dfs.mount.write_back.batches import Batches
@@ -29,6 +26,9 @@ from dfs.mount.write_back.pace import QUEUE_SIZE_MIN
 from dfs.mount.write_back.queue import Queue, Queued
 from dfs.mount.write_back.rejections import Rejections
 from dfs.net import messages as m
+from dfs.rules.ids import new_session_id
+from dfs.runtime.clock import Deadline, boot_s
+from dfs.runtime.log import get_logger
 
 WRITE_BACK_AFTER_S: Final = 0.05  # the age of the oldest change at which a batch is sent
 RETURN_AFTER_S: Final = 1.0  # without a change, the delegations are returned

@@ -15,7 +15,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
-from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, LimitExceeded, Overloaded, ProtocolError
 from dfs.net.frames import FrameHead, FrameParser, encode_frame
 from dfs.net.messages import ErrorReply, Message, decode, encode
@@ -35,6 +34,7 @@ from dfs.net.sockets import (
     tune,
 )
 from dfs.rules.addresses import split_address
+from dfs.runtime.clock import Deadline
 
 if TYPE_CHECKING:
     from dfs.net.security.tls import TlsSession

@@ -16,9 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dfs.clock import Deadline, StallTimeout
 from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, DfsError, FrameTooLarge, Overloaded, ProtocolError
-from dfs.log import get_logger
 from dfs.net.aio.channel import STALL_TIMEOUT_S, FrameConnection, dial
 from dfs.net.aio.listening import ACCEPT_TURNS, stop_listening
 from dfs.net.aio.relay import RelayEnd
@@ -30,6 +28,8 @@ from dfs.net.security.caller import Caller, KeyGate
 from dfs.net.security.handshake import HANDSHAKE_TIMEOUT_S, Role, admission
 from dfs.net.security.port import BUSY, EVICTED, REVIEW_S, Eviction, Peer, Port
 from dfs.net.sockets import BACKLOG, address_text, listening_socket
+from dfs.runtime.clock import Deadline, StallTimeout
+from dfs.runtime.log import get_logger
 
 CONNECTIONS_MAX: Final = 8192  # per port; each takes about 40 KB with TLS
 HANDSHAKES_MAX: Final = 256  # concurrent unauthenticated connections

@@ -14,8 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple, Self, TypeVar
 
-from dfs.checksum import Buffer
-from dfs.clock import NOW, Deadline, StallTimeout
 from dfs.errors import ConnectionFailed, DfsError, InternalError, ProtocolError
 from dfs.net.blocking.pacing import Bandwidth
 from dfs.net.blocking.stream import KERNEL_WAIT_MAX_S, SocketStream
@@ -27,6 +25,8 @@ from dfs.net.security.caller import NODE, Caller
 from dfs.net.security.handshake import Handshake, admission
 from dfs.net.security.hello_formats import HelloKind
 from dfs.net.security.port import BUSY, EVICTED, Eviction, Peer, Port
+from dfs.rules.checksum import Buffer
+from dfs.runtime.clock import NOW, Deadline, StallTimeout
 from dfs.system.sockets import MSG_MORE, wait_ready
 
 SKIP_PIECE_SIZE = 64 * 1024  # bytes discarded per read

@@ -12,9 +12,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DfsError, InternalError, ProtocolError
-from dfs.log import get_logger
 from dfs.net.blocking.channel import CLOSE_REASON_TIMEOUT_S, Channel, accept_stream
 from dfs.net.blocking.stream import SocketStream
 from dfs.net.security.auth import ClusterKey, RefusalLog
@@ -22,6 +20,8 @@ from dfs.net.security.caller import KeyGate
 from dfs.net.security.handshake import HANDSHAKE_TIMEOUT_S
 from dfs.net.security.port import REVIEW_S, Port
 from dfs.net.sockets import address_text, listening_socket, peer_text
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 CONNECTIONS_MAX = 3072  # per port; each has a thread, and up to 0.7 MB of TLS buffers
 HANDSHAKES_MAX = 64  # concurrent unauthenticated connections

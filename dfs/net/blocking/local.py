@@ -13,15 +13,15 @@ import contextlib
 import os
 import socket
 
-from dfs.clock import Deadline
 from dfs.errors import ConfigError, ConnectionFailed, ProtocolError
-from dfs.ids import ServerId, id_text
 from dfs.net.blocking.channel import Channel, dialled_stream
 from dfs.net.blocking.listener import STOP_POLL_S, Listener
 from dfs.net.blocking.pacing import Bandwidth
 from dfs.net.blocking.stream import SocketStream
 from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import BACKLOG, connect_error
+from dfs.rules.ids import ServerId, id_text
+from dfs.runtime.clock import Deadline
 from dfs.system.boot import boot_id
 from dfs.system.sockets import receive_with_descriptors, unix_socket
 

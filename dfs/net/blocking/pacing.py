@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from dfs.clock import SYSTEM_CLOCK, Clock
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
 from dfs.system.sockets import MSG_MORE, TimedSocket
 
 SLICE_S: Final = 0.05  # one call transfers the bytes of this time; it is also the burst after an idle period

@@ -7,9 +7,9 @@ import socket
 from python_socks import ProxyConnectionError, ProxyError, ProxyTimeoutError, ProxyType
 from python_socks.sync import Proxy
 
-from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded
 from dfs.rules.addresses import split_address, split_proxy
+from dfs.runtime.clock import Deadline
 
 
 def connect_through(proxy: str, address: str, deadline: Deadline) -> socket.socket:

@@ -18,8 +18,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
-from dfs.checksum import Buffer
-from dfs.clock import NOW, Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, DiskFailed
 from dfs.net.blocking.pacing import Bandwidth, PacedSocket
 from dfs.net.resolver import NAMES
@@ -36,6 +34,8 @@ from dfs.net.sockets import (
     tune,
 )
 from dfs.rules.addresses import split_address
+from dfs.rules.checksum import Buffer
+from dfs.runtime.clock import NOW, Deadline
 from dfs.system.sockets import (
     MSG_DONTWAIT,
     MSG_MORE,

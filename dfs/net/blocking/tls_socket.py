@@ -9,10 +9,10 @@ import socket
 from collections.abc import Sequence
 from typing import Any, Final
 
-from dfs.checksum import Buffer
 from dfs.net.blocking.pacing import Bandwidth
 from dfs.net.security.tls import RECORD_SIZE, RETIRE_SIZE, TlsSession
 from dfs.net.sockets import PartialRecord
+from dfs.rules.checksum import Buffer
 from dfs.system.sockets import MSG_DONTWAIT, MSG_MORE, TimedSocket
 
 PIECE_SIZE: Final = 16 * RECORD_SIZE  # bytes encrypted or received at a time; bounds each connection's TLS buffers

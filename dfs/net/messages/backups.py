@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages.base import Message, message
 from dfs.net.messages.recovery import (  # noqa: F401 - release 0.4 defines them here
     CheckVersion,
@@ -22,6 +21,7 @@ from dfs.net.messages.recovery import (  # noqa: F401 - release 0.4 defines them
     VersionCheck,
 )
 from dfs.net.parts import Part, ReplicaReport
+from dfs.rules.ids import ChunkHandle, ServerId
 
 BACKUPS_HANDLE: Final = ChunkHandle(b"metadata backups")  # the subject of backup tokens; no chunk has this handle
 BACKUP_PIECE_MAX: Final = 1024 * 1024  # bytes in one WriteBackup or ReadBackupReply

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dfs.net import parts as p
 from dfs.net.messages.base import message
 from dfs.net.messages.names import CommitMany, CommitManyReply
-from dfs.small_data import INLINE_FILE_SIZE_MAX as INLINE_FILE_SIZE_MAX  # noqa: PLC0414 - a limit of the protocol
+from dfs.rules.small_data import INLINE_FILE_SIZE_MAX as INLINE_FILE_SIZE_MAX  # noqa: PLC0414 - a limit of the protocol
 
 COMMIT_FILES_MAX = 64  # files per request; the session table stores their statuses until the client acknowledges them
 

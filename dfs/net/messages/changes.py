@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dfs.ids import SessionId
 from dfs.net.messages.base import Message, message
+from dfs.rules.ids import SessionId
 
 __all__ = ["FOLLOW_WAIT_MAX_MS", "FollowChanges", "FollowChangesReply", "VersionedReply", "WatchInodes"]
 FOLLOW_WAIT_MAX_MS = 1000  # if the leader takes longer to reply, it may be partitioned

@@ -9,10 +9,10 @@ from hashlib import sha256
 from typing import Final
 
 from dfs.errors import ChunkExists, InvalidArgument, LimitExceeded, TokenExpired, TokenInvalid
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import ReplicaReport
-from dfs.small_data import STORE_SIZE_MAX as STORE_SIZE_MAX  # noqa: PLC0414 - a limit of the protocol
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.rules.small_data import STORE_SIZE_MAX as STORE_SIZE_MAX  # noqa: PLC0414 - a limit of the protocol
 
 REQUEST_ERRORS: Final = (  # errors caused by the request, which every server would return
     ChunkExists,
@@ -40,7 +40,7 @@ class WriteChunk(Message, frozen=True, array_like=True):
 class WriteData(Message, frozen=True, array_like=True):
     """The next data of the chunk, in the payload. It consists of whole blocks; only the chunk's last may be short."""
 
-    checksums: bytes  # a checksum list (dfs.checksum)
+    checksums: bytes  # a checksum list (dfs.rules.checksum)
 
 
 @message(0x0402)
@@ -111,7 +111,7 @@ class StoreChunk(Message, frozen=True, array_like=True):
     handle: ChunkHandle
     token: bytes
     chain: tuple[str, ...]  # addresses of the downstream servers
-    checksums: bytes  # a checksum list (dfs.checksum)
+    checksums: bytes  # a checksum list (dfs.rules.checksum)
     crc: int  # CRC32C of the whole chunk
     is_duplicate: bool = False  # the client also sends the chunk to another server, which counts it as client traffic
 

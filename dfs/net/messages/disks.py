@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from dfs.ids import ChunkHandle
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import DiskReport, Part
+from dfs.rules.ids import ChunkHandle
 
 DISKS_HANDLE: Final = ChunkHandle(b"disks and strays")  # the subject of the tokens; no chunk has this handle
 STORED_PAGE_MAX: Final = 1000  # chunks in one ListStoredReply or DeleteStored

@@ -5,9 +5,9 @@ All of them need feature level 4. A code is written as text, such as "4+2". Size
 
 from __future__ import annotations
 
-from dfs.ids import ChunkHandle
 from dfs.net.messages.base import Message, Mutation, message
 from dfs.net.parts import CopyReplica, GroupLayout, Part, ReplicaReport
+from dfs.rules.ids import ChunkHandle
 
 # --- administrators to the leader
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net import parts as p
 from dfs.net.messages.backups import BackupStatus
 from dfs.net.messages.base import Message, Mutation, message
@@ -21,6 +20,7 @@ from dfs.net.messages.members import MemberList
 from dfs.net.messages.repair import RollbackStatus
 from dfs.net.messages.write_back import RejectionStatus
 from dfs.net.stamps import VersionLock
+from dfs.rules.ids import ChunkHandle, ServerId
 
 # --- reads
 

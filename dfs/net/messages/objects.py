@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from dfs.ids import ChunkHandle
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
 from dfs.net.stamps import VersionLock
+from dfs.rules.ids import ChunkHandle
 
 RULES_XATTR: Final = p.BUCKET_XATTRS + "lifecycle"  # the lifecycle rules of a root; opaque to the masters
 COMPOSE_RANGES_MAX: Final = 10_000  # ranges in one ComposeFile

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dfs.ids import ChunkHandle
 from dfs.net.messages.backups import NewerCopy
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import Part
+from dfs.rules.ids import ChunkHandle
 
 DAMAGE_CHANGES_MAX = 5000  # changes to the damaged replicas in one Heartbeat
 

@@ -11,10 +11,10 @@ from __future__ import annotations
 import msgspec
 
 from dfs.errors import DfsError, from_code
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, message, unsupported_from_level_1
 from dfs.net.messages.repair import DeleteDamaged, HistoryMark
+from dfs.rules.ids import ChunkHandle, ServerId
 
 # --- chunk servers to the leader
 

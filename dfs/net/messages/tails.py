@@ -5,9 +5,9 @@ A tail is the open last chunk of a file, which receives appended records. Sizes 
 
 from __future__ import annotations
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, message
+from dfs.rules.ids import ChunkHandle, ServerId
 
 GROUP_RECORDS_MAX = 1024  # records in one AppendRecords
 GROUP_SIZE_MAX = 4 * 1024 * 1024  # bytes in one AppendRecords of several records

@@ -9,12 +9,12 @@ from __future__ import annotations
 import enum
 from typing import Final
 
-from dfs.formatting import size_text
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
 from dfs.net.messages.names import CommitManyReply
 from dfs.net.messages.objects import DeletedEntry, ListObjects, ListObjectsReply
 from dfs.net.stamps import LockMode
+from dfs.rules.formatting import size_text
 
 VERSIONED_PAGE_MAX: Final = 200  # entries in a ListVersioningReply
 DAY_MS: Final = 24 * 60 * 60 * 1000

@@ -18,10 +18,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 
-from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ConfigError, DfsError, TokenExpired, TokenInvalid
-from dfs.ids import ID_SIZE, ChunkHandle
-from dfs.log import Logger
 from dfs.net.security.access_key import AccessKey, derive_secret
 from dfs.net.security.caller import Caller
 from dfs.net.security.handshake import NONCE_SIZE, Handshake, Role
@@ -30,6 +27,9 @@ from dfs.net.security.keyring import DerivedKeys, FileKeyRing, KeyRing, KeySet
 from dfs.net.security.secret_file import SECRET_SIZE_MIN, Secret, SecretState
 from dfs.net.security.secret_file import make_secret as make_secret  # noqa: PLC0414 - re-exported
 from dfs.net.security.secret_file import secret_mode_for as secret_mode_for  # noqa: PLC0414 - re-exported
+from dfs.rules.ids import ID_SIZE, ChunkHandle
+from dfs.runtime.clock import SYSTEM_CLOCK
+from dfs.runtime.log import Logger
 
 TOKEN_MAC_SIZE = 16  # bytes of the HMAC to keep: 128 bits are enough, and one reply may carry 1000 tokens
 TOKEN_CACHE_SIZE = 4096  # verified tokens to cache, about 200 bytes each

@@ -11,8 +11,8 @@ import enum
 from collections.abc import Callable
 from typing import Final
 
-from dfs.feature_level import LEVEL_TLS
 from dfs.net.security.handshake import Handshake
+from dfs.rules.feature_level import LEVEL_TLS
 
 FALLBACK_S: Final = 60.0  # how long to try an older kind first at an address that required it
 LEVEL_UNKNOWN: Final = 0

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from dfs.errors import TokenExpired, TokenInvalid
-from dfs.ids import ID_SIZE, ChunkHandle, id_text
 from dfs.net.security.access_key import KEY_ID_SIZE
 from dfs.net.security.auth import TOKEN_MAC_SIZE, ClusterKey, Rights, bad_signature, sign_token_with
 from dfs.net.security.caller import Caller
+from dfs.rules.ids import ID_SIZE, ChunkHandle, id_text
 
 KEY_TOKEN_PREFIX: Final = b"\x02"  # the format byte
 KEY_TOKEN_LIFETIME_S: Final = 300.0  # bounds how long a chunk server without heartbeat replies serves a revoked key

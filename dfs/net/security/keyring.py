@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dfs.errors import ConfigError
-from dfs.log import get_logger
 from dfs.net.security.secret_file import Secret, SecretState, read_secrets
+from dfs.runtime.log import get_logger
 
 FINGERPRINT_SIZE = 8  # bytes
 

@@ -18,11 +18,11 @@ from collections.abc import Callable, Hashable
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from dfs.errors import IDLE_CLOSED, AuthenticationFailed, Overloaded
-from dfs.log import get_logger
 from dfs.net.messages import ErrorReply
 from dfs.net.messages.transport import TransportStatus
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import Caller, KeyGate
+from dfs.runtime.log import get_logger
 
 REVIEW_S: Final = 0.5  # the interval between checks of the secret file and the open connections
 PEERS_SHOWN_MAX: Final = 20  # plaintext peers in one status reply

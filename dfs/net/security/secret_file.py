@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import Final
 
 from dfs.errors import AlreadyExists, ConfigError
-from dfs.formatting import shell_quote
 from dfs.net.security.access_key import SECRET_NUMBER_MAX
+from dfs.rules.formatting import shell_quote
 from dfs.system import users
 from dfs.system.descriptors import NO_BLOCK, acl_exposure, open_file
 from dfs.system.files import Sync, publish_file

@@ -17,7 +17,7 @@ import ssl
 import threading
 from typing import Final
 
-from dfs.checksum import Buffer
+from dfs.rules.checksum import Buffer
 from dfs.system.syscalls import memfd_create
 
 RECORD_SIZE: Final = 16 * 1024  # the largest plaintext of one TLS record

@@ -26,14 +26,14 @@ from typing import BinaryIO
 
 import msgspec
 
-from dfs.checksum import crc32c
 from dfs.errors import StorageCorrupt
-from dfs.log import get_logger
 from dfs.raft.configuration import Configuration
 from dfs.raft.entry import Entry
 from dfs.raft.replicated_log import CheckedLoading, CheckpointFile, IncrementalLoader, Loading, StateMachine
 from dfs.raft.storage.forks import EXIT_NOT_OS, check_parent, fork_child, while_child_of
 from dfs.raft.storage.journal import CHECKPOINTS
+from dfs.rules.checksum import crc32c
+from dfs.runtime.log import get_logger
 from dfs.system.files import make_directory, sync_directory
 
 MAGIC = b"DFScp\r\n\x01"  # the last byte is the format version

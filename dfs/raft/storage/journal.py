@@ -29,8 +29,6 @@ from typing import Final
 import msgspec
 
 from dfs.errors import DfsError, DiskFailed, DiskFull, InternalError, StorageCorrupt
-from dfs.log import get_logger
-from dfs.metrics import Histogram
 from dfs.raft.entry import Entry
 from dfs.raft.fitness import SYNCS_KEPT
 from dfs.raft.storage import records
@@ -43,6 +41,8 @@ from dfs.raft.storage.records import (
     LogChecksums,
     encode_record,
 )
+from dfs.runtime.log import get_logger
+from dfs.runtime.metrics import Histogram
 from dfs.system.files import Sync, make_directory, replace_file, sync_directory
 
 SEGMENT_SIZE = 8 * 1024 * 1024  # bytes; preallocated and zero-filled, so that fdatasync need not write metadata

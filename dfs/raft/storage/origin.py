@@ -20,9 +20,9 @@ from typing import Final
 import msgspec
 
 from dfs.errors import StorageCorrupt
-from dfs.feature_level import LEVEL_STATE_CHECKSUMS
 from dfs.raft.storage.records import RECOVER, RECOVERY_ADVICE
 from dfs.raft.wire import Introduction, Origin
+from dfs.rules.feature_level import LEVEL_STATE_CHECKSUMS
 from dfs.system.files import Sync, replace_file, sync_directory
 
 __all__ = ["FILE", "Origin", "conflict", "digest_of", "exclusion_text", "load_origin", "merged", "save_origin"]

@@ -30,13 +30,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from dfs.checksum import crc32c
 from dfs.errors import StorageCorrupt
 from dfs.raft.entry import Entry
+from dfs.rules.checksum import crc32c
 from dfs.system.file_handle import file_handle
 
 MAGIC = b"dRj1"
-FORMAT_FIRST = 1  # segment format that feature level 1 can read (dfs.feature_level)
+FORMAT_FIRST = 1  # segment format that feature level 1 can read (dfs.rules.feature_level)
 FORMAT_NEWEST = 2  # same records, but the log may hold commands that feature level 1 cannot interpret
 
 RECOVER = "run `dfs admin recover`, which compares all copies of the metadata (see `dfs help recovery`)"

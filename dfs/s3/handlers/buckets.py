@@ -11,13 +11,13 @@ from dfs.errors import AlreadyExists
 from dfs.http.messages import Response
 from dfs.net.messages import VersioningState
 from dfs.net.parts import Kind
-from dfs.partial_names import is_saved_upload
+from dfs.rules.partial_names import is_saved_upload
+from dfs.rules.upload_names import UPLOADS
 from dfs.s3.context import Context
 from dfs.s3.handlers.versioning import set_versioning
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document, timestamp
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.request import check_new_bucket
-from dfs.upload_names import UPLOADS
 
 REGION: Final = "us-east-1"  # the region that the gateway reports; it accepts signatures for any
 LOCK_ENABLED: Final = "x-amz-bucket-object-lock-enabled"

@@ -19,6 +19,7 @@ from dfs.errors import (
 from dfs.http.messages import Response
 from dfs.net.messages import DeletedVersion
 from dfs.net.stamps import NULL_ID
+from dfs.rules.upload_names import UPLOADS
 from dfs.s3.bucket_settings import overlaps_versioning
 from dfs.s3.context import Context
 from dfs.s3.handlers.lookups import VERSION_ID, head_version, marker_headers
@@ -30,7 +31,6 @@ from dfs.s3.protocol.metadata import etag_of
 from dfs.s3.protocol.minio_extensions import FORCE_DELETE, is_true
 from dfs.s3.protocol.request import check_key, check_version_id, normalized_key
 from dfs.s3.public_access import anonymous_denied
-from dfs.upload_names import UPLOADS
 
 KEYS_MAX: Final = 1000  # per request
 # These fail the whole request before it deletes anything, because every further lookup would fail the same way.

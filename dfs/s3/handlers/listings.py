@@ -15,12 +15,12 @@ from dfs.client.objects import KeyPage, KeyVersion, VersionPage
 from dfs.http.messages import Response
 from dfs.net.parts import FileStatus
 from dfs.net.stamps import NULL_ID, stamp_of, stored_stamp
+from dfs.rules.upload_names import UPLOADS
 from dfs.s3.context import Context
 from dfs.s3.protocol.documents import document, element, escaped, exact_timestamp, fields, timestamp
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.metadata import etag_of, stored_headers
 from dfs.s3.protocol.request import S3Request, check_version_id
-from dfs.upload_names import UPLOADS
 
 KEYS_MAX: Final = 1000  # per page
 _ELEMENT_NAME: Final = re.compile(r"[a-z0-9_.-]+")  # other header names would make the listing invalid XML

@@ -20,6 +20,7 @@ from dfs.errors import AlreadyExists, Conflict, DfsError, NotFound
 from dfs.http.messages import Response
 from dfs.net.messages import ErrorReply
 from dfs.net.parts import FileStatus
+from dfs.rules.upload_names import UPLOAD_ID, UPLOADS, is_part_name, owner_of, part_name, upload_name
 from dfs.s3.context import Context
 from dfs.s3.handlers.listings import key_encoder
 from dfs.s3.handlers.locks import requested_lock
@@ -42,7 +43,6 @@ from dfs.s3.protocol.metadata import etag_of, headers_to_store, pseudo_md5
 from dfs.s3.protocol.request import parse_number
 from dfs.s3.protocol.tags import tags_to_store
 from dfs.s3.uploads import Upload, first_uploads, new_upload_id, remove_upload, started_ms, upload_of
-from dfs.upload_names import UPLOAD_ID, UPLOADS, is_part_name, owner_of, part_name, upload_name
 
 PART_SIZE_MIN: Final = 5 * 1024 * 1024  # of every part but the last
 PAGE_MAX: Final = 1000  # parts or uploads in a listing

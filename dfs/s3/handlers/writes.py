@@ -17,12 +17,12 @@ from dfs.client.object_metadata.record import Metadata, metadata_of
 from dfs.client.object_metadata.stored_tags import Tags, tags_of
 from dfs.client.objects import ABSENT, FileRange, ObjectTree
 from dfs.errors import AlreadyExists, Conflict
-from dfs.feature_level import LEVEL_EFFECTS
 from dfs.http.messages import Response
 from dfs.http.pieces import PIECE_SIZE
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.net.stamps import VersionLock
+from dfs.rules.feature_level import LEVEL_EFFECTS
 from dfs.s3.context import Context
 from dfs.s3.handlers.lifecycle import expiration_header
 from dfs.s3.handlers.locks import requested_lock

@@ -15,10 +15,10 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from dfs import paths
 from dfs.net.stamps import HISTORY_MARK
-from dfs.partial_names import is_in_saved_upload
+from dfs.rules.partial_names import is_in_saved_upload
+from dfs.rules.upload_names import UPLOADS
 from dfs.s3.protocol.documents import unique_members
 from dfs.s3.protocol.errors import S3Error
-from dfs.upload_names import UPLOADS
 
 Extent: TypeAlias = Literal["all", "some", ""]
 POLICY_SIZE_MAX: Final = 20 * 1024  # bytes, as in S3

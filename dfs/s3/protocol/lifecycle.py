@@ -21,11 +21,11 @@ from xml.etree.ElementTree import Element, SubElement
 from dfs import paths
 from dfs.client.object_metadata.stored_tags import OBJECT_TAGS_MAX, Tags, tags_of
 from dfs.net.parts import FileStatus, Kind
+from dfs.rules.upload_names import UPLOADS
 from dfs.s3.protocol.documents import element, escaped, malformed, parse_document
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.request import parse_number
 from dfs.s3.protocol.tags import checked_tags
-from dfs.upload_names import UPLOADS
 
 ROOT: Final = "LifecycleConfiguration"
 DAY_MS: Final = 24 * 3600 * 1000

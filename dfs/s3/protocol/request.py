@@ -12,11 +12,11 @@ from dfs import paths
 from dfs.errors import InvalidName
 from dfs.http.messages import Request
 from dfs.net.stamps import is_version_id
-from dfs.partial_names import is_saved_upload
+from dfs.rules.partial_names import is_saved_upload
+from dfs.rules.upload_names import UPLOADS
 from dfs.s3.protocol import checksums
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.host_names import NO_NAMES, HostNames
-from dfs.upload_names import UPLOADS
 
 # The query parameters that select an operation or a feature of S3.
 SUBRESOURCES: Final = frozenset(

@@ -14,8 +14,8 @@ from dfs.client.read.digests import digest_servers, request_digests
 from dfs.client.read.download import is_hole
 from dfs.client.read.versions import FileVersion
 from dfs.errors import DfsError, Retry
-from dfs.log import get_logger
 from dfs.net import messages as m
+from dfs.runtime.log import get_logger
 
 BLOCK_SIZE: Final = 256 * 1024  # bytes per digest; a download repeats a block that it has written only in part
 CONCURRENT_REQUESTS: Final = 4  # each covers up to RANGES_SIZE_MAX bytes

@@ -25,7 +25,7 @@ from dfs.client.read.versions import FileVersion
 from dfs.client.write.pace import step_end_s
 from dfs.errors import LocalFileError
 from dfs.net.parts import FileStatus
-from dfs.partial_names import partial_file_name
+from dfs.rules.partial_names import partial_file_name
 from dfs.sync.lock import has_name
 from dfs.sync.resume import leftovers
 from dfs.sync.resume.comparison import compare

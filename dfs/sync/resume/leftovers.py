@@ -15,7 +15,7 @@ from typing import Final
 
 import platformdirs
 
-from dfs.partial_names import KEPT_S, is_partial_file
+from dfs.rules.partial_names import KEPT_S, is_partial_file
 from dfs.system.descriptors import NO_FOLLOW, lock_file, remove
 from dfs.system.file_names import LongPath
 from dfs.system.files import opened_fd

@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs import acl, paths
+from dfs import paths
 from dfs.client.filesystem import was_looked_up
 from dfs.client.local_files import SourceFile
 from dfs.client.namespace import core_of
@@ -38,11 +38,12 @@ from dfs.errors import (
     NotFound,
     QuotaExceeded,
 )
-from dfs.feature_level import LEVEL_OBJECTS
-from dfs.log import get_logger
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
-from dfs.partial_names import partial_file_name, upload_name
+from dfs.rules import acl
+from dfs.rules.feature_level import LEVEL_OBJECTS
+from dfs.rules.partial_names import partial_file_name, upload_name
+from dfs.runtime.log import get_logger
 from dfs.sync.resume.comparison import compare
 from dfs.sync.resume.progress import RESUMABLE_SIZE_MIN, FileProgress, gaps, is_interruption
 from dfs.sync.transfer import Transfer

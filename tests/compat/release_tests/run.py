@@ -2,7 +2,7 @@
 
 Run it before a release. In `make compat RELEASE=e75988ad ARGS=tests/integration/s3`, the paths are those of the
 release. scope.py selects the tests. The current in-process cluster and fork server replace those of the release, and
-`pytest.raises` ignores `match`. If you move or rename a name that `HARNESS` lists, update that list and `RENAMED`.
+`pytest.raises` ignores `match`. If you move or rename a name that `HARNESS` lists, update the tables of scope.py.
 
 Fix a failure in the product, unless a reason in known_failures.toml applies. A test continues after a failed `assert`
 at a listed line, but an exception there ends it, even one from an `assert` in a helper. The run fails if an unlisted

@@ -58,21 +58,21 @@ PUBLIC = (
 )
 # Internal names with which tests start, drive or observe the product. They are not what these tests check.
 HARNESS = (
-    "dfs.chaos.records.*",
-    "dfs.checksum.*",
+    "dfs.admin.chaos.records.*",
+    "dfs.rules.checksum.*",
     "dfs.cli.context.Cli",
     "dfs.cli.group.cli",
     "dfs.cli.mount.mount_helper",
     "dfs.cli.registry.*",
     "dfs.client.read.local_replicas",
-    "dfs.clock.*",
+    "dfs.runtime.clock.*",
     "dfs.config",
     "dfs.config.*",
-    "dfs.feature_level.*",
+    "dfs.rules.feature_level.*",
     "dfs.fsspec.clients.close_clients",
-    "dfs.ids.*",
-    "dfs.local.cluster.LocalCluster",
-    "dfs.local.ports.*",
+    "dfs.rules.ids.*",
+    "dfs.admin.local.cluster.LocalCluster",
+    "dfs.admin.local.ports.*",
     "dfs.mount.device",
     "dfs.mount.device.*",
     "dfs.mount.feed.TIMEOUT_S",
@@ -83,7 +83,7 @@ HARNESS = (
     "dfs.testing.cluster.*",
     "dfs.testing.memory_client.*",
     "dfs.testing.replicas.*",
-    "dfs.upload_names.*",
+    "dfs.rules.upload_names.*",
 )
 # The benchmarks, and the browser, whose tests depend on the layout of pages.
 FOREIGN = ("bench", "selenium")
@@ -103,8 +103,8 @@ REPLACED = (
 )
 # Replacements in the source of a release, for the parts of the harness that have moved or were renamed.
 RENAMED = {
-    "from dfs.level import": "from dfs.feature_level import",
-    "from dfs.local.loopback import": "from dfs.local.ports import",
+    "from dfs.level import": "from dfs.rules.feature_level import",
+    "from dfs.local.loopback import": "from dfs.admin.local.ports import",
     "from dfs.net.auth import": "from dfs.net.security.auth import",
     "from dfs.testing.memory_cluster import": "from tests.support.in_process.cluster import",
     "from testing.in_process.cluster import": "from tests.support.in_process.cluster import",
@@ -112,6 +112,12 @@ RENAMED = {
     '"DOOR_TIMEOUT_S"': '"SOCKET_TIMEOUT_S"',
     ".open_door()": ".open_local_socket()",
     "found.folder": "found.mount_point",
+}
+# The new parents of the harness's modules that were directly in `dfs`.
+REGROUPED = {
+    "dfs.admin": "chaos local",
+    "dfs.rules": "checksum feature_level ids upload_names",
+    "dfs.runtime": "clock",
 }
 # Expressions for harness names that no longer exist.
 DEFINED = {
@@ -123,6 +129,15 @@ DEFINED = {
 
 def matches(text: str, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(text, pattern) for pattern in patterns)
+
+
+def with_current_names(source: str) -> str:
+    """Apply `RENAMED` and `REGROUPED` to the source of a release. No line number changes."""
+    for old, new in RENAMED.items():
+        source = source.replace(old, new)
+    for parent, names in REGROUPED.items():
+        source = re.sub(rf"(?<![\w.])dfs\.({'|'.join(names.split())})(?=\.\w| import )", rf"{parent}.\1", source)
+    return source
 
 
 def is_module_in_scope(path: str) -> bool:

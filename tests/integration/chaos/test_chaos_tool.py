@@ -59,7 +59,7 @@ if verb == "start" and failures.exists():
     failures.write_text(str(left)) if left else failures.unlink()
     sys.exit(f"Job for {{words[-1]}}.service failed.")
 from dfs.config import load_config
-from dfs.local.cluster import LocalCluster
+from dfs.admin.local.cluster import LocalCluster
 
 local = LocalCluster(load_config(Path({config!r})))
 if verb == "start":

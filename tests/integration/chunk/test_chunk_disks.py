@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import first_bad_block
 from dfs.chunk.storage.identity import IDENTITY_FILE, MOVED_FILE
 from dfs.chunk.storage.layout import data_length, decode_footer
 from dfs.client import DfsClient
 from dfs.errors import DfsError
-from dfs.ids import ChunkHandle
 from dfs.net.parts import DiskReport, ServerStatus
+from dfs.rules.checksum import first_bad_block
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.cluster import ClusterUnderTest, copy_living, wait_until
 from dfs.testing.replicas import flip
 

@@ -13,8 +13,8 @@ from collections.abc import Iterator
 import pytest
 
 from dfs.client import DfsClient
-from dfs.ids import id_text
-from dfs.small_data import VOLUME_CHUNK_MAX
+from dfs.rules.ids import id_text
+from dfs.rules.small_data import VOLUME_CHUNK_MAX
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.testing.replicas import StoredReplica
 from tests.support.credentials import client_with

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from dfs.checksum import crc32c
+from dfs.rules.checksum import crc32c
 from dfs.testing.cluster import ClusterUnderTest
 from tests.compat.commands import Commands
 

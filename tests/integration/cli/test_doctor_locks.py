@@ -7,11 +7,11 @@ from unittest import mock
 
 import pytest
 
+from dfs.admin.health_collector import Extra, observe
 from dfs.client import DefaultRetention, LockMode, VersioningState
 from dfs.client.versioning import locks
 from dfs.health.checks.versions import check_compliance_consent, check_lock_coverage
 from dfs.health.codes import Code
-from dfs.health.collector import Extra, observe
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs

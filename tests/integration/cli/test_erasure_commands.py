@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.client.inspection import Inspection
+from dfs.client.api.inspection import Inspection
 from dfs.mirror import pull
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.erasure.cluster import CHUNK_SIZE, CodedCluster

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.chaos.records import Acknowledged, check_exactly_once, make_record, parse_records
+from dfs.admin.chaos.records import Acknowledged, check_exactly_once, make_record, parse_records
 from dfs.cli.exit_codes import EXIT_INTERRUPTED
 from dfs.errors import DfsError
 from dfs.testing.cluster import ClusterUnderTest, wait_until

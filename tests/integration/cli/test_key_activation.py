@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, NoQuorum, Unsupported
 from dfs.net import messages as m
+from dfs.runtime.clock import Deadline
 from tests.support.in_process.cluster import CAPACITY, MemoryCluster
 
 
@@ -55,7 +55,7 @@ def die(cluster):
 )
 def test_the_wait_ends_with_the_second_heartbeat_or_the_death_of_a_server(cluster, events):
     left = list(events)
-    with cluster.client() as client, patch("dfs.client.keys.time") as time:
+    with cluster.client() as client, patch("dfs.client.api.keys.time") as time:
         time.sleep.side_effect = lambda _: left.pop(0)(cluster)
         client.keys.wait_for_servers()
     assert not left
@@ -64,7 +64,7 @@ def test_the_wait_ends_with_the_second_heartbeat_or_the_death_of_a_server(cluste
 def test_the_wait_names_a_silent_server_at_its_deadline(cluster):
     with (
         cluster.client() as client,
-        patch("dfs.client.keys.Deadline", **{"after.return_value": Deadline.after(0)}),
+        patch("dfs.client.api.keys.Deadline", **{"after.return_value": Deadline.after(0)}),
         pytest.raises(DeadlineExceeded, match=r"next heartbeat: c1$"),
     ):
         client.keys.wait_for_servers()

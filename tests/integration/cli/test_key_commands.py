@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from dfs.client import ClusterAccess, DfsClient
-from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import AccessDenied, AuthenticationFailed, ConfigError, ConnectionFailed, NotFound
 from dfs.master.access.audit import AuditLog
 from dfs.master.state.queries import confinement
 from dfs.net.blocking.channel import Channel
 from dfs.net.key_file import KeyFile
+from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level

@@ -10,8 +10,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from dfs.admin.local.process import ProcessIdentity
 from dfs.config import MIB
-from dfs.local.process import ProcessIdentity
 from dfs.net.blocking.stream import KERNEL_WAIT_MAX_S
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.cluster import MemoryCluster

@@ -14,7 +14,7 @@ import pytest
 
 from dfs.cli.exit_codes import EXIT_BROKEN_PIPE, EXIT_INTERRUPTED, EXIT_NOT_FOUND, EXIT_REFUSED
 from dfs.client import DfsClient
-from dfs.formatting import utc_time
+from dfs.rules.formatting import utc_time
 from dfs.testing.cluster import ClusterUnderTest
 
 WAIT_S = 60.0

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.client import DfsClient
-from dfs.clock import Deadline
 from dfs.errors import AlreadyExists, Conflict, InvalidArgument, LinkLoop, NoAttribute, NotFound, Unsupported
 from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Locate
 from dfs.net.parts import NewAttributes
+from dfs.rules.checksum import crc32c
+from dfs.runtime.clock import Deadline
 from tests.support.in_process.cluster import MemoryCluster
 
 

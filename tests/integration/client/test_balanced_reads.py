@@ -9,13 +9,13 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from dfs.checksum import block_checksums
 from dfs.chunk.serving.service import ChunkService
 from dfs.client import DfsClient, ReadRules
 from dfs.client.read.balance import PIECE_SIZE_MIN
 from dfs.client.read.chunks import ReplicaReader
 from dfs.config import MIB
 from dfs.net import messages as m
+from dfs.rules.checksum import block_checksums
 from dfs.testing.cluster import WAIT_S
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster

@@ -12,7 +12,6 @@ import pytest
 from dfs.client.rpc import masters as discovery
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.masters import Calls, Masters
-from dfs.clock import Deadline
 from dfs.errors import (
     AlreadyExists,
     AuthenticationFailed,
@@ -44,6 +43,7 @@ from dfs.net.messages import (
 from dfs.net.parts import CallId, MasterStatus
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import KeyGate
+from dfs.runtime.clock import Deadline
 from tests.support.credentials import both_credentials
 from tests.support.waiting import wait_for_error
 

@@ -25,10 +25,10 @@ from dfs.errors import (
     NoQuorum,
     NotFound,
 )
-from dfs.feature_level import LEVEL
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
-from dfs.small_data import PACKED_FILE_SIZE_MAX
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 

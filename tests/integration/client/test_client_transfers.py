@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE, crc32c
 from dfs.client import DfsClient, ReadRules
 from dfs.client.read import chunks as chunk_reads
 from dfs.client.write import chunks as chunk_writes
@@ -27,12 +26,13 @@ from dfs.errors import (
     LocalFileError,
     NotFound,
 )
-from dfs.ids import ChunkHandle
 from dfs.master.state.queries.files import extent_window
 from dfs.net.blocking import channel as blocking
 from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Locate, LocateReply, Message, encode
 from dfs.net.parts import FileStatus
+from dfs.rules.checksum import BLOCK_SIZE, crc32c
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import put
 from tests.support.credentials import both_credentials

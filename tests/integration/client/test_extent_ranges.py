@@ -8,7 +8,6 @@ import random
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.client.legacy import merging
 from dfs.client.parallel import Cancellation
 from dfs.errors import Conflict
@@ -20,6 +19,7 @@ from dfs.master.state.queries.files import regular_file
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent
+from dfs.rules.checksum import crc32c
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import Machine

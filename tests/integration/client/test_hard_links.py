@@ -12,10 +12,10 @@ import pytest
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.client.snapshots import ChangeKind
+from dfs.client.api.snapshots import ChangeKind
 from dfs.errors import AlreadyExists, IsADirectory, LimitExceeded, NotFound, Unsupported
-from dfs.feature_level import LEVEL
 from dfs.net import messages as m
+from dfs.rules.feature_level import LEVEL
 from dfs.testing.cluster import ClusterUnderTest
 from dfs.testing.memory_client import MemoryClient
 from tests.support.in_process.cluster import MemoryCluster

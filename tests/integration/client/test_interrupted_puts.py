@@ -11,9 +11,9 @@ import pytest
 
 from dfs.client import DfsClient
 from dfs.errors import Conflict
-from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import FenceWriters
+from dfs.rules.ids import ChunkHandle
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 

@@ -16,12 +16,10 @@ from typing import NoReturn
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.client import DfsClient, ReadRules
 from dfs.client.local_files import SharedFd
 from dfs.client.read import chunks as chunk_reads
 from dfs.client.read import local_replicas as local_reads
-from dfs.clock import Deadline
 from dfs.errors import (
     AuthenticationFailed,
     ChunkNotFound,
@@ -32,12 +30,14 @@ from dfs.errors import (
     ProtocolError,
     TokenInvalid,
 )
-from dfs.ids import ChunkHandle, ServerId, id_text, new_server_id
 from dfs.net.blocking.channel import Channel, Received, expect
 from dfs.net.blocking.listener import ServeLimits, serve_forever
 from dfs.net.blocking.local import LocalChannel, LocalListener
 from dfs.net.messages import ErrorReply, OpenReplica, OpenReplicaReply, Ping, Pong, ReadRanges, ReadRangesReply
 from dfs.net.security.auth import ClusterKey, Rights
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import ChunkHandle, ServerId, id_text, new_server_id
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import flip, path_of, put
 from tests.support.credentials import both_credentials

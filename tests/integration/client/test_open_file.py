@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.client import DfsClient, ReadRules, plan
 from dfs.client.plan import Located
 from dfs.client.read import local_replicas as local_reads
@@ -22,11 +21,12 @@ from dfs.client.read import readahead
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.local_replicas import LocalReplica
 from dfs.client.read.requests import Asked
-from dfs.clock import Deadline
 from dfs.errors import ChunkNotFound, ConnectionFailed, DeadlineExceeded, InvalidArgument, IsADirectory
 from dfs.net.blocking import channel as blocking
 from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Locate, Message, encode
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.runtime.clock import Deadline
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.waiting import wait_for_error

@@ -13,11 +13,11 @@ from dataclasses import replace
 
 import pytest
 
+from dfs.admin.local.ports import free_ports
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.settings import Settings
 from dfs.config import MIB
 from dfs.errors import ConfigError, ConnectionFailed
-from dfs.local.ports import free_ports
 from dfs.net.blocking.proxy import connect_through
 from dfs.rules.addresses import split_address
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until

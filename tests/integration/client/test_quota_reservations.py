@@ -11,7 +11,6 @@ import pytest
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.namespace import core_of
-from dfs.clock import Deadline
 from dfs.errors import NotEnoughServers, QuotaExceeded, TailOpen
 from dfs.master.state.commands import RevokeDirectories
 from dfs.mirror import pull
@@ -20,6 +19,7 @@ from dfs.net.messages import Action
 from dfs.net.parts import NewAttributes, NewExtent, PackedFile
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import at_inode
+from dfs.runtime.clock import Deadline
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.delegates import Delegate

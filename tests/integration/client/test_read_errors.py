@@ -9,10 +9,10 @@ import pytest
 
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.masters import Masters
-from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError
 from dfs.net.messages import Stat, StatReply
 from dfs.net.security.auth import ClusterKey
+from dfs.runtime.clock import Deadline
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.waiting import wait_for_error

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.client import DfsClient
+from dfs.rules.checksum import crc32c
 from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 128 * 1024

@@ -16,8 +16,7 @@ from typing import Any
 
 import pytest
 
-from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
-from dfs.checksum import crc32c
+from dfs.admin.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.chunk.tails.service import TAIL_DIRECTORY, TailReports
 from dfs.client import DfsClient
 from dfs.client.appender import Appender
@@ -30,7 +29,6 @@ from dfs.errors import (
     LimitExceeded,
     QuotaExceeded,
 )
-from dfs.ids import ChunkHandle
 from dfs.master.files.sealing.calls import TailCalls
 from dfs.master.files.tails import TailTask
 from dfs.master.servers.chunk_report import Verdict
@@ -38,6 +36,8 @@ from dfs.master.state.commands import PutServer, SetServerMode
 from dfs.master.state.tree.tails import TailRecord
 from dfs.net.messages import Message, OpenTail, OpenTailReply
 from dfs.net.parts import NewAttributes, ReplicaReport
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.testing.replicas import put
 from tests.support.chaos.appenders import AppendChaos, ChaosPlan

@@ -11,16 +11,16 @@ from dataclasses import replace
 
 import pytest
 
+from dfs.admin.health_collector import Extra, observe
 from dfs.client import DfsClient
-from dfs.clock import Deadline
 from dfs.config import MIB
 from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, DfsError, NoQuorum, Overloaded
 from dfs.health.codes import Code
-from dfs.health.collector import Extra, observe
 from dfs.health.diagnosis import diagnose
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.stream import SocketStream
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.credentials import both_credentials, key_access
 from tests.support.in_process.cluster import MemoryCluster

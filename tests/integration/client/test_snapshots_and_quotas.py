@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient
@@ -27,8 +26,9 @@ from dfs.errors import (
     QuotaExceeded,
     ReadOnly,
 )
-from dfs.feature_level import LEVEL
 from dfs.net.parts import FileStatus
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.cluster import MemoryCluster
 
 CHUNK = 256 * 1024

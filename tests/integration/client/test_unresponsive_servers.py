@@ -25,13 +25,13 @@ import dfs.client
 from dfs.client import ClusterAccess, DfsClient, packs
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.write.upload import Upload
-from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DfsError
 from dfs.fsspec import DfsFileSystem
 from dfs.fsspec.clients import close_clients
 from dfs.net.blocking.channel import Channel
 from dfs.net.key_file import KeyFile
 from dfs.net.probes import Finding
+from dfs.runtime.clock import Deadline
 from tests.support.credentials import key_access
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 

@@ -20,7 +20,7 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.csi.node_key import key_text
 from dfs.mount import feed
 from dfs.mount.fuse import protocol as k
-from dfs.startup.descriptor_limit import raise_descriptor_limit
+from dfs.runtime.descriptor_limit import raise_descriptor_limit
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.credentials import key_access
 from tests.support.csi.driver import ROOT

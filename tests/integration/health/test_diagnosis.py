@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.local.ports import free_ports
 from dfs.config import load_config
-from dfs.ids import id_text
-from dfs.local.cluster import LocalCluster
-from dfs.local.ports import free_ports
+from dfs.rules.ids import id_text
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 
 pytestmark = pytest.mark.timeout(240)

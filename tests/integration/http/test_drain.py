@@ -9,8 +9,8 @@ import signal
 import subprocess
 from contextlib import closing
 
-from dfs.local.cluster import dfs_command
-from dfs.serve.directory import opened
+from dfs.admin.local.cluster import dfs_command
+from dfs.admin.serve.directory import opened
 from dfs.testing.cluster import WAIT_S, wait_until
 
 

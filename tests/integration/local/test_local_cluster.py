@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
+from dfs.admin.local.cluster import LocalCluster, locked
+from dfs.admin.local.ports import cluster_ini, free_ports
+from dfs.admin.local.process import ProcessIdentity, spawn
 from dfs.client import ReadRules
-from dfs.clock import Deadline
 from dfs.config import ClusterConfig, load_config
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
-from dfs.local.cluster import LocalCluster, locked
-from dfs.local.ports import cluster_ini, free_ports
-from dfs.local.process import ProcessIdentity, spawn
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 SLEEPER = [sys.executable, "-c", "import time; print('awake', flush=True); time.sleep(600)"]

@@ -7,9 +7,9 @@ import subprocess
 
 import pytest
 
+from dfs.admin.local.cluster import LocalCluster, node_command
+from dfs.admin.local.ports import free_ports
 from dfs.config import load_config
-from dfs.local.cluster import LocalCluster, node_command
-from dfs.local.ports import free_ports
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
 

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
+from dfs.admin.local.cluster import LocalCluster
 from dfs.errors import DeadlineExceeded, DfsError
-from dfs.local.cluster import LocalCluster
 from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.long

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from dfs.client import DfsClient
-from dfs.clock import Deadline
 from dfs.errors import NotEnoughServers
 from dfs.master.admin.upgrade import UpgradeCoordinator
 from dfs.master.backup.offline_exports import REQUEST_FILE, request_pin, send_request
@@ -20,6 +19,7 @@ from dfs.master.state.commands import ChangeReplicas, KeepNewerCopies, RaiseLeve
 from dfs.master.state.queries.files import extent_window, regular_file
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.cluster import CAPACITY

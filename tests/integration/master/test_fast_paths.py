@@ -17,7 +17,6 @@ from typing import NoReturn
 import pytest
 from msgspec.structs import replace
 
-from dfs.checksum import block_checksums, covering, crc32c, edges_of
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import Located, Relocate, ServerHealth
 from dfs.client.read import chunks as chunk_reads
@@ -26,7 +25,6 @@ from dfs.client.read.local_replicas import LocalReplicas
 from dfs.client.read.requests import ChunkRead, RangeReading, Slice
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.masters import Calls, Masters
-from dfs.clock import Deadline
 from dfs.errors import (
     AlreadyExists,
     ChunkNotFound,
@@ -37,7 +35,6 @@ from dfs.errors import (
     Overloaded,
     TokenExpired,
 )
-from dfs.ids import new_chunk_handle
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received
 from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
@@ -45,6 +42,9 @@ from dfs.net.frames import encode_frame
 from dfs.net.parts import LocatedExtent
 from dfs.net.security.auth import Rights
 from dfs.net.security.key_tokens import Grant
+from dfs.rules.checksum import block_checksums, covering, crc32c, edges_of
+from dfs.rules.ids import new_chunk_handle
+from dfs.runtime.clock import Deadline
 from dfs.testing.replicas import flip, path_of, put
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, info, loopback_servers, soon, token
 

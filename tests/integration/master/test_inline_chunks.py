@@ -11,8 +11,6 @@ import pytest
 
 from dfs.client import DfsClient
 from dfs.errors import ChunkCorrupt, InvalidArgument
-from dfs.feature_level import LEVEL_FIRST
-from dfs.ids import ServerId
 from dfs.master.files import chunk_locator, inline
 from dfs.master.files.inline import InlineChunks, InlineTask
 from dfs.master.servers.sessions import Sessions
@@ -20,6 +18,8 @@ from dfs.master.state.commands import ReplicaChange
 from dfs.master.state.content import inline as table
 from dfs.net import messages as m
 from dfs.net.parts import DiskReport
+from dfs.rules.feature_level import LEVEL_FIRST
+from dfs.rules.ids import ServerId
 from tests.support.in_process.chunk_counts import held, stored_count
 from tests.support.in_process.cluster import MemoryCluster
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import Conflict
 from dfs.master import cluster_clock
+from dfs.runtime.clock import SYSTEM_CLOCK
 from tests.support.in_process.cluster import MemoryCluster
 
 pytestmark = pytest.mark.guarantee("One wrong clock is harmless")

@@ -6,9 +6,7 @@ import asyncio
 
 import pytest
 
-from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed, NotFound, NotLeader, ProtocolError
-from dfs.feature_level import LEVEL
 from dfs.master.state.commands import RaiseLevel
 from dfs.net.aio.channel import AioChannel
 from dfs.net.aio.server import AioServer
@@ -24,6 +22,8 @@ from dfs.net.messages import (
     StatReply,
 )
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.feature_level import LEVEL
+from dfs.runtime.clock import Deadline
 from tests.support.in_process.masters import MasterTrio
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dfs.client.admin import MasterAnswer
+from dfs.client.api.admin import MasterAnswer
 from dfs.errors import NoQuorum
 from dfs.net.parts import MasterStatus
 from dfs.testing.cluster import ClusterUnderTest, wait_until

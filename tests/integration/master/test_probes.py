@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from dfs.admin.local.ports import free_ports
 from dfs.chunk.serving.service import ChunkService
 from dfs.client import ClusterAccess, DfsClient
-from dfs.local.ports import free_ports
 from dfs.master.connections import Connections
 from dfs.master.healing.probes import probe
 from dfs.net.messages import Message, Ping, Pong, encode

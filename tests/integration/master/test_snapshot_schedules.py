@@ -12,7 +12,6 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.errors import InvalidArgument, LimitExceeded, NotADirectory, NotFound, ReadOnly, Unsupported
-from dfs.feature_level import LEVEL_INTERVALS
 from dfs.health.checks.schedules import check_schedules
 from dfs.health.codes import Level
 from dfs.health.observation import Observation
@@ -21,6 +20,7 @@ from dfs.master.files import schedules
 from dfs.master.state.handlers import schedule_commands, snapshot_commands
 from dfs.master.state.handlers.schedule_commands import due_schedules, list_schedules
 from dfs.net import messages as m
+from dfs.rules.feature_level import LEVEL_INTERVALS
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.in_process.cluster import MemoryCluster
 

@@ -11,7 +11,6 @@ from random import Random
 import pytest
 
 from dfs.errors import AccessDenied
-from dfs.ids import ServerId
 from dfs.master.compaction.snapshot_space import measure_snapshots
 from dfs.master.compaction.survey import Survey
 from dfs.master.state.commands import PutServer
@@ -20,6 +19,7 @@ from dfs.master.state.file_extents import extents_in
 from dfs.master.state.tree.namespace import files_below
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent, PackedFile
+from dfs.rules.ids import ServerId
 from tests.support.credentials import client_with_key
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs

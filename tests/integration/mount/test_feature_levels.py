@@ -16,8 +16,8 @@ import pytest
 
 from dfs.client import DfsClient
 from dfs.config import MIB
-from dfs.feature_level import LEVEL
 from dfs.mount.fuse import protocol as k
+from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.machine import MANUAL_FEED, Machine
 from tests.support.mount.remote_changes import entries, replace

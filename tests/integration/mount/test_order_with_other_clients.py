@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from dfs import acl, errors
+from dfs import errors
 from dfs.client import ClusterAccess
 from dfs.client.rpc.masters import Masters
 from dfs.mount.device import STORED
@@ -17,6 +17,7 @@ from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.mount.remote.fencing import current_change
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
+from dfs.rules import acl
 from tests.support.mount.daemon import Killed, begin, copy
 from tests.support.mount.machine import Machine, node_on, refuse
 from tests.support.mount.requests import setattr_

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 import dfs.mount.handlers.open_files
-from dfs import acl, errors
+from dfs import errors
 from dfs.client import DfsClient
 from dfs.mount.data.appenders import EXTENTS_MIN
 from dfs.mount.data.commit import COMMIT_AFTER_S
@@ -26,6 +26,7 @@ from dfs.mount.data.content import CAPABILITY
 from dfs.mount.fuse import protocol as k
 from dfs.mount.status import GrowingStatus
 from dfs.net.parts import NewAttributes
+from dfs.rules import acl
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server
 from tests.support.mount.machine import CHUNK, HEADER, Machine, mtime_us_in

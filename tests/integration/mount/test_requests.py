@@ -18,7 +18,7 @@ from msgspec import structs
 
 import dfs.mount.handlers.names
 import dfs.mount.handlers.open_files
-from dfs import acl, errors
+from dfs import errors
 from dfs.mount.cache.freshness import Freshness
 from dfs.mount.data.content import Content
 from dfs.mount.feed import ChangeFeed
@@ -27,6 +27,7 @@ from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.mount.handlers.open_files import SHUTDOWN_S, has_descriptor
 from dfs.net.parts import LOCK_END
+from dfs.rules import acl
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.counting import CountedMachine

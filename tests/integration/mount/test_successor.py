@@ -16,12 +16,13 @@ from typing import Any
 
 import pytest
 
-from dfs import acl, errors
+from dfs import errors
 from dfs.client.rpc.masters import Masters
 from dfs.mount.cache.freshness import Freshness
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END
+from dfs.rules import acl
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Killed, Server, begin, copy

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from dfs import __version__
-from dfs.local.process import ProcessIdentity
+from dfs.admin.local.process import ProcessIdentity
 from dfs.mount import device
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.saved import OUTDATED

@@ -17,7 +17,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from dfs import acl, errors
+from dfs import errors
 from dfs.client import ClusterAccess, DfsClient
 from dfs.master.state.clients.rejections import REJECTIONS_MAX, Rejections
 from dfs.master.state.commands import RevokeDirectories, SetOptions
@@ -28,6 +28,7 @@ from dfs.mount.handover.state import HandoverState
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, Kind
 from dfs.paths import at_inode
+from dfs.rules import acl
 from dfs.testing.cluster import wait_until
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed, DfsError, Unsupported
 from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.local import LocalChannel
 from dfs.net.messages import Message, Ping
 from dfs.net.security.auth import ClusterKey
 from dfs.rules.addresses import split_address
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = [pytest.mark.guarantee("All peers are authenticated"), pytest.mark.timeout(240)]

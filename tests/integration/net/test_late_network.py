@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.local.new_cluster import cluster_ini
 from dfs.client import ClusterAccess, DfsClient
-from dfs.clock import Deadline
 from dfs.config import parse_config
-from dfs.local.cluster import LocalCluster
-from dfs.local.new_cluster import cluster_ini
 from dfs.net.security.auth import make_secret
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import wait_until
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 

@@ -6,9 +6,9 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.local.ports import free_ports
 from dfs.config import load_config
-from dfs.local.cluster import LocalCluster
-from dfs.local.ports import free_ports
 from dfs.rules.addresses import split_address
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.recording_relay import RecordingRelay

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import Unsupported
-from dfs.feature_level import LEVEL
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import AddMark, RaiseLevel, encode_command
 from dfs.master.state.queries.listings import list_directory
 from dfs.raft import checksum_plan, engine
 from dfs.raft.storage.offline import read_data_dir
+from dfs.rules.feature_level import LEVEL
 from tests.support.sim.raft.restored import StateGroup, run_states
 from tests.support.waiting import until
 

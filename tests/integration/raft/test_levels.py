@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dfs.feature_level import LEVEL
 from dfs.raft.storage.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
+from dfs.rules.feature_level import LEVEL
 from tests.support.sim.raft.group import CommandList, RaftGroup, run_group
 from tests.support.waiting import until
 

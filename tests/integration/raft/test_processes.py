@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from dfs.local.ports import free_ports
+from dfs.admin.local.ports import free_ports
 from tests.support.doubles.synced_disk import lose_power
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -11,12 +11,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from dfs.admin.recovery import installation
 from dfs.errors import ConfigError, DiskFull
 from dfs.master.admin import data_directory
 from dfs.master.admin.data_directory import replace_state
 from dfs.master.raft_state import MasterState
 from dfs.raft.storage.offline import keep_stopped, require_stopped
-from dfs.recovery import installation
 from dfs.system.files import opened_fd
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from dfs.local.machine import inspect_machine
+from dfs.admin.local.machine import inspect_machine
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.disks import mountable_disk
 from tests.support.frontends.serve import running_serve

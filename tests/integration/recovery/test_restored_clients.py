@@ -12,8 +12,6 @@ import pytest
 from dfs import errors
 from dfs.chunk.tails.service import TailReports
 from dfs.client import DfsClient
-from dfs.clock import SYSTEM_CLOCK
-from dfs.feature_level import LEVEL
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.lineage import SKIP_MIN
 from dfs.master.state.commands import FenceStrays, PutServer, RaiseLevel, SkipIdentifiers
@@ -23,6 +21,8 @@ from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
+from dfs.rules.feature_level import LEVEL
+from dfs.runtime.clock import SYSTEM_CLOCK
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.machine import MANUAL_FEED, Machine, mtime_us_in

@@ -16,8 +16,8 @@ import pytest
 from botocore.credentials import Credentials
 
 from dfs.client import Kind
-from dfs.formatting import utc_time
 from dfs.net.messages import KeyState
+from dfs.rules.formatting import utc_time
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.frontends.s3 import error_code, running_gateway
 from tests.support.mount.fuse_mounts import cut, require_permission, why_not_mountable

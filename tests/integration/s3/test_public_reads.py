@@ -14,7 +14,7 @@ from botocore.config import Config
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
-from dfs.partial_names import partial_file_name, upload_name
+from dfs.rules.partial_names import partial_file_name, upload_name
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.web.bucket_presets import policy_content
 from tests.support.frontends.certificate import write_certificate

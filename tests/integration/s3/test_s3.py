@@ -20,10 +20,10 @@ from boto3.s3.transfer import TransferConfig
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError, IncompleteReadError
 
-from dfs.local.ports import free_ports
+from dfs.admin.local.ports import free_ports
+from dfs.rules.upload_names import upload_name
 from dfs.s3.uploads import expire_uploads
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from dfs.upload_names import upload_name
 from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 
 MIB = 1024 * 1024

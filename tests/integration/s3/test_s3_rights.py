@@ -14,9 +14,9 @@ import pytest
 from botocore.exceptions import ClientError
 
 from dfs.client.object_metadata.record import Metadata
+from dfs.rules.upload_names import upload_name
 from dfs.s3 import uploads
 from dfs.testing.cluster import ClusterUnderTest
-from dfs.upload_names import upload_name
 from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 
 pytestmark = pytest.mark.long

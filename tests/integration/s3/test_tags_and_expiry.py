@@ -13,7 +13,7 @@ from email.utils import parsedate_to_datetime
 
 import pytest
 
-from dfs.local.ports import free_ports
+from dfs.admin.local.ports import free_ports
 from dfs.s3.expiry import cluster_time_ms
 from dfs.s3.protocol.lifecycle import DAY_MS
 from dfs.testing.cluster import ClusterUnderTest, wait_until

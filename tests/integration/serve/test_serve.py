@@ -14,9 +14,9 @@ from contextlib import closing
 import pytest
 from botocore.credentials import Credentials
 
-from dfs.local.ports import free_ports
-from dfs.local.process import ProcessIdentity
-from dfs.serve.layout import PORT_COUNT, first_config
+from dfs.admin.local.ports import free_ports
+from dfs.admin.local.process import ProcessIdentity
+from dfs.admin.serve.layout import PORT_COUNT, first_config
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.frontends.s3 import error_code
 from tests.support.frontends.serve import CHOSEN, FREE_PORTS, running_serve

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs import acl
 from dfs.client.namespace import core_of
 from dfs.client.write.upload import Upload
 from dfs.errors import (
@@ -26,7 +25,8 @@ from dfs.errors import (
     QuotaExceeded,
 )
 from dfs.net.parts import NewAttributes
-from dfs.partial_names import KEPT_S, partial_file_name, upload_name
+from dfs.rules import acl
+from dfs.rules.partial_names import KEPT_S, partial_file_name, upload_name
 from dfs.sync.resume import leftovers
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs

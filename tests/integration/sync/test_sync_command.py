@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from dfs.checksum import crc32c
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.cli.transfer import cluster_directories, sync
@@ -20,6 +19,7 @@ from dfs.client import DfsClient
 from dfs.config import DEFAULT_CONFIG
 from dfs.errors import Unsupported
 from dfs.mount import device
+from dfs.rules.checksum import crc32c
 from dfs.sync import remote_tree
 from dfs.sync.download import BULK_FILES_MIN
 from tests.support.in_process.cluster import MemoryCluster

@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dfs import acl
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client.object_metadata import portable
 from dfs.client.object_metadata.record import Metadata, metadata_of
 from dfs.errors import NoQuorum
 from dfs.net.parts import BUCKET_XATTRS, PORTABLE_XATTR
+from dfs.rules import acl
 from dfs.sync.attributes import Preserve
 from dfs.sync.omissions import Omissions
 from dfs.sync.patterns import Rules

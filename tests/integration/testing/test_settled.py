@@ -6,7 +6,7 @@ import json
 import os
 from pathlib import Path
 
-from dfs.feature_level import LEVEL
+from dfs.rules.feature_level import LEVEL
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest
 
 

@@ -13,14 +13,14 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 
 import pytest
 
+from dfs.admin.local.ports import free_ports
 from dfs.errors import Conflict, NotFound
 from dfs.http.messages import Request
-from dfs.local.ports import free_ports
 from dfs.net.messages import LIST_LIMIT_MAX
 from dfs.net.parts import NewAttributes
-from dfs.partial_names import upload_name
+from dfs.rules.partial_names import upload_name
+from dfs.rules.upload_names import UPLOADS
 from dfs.testing.cluster import wait_until
-from dfs.upload_names import UPLOADS
 from dfs.web import archives, shares
 from dfs.web.sessions import Sessions
 from dfs.web.shares import SHARE_LIFETIME_MAX_S

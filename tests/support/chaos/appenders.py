@@ -1,6 +1,6 @@
 """Run appender processes that log every acknowledgement while appenders and daemons are killed.
 
-A killed appender is restarted with the same identity and resumes. dfs.chaos.records checks the final file.
+A killed appender is restarted with the same identity and resumes. dfs.admin.chaos.records checks the final file.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TextIO
 
-from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
+from dfs.admin.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
 from dfs.errors import DfsError

@@ -26,8 +26,8 @@ from threading import Event
 
 import msgspec
 
-from dfs.chaos.report import Report
-from dfs.chaos.verdict import Guarantee
+from dfs.admin.chaos.report import Report
+from dfs.admin.chaos.verdict import Guarantee
 from dfs.errors import NotFound
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.chaos.mounts import Mount, stop_workers

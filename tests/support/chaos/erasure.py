@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import msgspec
 
-from dfs.chaos.report import Report
-from dfs.chaos.verdict import Guarantee, RunLog
+from dfs.admin.chaos.report import Report
+from dfs.admin.chaos.verdict import Guarantee, RunLog
 from dfs.errors import DfsError
 from tests.support.chaos.faults import LOSES_QUORUM
 from tests.support.erasure.workload import Call, CodedFiles

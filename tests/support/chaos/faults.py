@@ -1,6 +1,6 @@
 """The process, disk, network and clock faults for test clusters.
 
-These faults are not journaled, so only this process can undo them. dfs.chaos.run schedules them.
+These faults are not journaled, so only this process can undo them. dfs.admin.chaos.run schedules them.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from dfs.chaos.journal import RemoveFile
-from dfs.chaos.nodes import Injector, Node, empty, fill
-from dfs.chaos.scenario import Action, Fault, FaultKind, Target
+from dfs.admin.chaos.journal import RemoveFile
+from dfs.admin.chaos.nodes import Injector, Node, empty, fill
+from dfs.admin.chaos.scenario import Action, Fault, FaultKind, Target
 from dfs.errors import DfsError
 from dfs.net.parts import MasterStatus
 from dfs.testing.cluster import ClusterUnderTest, wait_until

@@ -23,7 +23,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from dfs.chaos.records import Acknowledged, check_exactly_once, check_order, make_record
+from dfs.admin.chaos.records import Acknowledged, check_exactly_once, check_order, make_record
 from dfs.chunk.tails.log import TailFile
 from dfs.chunk.tails.open_tail import OpenTail
 from dfs.chunk.tails.pushes import PUSH_SIZE_MIN

@@ -12,8 +12,8 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 
-from dfs.chaos.verdict import Guarantee, RunLog
-from dfs.formatting import count_text
+from dfs.admin.chaos.verdict import Guarantee, RunLog
+from dfs.rules.formatting import count_text
 from tests.support.chaos.mount_history import PENDING, WRITERS, Operation, mount_of, token_of
 
 IDENTITY = "mounts: a descriptor stays on its own file"

@@ -20,11 +20,11 @@ from threading import Event
 
 import msgspec
 
-from dfs.chaos.report import Report
-from dfs.chaos.verdict import ExecutedFault, RunLog
+from dfs.admin.chaos.report import Report
+from dfs.admin.chaos.verdict import ExecutedFault, RunLog
+from dfs.admin.local.process import ProcessIdentity
 from dfs.client import DfsClient
 from dfs.errors import DfsError
-from dfs.local.process import ProcessIdentity
 from dfs.mount import device
 from dfs.mount.supervisor import RESTART_SIGNAL, TRIAL_TIMEOUT_S
 from dfs.net.parts import Kind

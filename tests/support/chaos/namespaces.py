@@ -14,7 +14,7 @@ import socket
 from collections.abc import Iterator, Sequence
 from types import TracebackType
 
-from dfs.chaos.journal import run_subprocess
+from dfs.admin.chaos.journal import run_subprocess
 from dfs.errors import DfsError
 
 NETWORK = "198.18.{}.{}"  # reserved for network tests by RFC 2544

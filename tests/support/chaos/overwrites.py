@@ -11,8 +11,8 @@ from random import Random
 
 import msgspec
 
-from dfs.chaos.report import Report
-from dfs.chaos.verdict import Guarantee
+from dfs.admin.chaos.report import Report
+from dfs.admin.chaos.verdict import Guarantee
 from dfs.client import DfsClient
 from dfs.errors import Conflict, DfsError
 

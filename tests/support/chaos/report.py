@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from dfs.chaos.report import Report
-from dfs.chaos.verdict import quantile
+from dfs.admin.chaos.report import Report
+from dfs.admin.chaos.verdict import quantile
 from tests.support.chaos import erasure
 from tests.support.chaos.faults import kinds
 from tests.support.chaos.mount_checks import IDENTITY

@@ -1,7 +1,7 @@
 """Run chaos tests on temporary clusters: `python -m tests.support.chaos.run --seed 1 --minutes 4`.
 
 Unlike `dfs chaos`, these runs also inject network, disk and clock faults, include two FUSE mounts, and have no safety
-limits. dfs.chaos executes and checks them.
+limits. dfs.admin.chaos executes and checks them.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from pathlib import Path
 import msgspec
 
 from dfs import __version__
-from dfs.chaos.clients import Clients, Load
-from dfs.chaos.guard import ClusterView, health_problems
-from dfs.chaos.journal import Head, Journal
-from dfs.chaos.report import About, Report, lines, write
-from dfs.chaos.run import ChaosRun, Monitor
-from dfs.chaos.scenario import Fault, plan_faults
-from dfs.chaos.session import conclude
+from dfs.admin.chaos.clients import Clients, Load
+from dfs.admin.chaos.guard import ClusterView, health_problems
+from dfs.admin.chaos.journal import Head, Journal
+from dfs.admin.chaos.report import About, Report, lines, write
+from dfs.admin.chaos.run import ChaosRun, Monitor
+from dfs.admin.chaos.scenario import Fault, plan_faults
+from dfs.admin.chaos.session import conclude
 from dfs.client import ClusterAccess, DfsClient
-from dfs.clock import SYSTEM_CLOCK
 from dfs.health.codes import Code
+from dfs.runtime.clock import SYSTEM_CLOCK
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.chaos import clocks, databases, erasure, faults, mounts, namespaces, sabotage, small_disks
 from tests.support.chaos.clocks import Clocks

@@ -22,7 +22,6 @@ from msgspec.structs import replace
 from dfs.chunk.tails.open_tail import OpenTail
 from dfs.client.read import local_replicas as local_reads
 from dfs.client.read import requests as read_requests
-from dfs.clock import Deadline
 from dfs.errors import DfsError
 from dfs.master.files.file_versions import FileVersions
 from dfs.master.proposals import ReadIndexQueue
@@ -34,6 +33,7 @@ from dfs.net.aio.server import DirectFuture, RequestContext
 from dfs.net.messages import Locate, Message
 from dfs.net.security.caller import Caller
 from dfs.raft.storage import journal
+from dfs.runtime.clock import Deadline
 from tests.support.chaos.wrapping import run_dfs, words_before, wrapped
 
 SMALL_PAGES = "small_pages"

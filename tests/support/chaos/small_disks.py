@@ -19,9 +19,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
 
-from dfs.chaos.journal import run_subprocess
-from dfs.clock import Deadline
+from dfs.admin.chaos.journal import run_subprocess
 from dfs.errors import DfsError
+from dfs.runtime.clock import Deadline
 
 SIZE_MIB = 256  # per disk; the image is sparse
 UNMOUNT_S = 20.0  # how long to retry unmounting a busy disk

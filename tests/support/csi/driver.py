@@ -13,13 +13,13 @@ import urllib.request
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from dfs.admin.local.ports import free_ports
 from dfs.client import ClusterAccess, DfsClient
 from dfs.csi.channel import Message
 from dfs.csi.keeper import Keeper
 from dfs.csi.node_key import key_text
 from dfs.csi.state import NodeState
 from dfs.errors import ConnectionFailed
-from dfs.local.ports import free_ports
 from dfs.mount.device import detach_all, mounts
 from dfs.testing.cluster import wait_until
 from tests.support.csi.client import Provisioner, call, capability

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from dfs.errors import DfsError, DiskFailed, InvalidArgument, NoQuorum, NotLeader, OutcomeUnknown
-from dfs.feature_level import LEVEL
 from dfs.raft.change_plan import MemberChange
 from dfs.raft.fitness import Fitness
 from dfs.raft.replicated_log import CheckpointFile, ChecksumStatus, LogStatus, StateMachine, Waiter
 from dfs.raft.storage.checkpoint import CheckpointDirectory, CheckpointHead, write_checkpoint
+from dfs.rules.feature_level import LEVEL
 
 
 class MemoryGroup:

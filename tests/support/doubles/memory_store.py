@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
 
-from dfs.checksum import Buffer, EdgeChecksumCache, first_bad_block
 from dfs.chunk.storage.layout import Footer
 from dfs.chunk.storage.replicas import BlockSequence, Pace, Replica, ReplicaChanges, ReplicaWriter, Space
-from dfs.clock import SYSTEM_CLOCK, Clock
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DiskFull
-from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.net.parts import DiskReport
+from dfs.rules.checksum import Buffer, EdgeChecksumCache, first_bad_block
+from dfs.rules.ids import ChunkHandle, ServerId, id_text
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock
 from dfs.system.syscalls import memfd_create
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dfs.clock import SYSTEM_CLOCK
 from dfs.net import messages as m
+from dfs.runtime.clock import SYSTEM_CLOCK
 
 
 def make_mirror(client, path, *, age_s=0, source="main:/data", snapshot="s1"):

@@ -10,11 +10,11 @@ from collections.abc import Iterator, Mapping
 from functools import cached_property
 from pathlib import Path
 
+from dfs.admin.local.cluster import LocalCluster
 from dfs.client import DfsClient
 from dfs.config import load_config
 from dfs.errors import DeadlineExceeded
-from dfs.ids import ChunkHandle
-from dfs.local.cluster import LocalCluster
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.erasure.breakpoints import Breakpoints
 from tests.support.erasure.layout import Group, layout_of

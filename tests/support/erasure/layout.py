@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dfs.client import DfsClient
-from dfs.erasure import Code
-from dfs.ids import ChunkHandle
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ChunkHandle
 
 
 @dataclass(frozen=True)

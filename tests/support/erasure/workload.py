@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from dfs.client import DfsClient
 from dfs.errors import DfsError, NotFound
-from dfs.ids import ChunkHandle
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.cluster import wait_until
 from tests.support.erasure.layout import layout_of
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 import threading
 
-from dfs import log
 from dfs.client import DfsClient
+from dfs.runtime import log
 from dfs.s3.context import Settings
 from dfs.s3.expiry import Expiry
 from dfs.s3.metrics import ExpiryCounters

@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 
 from botocore.credentials import Credentials
 
-from dfs.local.ports import free_ports
+from dfs.admin.local.ports import free_ports
 from dfs.testing.cluster import wait_until
 
 PROGRAM = shutil.which("minio")

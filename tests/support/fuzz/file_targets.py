@@ -15,12 +15,12 @@ from pathlib import Path
 
 import msgspec
 
-from dfs.chaos.journal import Head, Journal, RunCommand, StartNode, unfinished
-from dfs.chaos.records import History
-from dfs.chaos.report import About, assemble
-from dfs.chaos.report import load as load_report
-from dfs.chaos.verdict import RunLog, check_run
-from dfs.checksum import block_checksums, crc32c
+from dfs.admin.chaos.journal import Head, Journal, RunCommand, StartNode, unfinished
+from dfs.admin.chaos.records import History
+from dfs.admin.chaos.report import About, assemble
+from dfs.admin.chaos.report import load as load_report
+from dfs.admin.chaos.verdict import RunLog, check_run
+from dfs.admin.local.process import ProcessIdentity
 from dfs.chunk.storage.identity import DIRECTORY_FORMAT, IDENTITY_FILE, claim
 from dfs.chunk.storage.layout import encode_footer
 from dfs.chunk.storage.scrubber import POSITION_FILE, PositionFiles, ScrubPosition
@@ -35,14 +35,14 @@ from dfs.chunk.storage.volumes.records import (
     scan_volume,
 )
 from dfs.chunk.tails.log import Seal, encode_frame, read_seal, write_seal
-from dfs.clock import Deadline
-from dfs.ids import ChunkHandle
-from dfs.local.process import ProcessIdentity
 from dfs.master.raft_state import MasterState
 from dfs.net.metrics_port import BadRequestError, read_request_head
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.handshake import ANSWER_SIZE, Handshake, Role
 from dfs.raft.storage.checkpoint import CheckpointHead, open_checkpoint, write_checkpoint
+from dfs.rules.checksum import block_checksums, crc32c
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime.clock import Deadline
 from dfs.system.syscalls import memfd_create
 
 HANDLE = ChunkHandle(bytes(range(16)))

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import msgspec
 
-from dfs.checksum import block_checksums, block_count, crc32c
 from dfs.chunk.storage.layout import decode_footer, encode_footer
 from dfs.chunk.tails.log import (
     JOURNAL_START,
@@ -28,7 +27,6 @@ from dfs.chunk.tails.log import (
 from dfs.client.settings import Settings
 from dfs.config import DEFAULT_CONFIG, parse_config
 from dfs.errors import DfsError, VersionMismatch
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, encode_command
@@ -40,6 +38,8 @@ from dfs.net.security.auth import ClusterKey
 from dfs.net.security.handshake import Handshake, Role
 from dfs.raft.storage.records import Kind, Replay, encode_head, encode_record, parse_head
 from dfs.raft.wire import Ping, RequestVote, decode_body, encode_raft, join_bodies
+from dfs.rules.checksum import block_checksums, block_count, crc32c
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 from dfs.system.syscalls import memfd_create
 from tests.support.fuzz.browser_targets import BROWSER_TARGETS
 from tests.support.fuzz.file_targets import FILE_TARGETS, Target

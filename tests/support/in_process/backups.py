@@ -9,13 +9,10 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from dfs.admin.local import backup_restore
 from dfs.chunk.storage.backups import backups_in
 from dfs.chunk.storage.replicas import read_bytes
-from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ChunkServerConfig, ClusterConfig
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle
-from dfs.local import backup_restore
 from dfs.master.assembly import Master
 from dfs.master.raft_state import MasterState
 from dfs.master.state.queries.files import extent_window
@@ -23,6 +20,9 @@ from dfs.master.state.queries.listings import list_directory
 from dfs.master.tasks import run_and_log_errors
 from dfs.net import messages as m
 from dfs.net.parts import DeleteReplica, DiskReport, ReplicaReport
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
 from dfs.testing.clock import FakeClock
 from tests.support.in_process.cluster import CAPACITY, MemoryChunkServer, MemoryCluster
 

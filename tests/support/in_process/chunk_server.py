@@ -8,22 +8,22 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from dfs.admin.local.ports import free_ports
 from dfs.chunk.erasure.layouts import Lookup
 from dfs.chunk.serving.service import ChunkService
 from dfs.chunk.storage.disk import measure_space
 from dfs.chunk.storage.replicas import Space
 from dfs.chunk.storage.store import FileStore
 from dfs.client.write.chunks import WriteTarget
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.ids import ChunkHandle, new_chunk_handle
-from dfs.local.ports import free_ports
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.blocking.local import LocalListener
 from dfs.net.messages import ErrorReply, LocateGroup, LocateGroupReply, ReadChunk, ReadChunkReply
 from dfs.net.parts import ServerInfo
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
+from dfs.runtime.clock import Deadline
 
 KEY = ClusterKey.from_secret(b"0" * 64, "test")
 LIMITS = ServeLimits(drain_s=0.0)

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
+from dfs.admin.local.ports import free_ports
 from dfs.chunk.serving.groups import GroupLookup
 from dfs.chunk.serving.service import ChunkService
 from dfs.chunk.storage.disk import Disk
@@ -25,10 +26,7 @@ from dfs.chunk.storage.identity import DataDirectory
 from dfs.chunk.storage.replicas import ChunkStore, Space
 from dfs.chunk.storage.store import FileStore
 from dfs.client import ClusterAccess, DfsClient, ReadRules
-from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.config import ClusterConfig, MasterConfig
-from dfs.ids import ChunkHandle, new_server_id
-from dfs.local.ports import free_ports
 from dfs.master.assembly import Master, build_master
 from dfs.master.raft_state import MasterState
 from dfs.net.aio.server import AioServer
@@ -38,6 +36,8 @@ from dfs.net.blocking.local import LocalListener
 from dfs.net.messages import ChunkReport, Heartbeat, RegisterServer
 from dfs.net.parts import DiskReport, ReplicaReport
 from dfs.net.security.auth import ClusterKey, make_secret
+from dfs.rules.ids import ChunkHandle, new_server_id
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline
 from tests.support.doubles.memory_log import MemoryGroup
 from tests.support.doubles.memory_store import MemoryStore
 

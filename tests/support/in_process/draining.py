@@ -6,15 +6,15 @@ import threading
 from pathlib import Path
 from typing import cast
 
-from dfs.checksum import crc32c
 from dfs.chunk.drain import SEAL_WAIT_S, DiskDrain
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.storage.replicas import Space
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails.service import TailService
-from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net import messages as m
 from dfs.net.parts import DiskReport, RecordGroup
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
 from dfs.testing.clock import FakeClock
 from dfs.testing.replicas import content
 

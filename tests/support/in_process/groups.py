@@ -9,13 +9,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from dfs.checksum import block_checksums, crc32c
-from dfs.erasure import Code
-from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.parts import CopyReplica, GroupLayout, GroupMember
 from dfs.net.security.auth import Rights
+from dfs.rules.checksum import block_checksums, crc32c
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, read, soon, token
 
 

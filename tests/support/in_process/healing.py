@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Collection, Coroutine
 from typing import Any
 
-from dfs.ids import ChunkHandle
 from dfs.master.healing.server_tasks import LivenessTask
 from dfs.net.messages import (
     GetClusterStatus,
     GetClusterStatusReply,
 )
 from dfs.net.parts import HealingStatus, ServerStatus
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.masters import HEALING_TASKS, MIB, FakeChunkServer, MasterTrio, tasks_of
 
 QUICK: dict[str, Any] = {"dead_after_s": 3.0, "repair_after_s": 10.0, "garbage_grace_s": 5.0, "balance": False}

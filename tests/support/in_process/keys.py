@@ -6,15 +6,15 @@ import asyncio
 import hashlib
 from typing import Any
 
-from dfs.checksum import crc32c
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.ids import ChunkHandle, SessionId
 from dfs.master.state.queries.listings import list_quotas, list_snapshots, list_trash, list_tree
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import CallId, NewChunk, NewExtent
 from dfs.net.security.caller import NODE, Caller
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle, SessionId
+from dfs.runtime.clock import Deadline
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio, serve
 
 ALL = sum(~m.KeyRights.GOVERN)  # the rights of every feature level

@@ -7,7 +7,6 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from dfs.ids import ChunkHandle
 from dfs.master.daemon import settle_memory
 from dfs.net.messages import (
     LIST_LIMIT_MAX,
@@ -24,6 +23,7 @@ from dfs.net.messages import (
     MakeDirectory,
 )
 from dfs.net.parts import NewChunk, NewExtent, PackedFile
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 SERVERS = 12

@@ -12,10 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from dfs.clock import Deadline
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import DfsError
-from dfs.ids import ChunkHandle, ServerId, new_session_id
 from dfs.master.assembly import Master, build_master
 from dfs.master.component import BackgroundTask
 from dfs.net.aio.server import DirectFuture, RequestContext
@@ -36,6 +34,8 @@ from dfs.net.messages import (
 from dfs.net.parts import CallId, CopyFailure, CopyReplica, DiskReport, LinkSample, NewChunk, NewExtent, ReplicaReport
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE
+from dfs.rules.ids import ChunkHandle, ServerId, new_session_id
+from dfs.runtime.clock import Deadline
 from dfs.testing.clock import FakeClock
 from tests.support.doubles.memory_log import MemoryGroup, MemoryLog
 

@@ -10,12 +10,11 @@ import struct
 from collections import Counter
 from unittest import mock
 
-from dfs import acl, errors
+from dfs import errors
 from dfs.client import DfsClient, Kind, NewAttributes
 from dfs.client.core import Core
 from dfs.client.namespace import core_of
 from dfs.client.rpc.interceptors import Interceptor
-from dfs.clock import NOW
 from dfs.master.state.cluster.lineage import SKIP_MIN
 from dfs.master.state.commands import SkipIdentifiers
 from dfs.master.state.handlers import mirror_editor
@@ -25,6 +24,8 @@ from dfs.mirror.omissions import LOST_DATA
 from dfs.mirror.reader import SourceReader
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode, version_path
+from dfs.rules import acl
+from dfs.runtime.clock import NOW
 from tests.support.in_process.cluster import MemoryCluster
 
 NAMES = ("a", "b", "c", "d", "é\n")

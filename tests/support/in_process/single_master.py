@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import dfs.master.assembly  # noqa: F401 - declares the reads, whose paths `followed` resolves
 from dfs.errors import Overloaded
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireLocks, ExpireTrash, PutServer, RaiseLevel
@@ -14,6 +12,8 @@ from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.queries.open_files import plan_pins
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 
 SERVERS = (ServerId(b"c" * 16),)
 SESSION = SessionId(b"s" * 16)

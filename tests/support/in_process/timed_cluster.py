@@ -4,13 +4,13 @@ import time
 from itertools import islice
 from unittest import mock
 
-from dfs.feature_level import LEVEL
 from dfs.master.cluster_clock import ALONE_AFTER_S
 from dfs.master.state.commands import ExpireVersions
 from dfs.master.state.file_extents import extents_in
 from dfs.master.state.tree.file_walk import visible_after
 from dfs.master.state.tree.nodes import Directory
 from dfs.master.state.versions.expiry import ExpiryScan
+from dfs.rules.feature_level import LEVEL
 from dfs.testing.clock import FakeClock
 from tests.support.in_process.cluster import MemoryCluster
 

@@ -7,8 +7,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dfs.feature_level import LEVEL_ENABLED_KEYS, LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS
-from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.handlers.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
@@ -18,6 +16,8 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import join
+from dfs.rules.feature_level import LEVEL_ENABLED_KEYS, LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS
+from dfs.rules.ids import ChunkHandle
 from tests.support.models.naive_state import NaiveFile
 from tests.support.models.state_commands import NAMES, SERVERS, Chooser
 

@@ -10,11 +10,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dfs import errors
-from dfs.feature_level import LEVEL_FIRST
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import ROOT, join, parent, split
+from dfs.rules.feature_level import LEVEL_FIRST
+from dfs.rules.ids import ChunkHandle, ServerId
 from tests.support.models.naive_attributes import (
     DIRECTORY,
     FILE,

@@ -9,8 +9,6 @@ from typing import Any
 
 import dfs.master.assembly  # noqa: F401 - declares the reads, whose paths `followed` resolves
 from dfs.errors import DfsError
-from dfs.feature_level import LEVEL_INODES
-from dfs.ids import ChunkHandle, SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireSessions, ForgetAppenders, PinInodes
 from dfs.master.state.handlers.schedule_commands import RunSchedule
@@ -19,6 +17,8 @@ from dfs.master.state.queries.listings import list_snapshots, list_trash, list_t
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import at_inode, join
+from dfs.rules.feature_level import LEVEL_INODES
+from dfs.rules.ids import ChunkHandle, SessionId
 from tests.support.models.feature_chooser import HOUR_MS, FeatureChooser
 from tests.support.models.naive_attributes import PRESENT, NaiveDirectory
 from tests.support.models.naive_state import NaiveFile

@@ -10,8 +10,6 @@ from typing import Any
 import msgspec
 
 from dfs.errors import DfsError
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_HOLES, LEVEL_PRESERVING_COPIES
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import (
     ChangeReplicas,
@@ -34,6 +32,8 @@ from dfs.master.state.queries.listings import list_directory, stat_path
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import join
+from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_HOLES, LEVEL_PRESERVING_COPIES
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 from tests.support.models.naive_attributes import PRESENT, NaiveAttributes
 from tests.support.models.naive_snapshots import NaiveWholeState
 from tests.support.models.naive_state import NaiveFile

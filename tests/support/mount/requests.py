@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from dfs import acl, errors
+from dfs import errors
 from dfs.config import MIB
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
+from dfs.rules import acl
 from tests.support.mount.machine import Machine
 
 

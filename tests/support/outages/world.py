@@ -25,9 +25,9 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.fsspec import DfsFileSystem
 from dfs.http.messages import Request
 from dfs.mirror import pull
+from dfs.rules.small_data import INLINE_FILE_SIZE_MAX
 from dfs.s3.context import Settings
 from dfs.s3.gateway import Gateway
-from dfs.small_data import INLINE_FILE_SIZE_MAX
 from dfs.web.dashboard import Dashboard
 from dfs.web.links import LoginLinks
 from tests.support.frontends.s3 import REGION, new_credentials

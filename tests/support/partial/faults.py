@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
-from dfs.chaos.journal import run_subprocess
+from dfs.admin.chaos.journal import run_subprocess
 from dfs.config import MIB
 from tests.support.chaos.clocks import DAY_S
 from tests.support.partial.site import CLIENT, CLIENT_MBIT, LINK_MBIT, MACHINES, RAFT_PORT, SYNC_S, Site, nodes_of

@@ -15,10 +15,10 @@ import sys
 import uuid
 from pathlib import Path
 
-from dfs.chaos.journal import run_subprocess
+from dfs.admin.chaos.journal import run_subprocess
+from dfs.admin.local.cluster import LocalCluster
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
-from dfs.local.cluster import LocalCluster
 from dfs.net.parts import MasterStatus
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.chaos import clocks, namespaces, small_disks

@@ -8,11 +8,11 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
+from dfs.admin.local.ports import free_ports
+from dfs.admin.serve.layout import SECRET_NAME, first_config
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
-from dfs.local.ports import free_ports
 from dfs.net.security.auth import make_secret
-from dfs.serve.layout import SECRET_NAME, first_config
 from tests.support.frontends.serve import running_serve
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.site import Site

@@ -22,15 +22,12 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
-from dfs.chaos.records import Acknowledged, check_exactly_once, make_record
-from dfs.checksum import Buffer, crc32c
+from dfs.admin.chaos.records import Acknowledged, check_exactly_once, make_record
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails import log as tail_log
 from dfs.chunk.tails.service import TailService
-from dfs.clock import Deadline
 from dfs.errors import ChunkNotFound, ConnectionFailed, DfsError, NotEnoughServers, OutcomeUnknown, TailClosed
-from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.master.connections import Connections
 from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.orders import Deletions
@@ -63,6 +60,9 @@ from dfs.net.messages import (
 from dfs.net.parts import AllocatedChunk, LocatedTail, RecordGroup, ReplicaReport, ServerInfo
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE
+from dfs.rules.checksum import Buffer, crc32c
+from dfs.rules.ids import ChunkHandle, ServerId, new_chunk_handle
+from dfs.runtime.clock import Deadline
 from dfs.testing.clock import FakeClock
 
 PATH = "/log"

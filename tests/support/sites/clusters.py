@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from dfs.local.cluster import dfs_command
+from dfs.admin.local.cluster import dfs_command
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 from tests.support.mount.fuse_mounts import cut, require_permission, why_not_mountable

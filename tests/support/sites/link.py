@@ -6,7 +6,7 @@ import contextlib
 import json
 from collections.abc import Iterator
 
-from dfs.chaos.journal import run_subprocess
+from dfs.admin.chaos.journal import run_subprocess
 from tests.support.chaos.namespaces import UNUSED_MAC, Namespaces
 
 DEVICE = "wan"

@@ -7,8 +7,8 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from dfs.clock import Deadline
 from dfs.net import messages as m
+from dfs.runtime.clock import Deadline
 from tests.differential.mount_runner import WAIT_S, Worker
 from tests.support.sites.clusters import COMMAND_TIMEOUT_S, Sites
 from tests.support.sites.history import History

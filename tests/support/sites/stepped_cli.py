@@ -12,9 +12,9 @@ import threading
 from typing import Any
 
 from dfs.cli.main import main
-from dfs.clock import Deadline
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
+from dfs.runtime.clock import Deadline
 
 BATCH_CHANGES_MAX = 16  # so that a small pull has several batches
 

@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 
 from msgspec import structs
 
-from dfs.chaos.verdict import RunLog
+from dfs.admin.chaos.verdict import RunLog
 from dfs.mount.data.commit import COMMIT_AFTER_S
 from dfs.net.messages import GetClusterStatusReply
-from dfs.partial_names import is_in_saved_upload
+from dfs.rules.partial_names import is_in_saved_upload
 from tests.differential.mount_worker import digest
 from tests.support.swarm.configuration import COPIES, COUNTER, HELD, LOGS, LOSSES, ROOT, TIMEOUT_S, Configuration
 from tests.support.swarm.history import ABSENT, ANONYMOUS, EVENT, Error, Grant, Operation, is_log_record, shorten

@@ -8,9 +8,9 @@ import os
 import stat
 from functools import partial
 
-from dfs import acl
 from dfs.errors import NoAttribute
-from dfs.partial_names import is_saved_upload
+from dfs.rules import acl
+from dfs.rules.partial_names import is_saved_upload
 from tests.differential.mount_worker import digest
 from tests.support.swarm import steps
 from tests.support.swarm.actor import Actor, Skip, expect

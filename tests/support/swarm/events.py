@@ -12,13 +12,13 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.local.ports import free_ports
 from dfs.chunk.storage.identity import TAIL_SUFFIX
 from dfs.chunk.storage.marks import MARK_FILE
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
 from dfs.errors import DfsError
-from dfs.local.cluster import LocalCluster
-from dfs.local.ports import free_ports
 from dfs.net.key_file import KeyFile
 from dfs.net.messages import LOST_TAILS_DIRECTORY
 from dfs.net.parts import Kind

@@ -29,13 +29,14 @@ from botocore.credentials import Credentials
 from click.testing import CliRunner
 from urllib3 import encode_multipart_formdata
 
-from dfs import acl, errors
+from dfs import errors
 from dfs.cli import exit_codes
 from dfs.cli.group import cli
 from dfs.client import DfsClient
 from dfs.net.key_file import KeyFile
 from dfs.net.messages import DeletedVersion
 from dfs.net.stamps import LockMode, stamp_of, version_path
+from dfs.rules import acl
 from tests.differential.mount_worker import FLOCK
 from tests.support.frontends.s3 import REGION, Gateway
 from tests.support.swarm.configuration import ROOT, TIMEOUT_S, MountSetup

@@ -35,8 +35,8 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.net", "PACKED_FILES_MAX"): (2,),
     ("dfs.net", "GROUP_RECORDS_MAX"): (2,),
     ("dfs.net", "REPORT_PAGE_MAX"): (5,),
-    ("dfs.small_data", "STORE_SIZE_MAX"): (64 * 1024,),
-    ("dfs.small_data", "INLINE_SIZE_MAX"): (64,),
+    ("dfs.rules.small_data", "STORE_SIZE_MAX"): (64 * 1024,),
+    ("dfs.rules.small_data", "INLINE_SIZE_MAX"): (64,),
     ("dfs.master", "INLINE_REPLY_SIZE_MAX"): (100,),
     ("dfs.master", "PATHS_MAX"): (2, 20),  # a busier feed reports a gap
     ("dfs.master", "VISITED_MAX"): (20,),
@@ -51,7 +51,7 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     (CLIENTS, "CHANGED_MAX"): (4,),
     (CLIENTS, "ABSENT_MAX"): (2,),
     (CLIENTS, "LISTED_MAX"): (10,),
-    ("dfs.small_data", "MOUNT_PACKED_SIZE_MAX"): (2000,),
+    ("dfs.rules.small_data", "MOUNT_PACKED_SIZE_MAX"): (2000,),
     (CLIENTS, "GAP_SIZE_MAX"): (4096,),
     (CLIENTS, "DENSE_COUNT_MIN"): (2,),
     (CLIENTS, "COMMIT_AFTER_S"): (0.05, 0.5),  # the background commit of a mount
@@ -172,7 +172,7 @@ def environment(
     wanted += [("dfs.master.backup", "early_reason", "disable", None)]  # a restore must find the run's own backup
     wanted += [("dfs.chunk.tails", "is_on_this_machine", "disable", None)]  # so that records are pushed
     wanted += [("dfs.master.backup", "BackupCoordinator", "hold backups", str(directory / BACKUPS_HELD))]
-    wanted += [("dfs.clock", "SystemClock", "jump", str(directory / CLOCKS_AHEAD))] if has_clock_jump else []
+    wanted += [("dfs.runtime.clock", "SystemClock", "jump", str(directory / CLOCKS_AHEAD))] if has_clock_jump else []
     wanted += [("dfs.net", "Channel", "delay", delays)] if delays[0] else []
     wanted += [("dfs.master.state.queries.version_listing", "list_versions", "limit page", None)]
     wanted += SHORT_DAYS if has_short_days else []

@@ -98,9 +98,9 @@ def allow_cuts(module: ModuleType, name: str, argument: None) -> None:
     """
     if POINT_VARIABLE not in os.environ:
         return
-    from dfs.clock import Deadline
     from dfs.errors import DeadlineExceeded
     from dfs.net.messages import ReadChunk, ReadRanges
+    from dfs.runtime.clock import Deadline
 
     flag, channel = MountProbe(Path(os.environ[POINT_VARIABLE])).cut, getattr(module, name)
 

@@ -6,7 +6,7 @@ import contextlib
 import json
 from urllib.parse import quote
 
-from dfs.upload_names import UPLOADS
+from dfs.rules.upload_names import UPLOADS
 from tests.support.swarm.actor import NAMES, Actor, Skip
 from tests.support.swarm.configuration import ACTORS, ALL_RIGHTS, EXPIRING, ROOT, home_of
 from tests.support.swarm.history import Grant

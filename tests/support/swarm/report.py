@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from dfs.chaos.verdict import RunLog
+from dfs.admin.chaos.verdict import RunLog
 from tests.support.swarm.checks import Violation
 from tests.support.swarm.configuration import MOUNTS
 from tests.support.swarm.history import EVENT, Operation

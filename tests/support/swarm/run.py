@@ -21,21 +21,22 @@ from pathlib import Path
 
 import msgspec
 
-from dfs import __version__, acl
-from dfs.chaos.clients import Clients, Load
-from dfs.chaos.journal import Head, Journal
-from dfs.chaos.report import About
-from dfs.chaos.run import Monitor
-from dfs.chaos.scenario import KINDS, plan_faults
-from dfs.chaos.session import conclude
-from dfs.chaos.verdict import ExecutedFault, RunLog
+from dfs import __version__
+from dfs.admin.chaos.clients import Clients, Load
+from dfs.admin.chaos.journal import Head, Journal
+from dfs.admin.chaos.report import About
+from dfs.admin.chaos.run import Monitor
+from dfs.admin.chaos.scenario import KINDS, plan_faults
+from dfs.admin.chaos.session import conclude
+from dfs.admin.chaos.verdict import ExecutedFault, RunLog
+from dfs.admin.local.process import ProcessIdentity
 from dfs.client import DfsClient
 from dfs.config import ClusterConfig
 from dfs.errors import DeadlineExceeded
-from dfs.local.process import ProcessIdentity
 from dfs.net.key_file import KeyFile
 from dfs.net.messages import LOST_TAILS_DIRECTORY
 from dfs.net.parts import NewAttributes
+from dfs.rules import acl
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos import faults
 from tests.support.chaos.mounts import Mount

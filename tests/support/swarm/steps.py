@@ -15,9 +15,9 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from dfs import acl
 from dfs.client.object_metadata import portable
 from dfs.net.parts import PORTABLE_XATTR
+from dfs.rules import acl
 from tests.support.swarm import sequences
 from tests.support.swarm.actor import Actor, Descriptor, File, Skip, expect
 from tests.support.swarm.configuration import ACTORS, BURSTS, COUNTER, CROWD, GROUP, LOGS, ROOT, home_of

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dfs.chunk.storage.replicas import Replica, ReplicaChanges
-from dfs.ids import ChunkHandle
+from dfs.rules.ids import ChunkHandle
 
 
 def replica(number: int) -> Replica:

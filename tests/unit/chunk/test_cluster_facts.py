@@ -7,10 +7,10 @@ import pytest
 from dfs.chunk.heartbeat import REPLY_AGE_MAX_S, ClusterFacts
 from dfs.chunk.serving.admission import Admission
 from dfs.errors import TokenExpired
-from dfs.ids import ChunkHandle
 from dfs.net.messages import HeartbeatReply, VerifyReplica
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 from dfs.net.security.caller import NODE
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.clock import FakeClock
 
 KEY = ClusterKey.from_secret(b"0" * 64, "test")

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from dfs.admin.local.ports import free_ports
 from dfs.chunk import daemon, start_reports
 from dfs.chunk.daemon import run, serve
 from dfs.chunk.storage import disk_watch
@@ -23,11 +24,8 @@ from dfs.chunk.storage.progress import LoadProgress
 from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.volumes import VolumeSet
-from dfs.clock import Deadline
 from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig
 from dfs.errors import ConfigError, ConnectionFailed, Unsupported
-from dfs.ids import ServerId
-from dfs.local.ports import free_ports
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
@@ -35,6 +33,8 @@ from dfs.net.blocking.local import LocalChannel
 from dfs.net.messages import Ping, Pong
 from dfs.net.security.auth import ClusterKey, make_secret
 from dfs.net.sockets import LateAddresses
+from dfs.rules.ids import ServerId
+from dfs.runtime.clock import Deadline
 from dfs.system.boot import boot_id
 from dfs.testing.cluster import wait_until
 

@@ -12,7 +12,6 @@ from typing import Any, cast
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.chunk.drain import DiskDrain
 from dfs.chunk.master_addresses import ADDRESS_FILE, MasterAddresses
 from dfs.chunk.replication.chain import PeerConnections
@@ -26,6 +25,7 @@ from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails.service import TailService
 from dfs.config import DEFAULT_CONFIG, parse_config
 from dfs.net import messages as m
+from dfs.rules.checksum import crc32c
 from dfs.testing.clock import FakeClock
 from dfs.testing.replicas import content, put, roomy
 

@@ -13,7 +13,6 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.chunk import heartbeat as heartbeat_module
 from dfs.chunk.heartbeat import (
     ORDERS_WAITING_MAX,
@@ -25,11 +24,7 @@ from dfs.chunk.heartbeat import (
     ServerRegistration,
 )
 from dfs.chunk.replication.replicator import Replicator
-from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, NotLeader, OutcomeUnknown
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
-from dfs.log import unexpected
 from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import (
@@ -44,6 +39,11 @@ from dfs.net.messages import (
 )
 from dfs.net.parts import CopyReplica, DeleteReplica, ScrubStatus
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.checksum import crc32c
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, ServerId, new_chunk_handle
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline
+from dfs.runtime.log import unexpected
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import DATA, put
 from tests.support.doubles.memory_store import MemoryStore

@@ -14,10 +14,10 @@ import pytest
 from click.testing import Result
 
 from dfs import __version__
-from dfs.client.inspection import NodeAnswer
+from dfs.admin.local.ports import free_ports
+from dfs.client.api.inspection import NodeAnswer
 from dfs.config import DEFAULT_CONFIG, load_config
 from dfs.errors import ConnectionFailed, NoQuorum
-from dfs.local.ports import free_ports
 from dfs.net.parts import DiskReport, MasterStatus, ScrubStatus, ServerLoad, SpaceStatus
 from dfs.net.security.auth import make_secret
 from dfs.net.sockets import listening_socket

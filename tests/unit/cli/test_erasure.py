@@ -8,15 +8,15 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from dfs.admin.local.health import pending_healing
 from dfs.cli.cluster.explanation import Facts, explain_chunk
-from dfs.client.calls.erasure import Erasure
+from dfs.client.api.erasure import Erasure
 from dfs.errors import InvalidArgument, Unsupported
 from dfs.health.fsck import classify_chunk
-from dfs.local.health import pending_healing
 from dfs.net import messages as m
 from dfs.net import parts as p
 from dfs.net.probes import Finding
-from dfs.protection import Layout, Topology
+from dfs.rules.protection import Layout, Topology
 
 MIB = 1 << 20
 SERVERS = [p.ServerInfo(bytes([n]) * 16, f"c{n}", f"h:{n}", f"r{n // 2}", is_alive=True) for n in range(7)]

@@ -385,7 +385,7 @@ def test_closed_standard_streams_are_an_error_and_never_a_traceback(
 
 
 def test_library_logs_nothing_unless_logging_is_configured() -> None:
-    program = "from dfs.log import get_logger; get_logger('dfs.client').warning('chunk_not_written')"
+    program = "from dfs.runtime.log import get_logger; get_logger('dfs.client').warning('chunk_not_written')"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, cwd=ROOT)
     assert (done.stdout, done.stderr) == (b"", b"")
 

@@ -20,7 +20,6 @@ from dfs.cli.cluster.explanation import (
 )
 from dfs.client.calls.versions import Version
 from dfs.health.fsck import ChunkVerdict, Problem, Totals, classify_chunk
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import (
     DiskReport,
@@ -34,6 +33,7 @@ from dfs.net.parts import (
     SurveyedChunk,
     TrashEntry,
 )
+from dfs.rules.ids import ChunkHandle, ServerId
 
 NOW_MS = 1_700_000_600_000
 MIB = 1 << 20

@@ -12,13 +12,13 @@ import msgspec
 import pytest
 from click.testing import Result
 
-from dfs.client.inspection import Findings
+from dfs.client.api.inspection import Findings
 from dfs.errors import NoQuorum
 from dfs.health.fsck import Problem, Totals, classify_chunk
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.parts import ServerInfo, SpaceStatus, SurveyedChunk
 from dfs.net.probes import Finding
-from dfs.protection import Layout, Topology
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.rules.protection import Layout, Topology
 from dfs.testing.memory_client import MemoryClient, healthy_status
 from dfs.testing.memory_inspection import handle_of
 

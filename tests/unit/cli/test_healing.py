@@ -11,8 +11,8 @@ from dfs.config import DEFAULT_CONFIG, MIB, parse_config, parse_rate
 from dfs.errors import ConfigError
 from dfs.health.documents import healing_json
 from dfs.health.observation import is_intentionally_offline
-from dfs.ids import ServerId
 from dfs.net.parts import BalanceStatus, HealingStatus, ServerInfo, ServerStatus
+from dfs.rules.ids import ServerId
 
 
 def server(state: str, mode: str, left: int = 0) -> ServerStatus:

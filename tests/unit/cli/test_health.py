@@ -14,12 +14,12 @@ import msgspec
 import pytest
 from click.testing import Result
 
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.local.health import check_started, describe_missing
 from dfs.client import DfsClient
-from dfs.client.inspection import NodeAnswer
+from dfs.client.api.inspection import NodeAnswer
 from dfs.config import DEFAULT_CONFIG, parse_config
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DfsError
-from dfs.local.cluster import LocalCluster
-from dfs.local.health import check_started, describe_missing
 from dfs.mount import device
 from dfs.mount.device import Mount
 from dfs.net.messages import BackupFile, BackupStatus, KeptBackup, NewerCopy

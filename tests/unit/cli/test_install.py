@@ -12,12 +12,21 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dfs import config as configuration
+from dfs.admin.local import install, install_plan
+from dfs.admin.local.install_plan import (
+    Entry,
+    Installation,
+    Machine,
+    Put,
+    Run,
+    Service,
+    plan_installation,
+    select_nodes,
+)
+from dfs.admin.local.new_cluster import cluster_ini
 from dfs.cli.group import cli
 from dfs.config import parse_config
 from dfs.errors import ConfigError, Conflict
-from dfs.local import install, install_plan
-from dfs.local.install_plan import Entry, Installation, Machine, Put, Run, Service, plan_installation, select_nodes
-from dfs.local.new_cluster import cluster_ini
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 CONFIG = Path("/etc/dfs/cluster.ini")

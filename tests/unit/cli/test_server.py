@@ -27,7 +27,7 @@ def translated(**variables):
 def refusal(tmp_path, monkeypatch):
     """Return the error of a command line that runs in an empty home directory."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("dfs.log.configure", lambda *_: None)
+    monkeypatch.setattr("dfs.runtime.log.configure", lambda *_: None)
     monkeypatch.setattr("os.umask", lambda _: 0)
     monkeypatch.setattr("os.environ", {**os.environ, **ROOT, "HOME": str(tmp_path)})
 
@@ -145,7 +145,7 @@ def test_refusal_of_a_certificate_follows_the_command_to_which_it_can_be_added(r
 @pytest.mark.parametrize("command", [["server"], DEFAULT_COMMAND], ids=" ".join)
 def test_directory_outside_the_volume_of_bitnami_is_refused(refusal, tmp_path, monkeypatch, command):
     (tmp_path / "bitnami").mkdir()
-    monkeypatch.setattr("dfs.serve.directory._BITNAMI_VOLUME", tmp_path / "bitnami")
+    monkeypatch.setattr("dfs.admin.serve.directory._BITNAMI_VOLUME", tmp_path / "bitnami")
     os.environ.update(CHOSEN)
     assert "mount a new volume" in refusal(*command, "data")
 

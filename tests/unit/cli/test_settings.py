@@ -18,6 +18,8 @@ import msgspec
 import pytest
 from click.testing import Result
 
+from dfs.admin.local.cluster import LocalCluster
+from dfs.admin.local.ports import free_ports
 from dfs.cli.cluster.local import _config_to_start, _remember
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
@@ -27,8 +29,6 @@ from dfs.client.rpc.outage import Outage
 from dfs.client.settings import MASTERS_MAX as SETTINGS_MASTERS_MAX
 from dfs.config import DEFAULT_CONFIG, load_config
 from dfs.errors import AuthenticationFailed, ConfigError, ConnectionFailed
-from dfs.local.cluster import LocalCluster
-from dfs.local.ports import free_ports
 from dfs.net.parts import MasterStatus
 from dfs.net.security.auth import make_secret
 from dfs.net.sockets import listening_socket

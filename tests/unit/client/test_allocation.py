@@ -14,13 +14,13 @@ from dfs.client.rpc import connections as pool_module
 from dfs.client.rpc.connections import ChannelPool, exchange
 from dfs.client.rpc.masters import Masters
 from dfs.client.write.allocation import Allocator, ChunkReserve
-from dfs.clock import Deadline
 from dfs.errors import LimitExceeded, NoQuorum, NotEnoughServers, Overloaded
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.blocking.channel import Channel, Received
 from dfs.net.messages import Allocate, AllocateReply, ErrorReply, Message, Ping
 from dfs.net.parts import AllocatedChunk, ServerInfo
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.runtime.clock import Deadline
 from dfs.testing.clock import FakeClock
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")

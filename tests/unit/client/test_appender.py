@@ -16,9 +16,9 @@ from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.link import Link
 from dfs.client.rpc.masters import Masters
 from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, InvalidArgument, Overloaded
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import AppendRecords, AppendRecordsReply, OpenTailReply
 from dfs.net.parts import LocatedTail, ServerInfo
+from dfs.rules.ids import ChunkHandle, ServerId
 from tests.support.forks import is_refused_in_a_child
 
 WAIT_S = 60.0

@@ -15,9 +15,9 @@ from dfs.client import DfsClient
 from dfs.client.core import Core
 from dfs.client.filesystem import client_of
 from dfs.client.rpc.link import EXCUSE_MAX_S, QUEUE_DELAY_S, Link
-from dfs.clock import Deadline
 from dfs.config import KIB, MIB
 from dfs.net.blocking.pacing import SLICE_S, Bandwidth, PacedSocket, Pacer
+from dfs.runtime.clock import Deadline
 from dfs.testing.clock import FakeClock
 from dfs.testing.cluster import WAIT_S
 from tests.support.in_process.cluster import MemoryCluster
@@ -120,7 +120,7 @@ def test_a_download_cannot_bypass_the_limit_through_local_replicas_or_a_large_wi
 def test_a_slow_send_to_one_replica_leaves_time_to_connect_to_the_next(cluster, monkeypatch, caplog):
     client, _ = limited(cluster.access(), monkeypatch)
     monotonic, slept = time.monotonic, []
-    monkeypatch.setattr("dfs.clock.time.monotonic", lambda: monotonic() + sum(slept) / RATE)
+    monkeypatch.setattr("dfs.runtime.clock.time.monotonic", lambda: monotonic() + sum(slept) / RATE)
     with client:
         monkeypatch.setattr(client._core.pool.link.bandwidth.up, "consume", lambda size: slept.append(size) or size)
         client.put(DATA[: 60 * KIB], "/file")

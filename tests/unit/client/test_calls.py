@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from dfs.client.rpc.masters import Calls
-from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed
 from dfs.net import messages as m
+from dfs.runtime.clock import Deadline
 
 
 @pytest.mark.parametrize("was_resent", [False, True])

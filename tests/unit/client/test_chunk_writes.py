@@ -13,19 +13,19 @@ from typing import Any, cast
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.client.parallel import Cancellation, CancelledTransfer
 from dfs.client.plan import ServerHealth
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.write import chunks
 from dfs.client.write.chunks import ChunkNotWritten, ChunkWriter, WriteTarget
 from dfs.client.write.upload import Upload
-from dfs.clock import Pauses
 from dfs.errors import ConnectionFailed, LocalFileError, Retry, TokenExpired
-from dfs.ids import ChunkHandle
 from dfs.net.messages import STORE_SIZE_MAX
 from dfs.net.parts import NewChunk
-from dfs.small_data import FAN_OUT_SIZE_MAX
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle
+from dfs.rules.small_data import FAN_OUT_SIZE_MAX
+from dfs.runtime.clock import Pauses
 from dfs.testing.clock import FakeClock
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, target_on
@@ -154,8 +154,8 @@ def test_connections_are_reused(writer: ChunkWriter, servers: list[LoopbackChunk
 def test_slow_upload_survives_several_server_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each attempt makes steady progress for a minute on a fake clock."""
     now_s, tries = 0.0, 0
-    monkeypatch.setattr("dfs.clock.time.monotonic", lambda: now_s)
-    monkeypatch.setattr("dfs.clock.time.sleep", lambda _: None)
+    monkeypatch.setattr("dfs.runtime.clock.time.monotonic", lambda: now_s)
+    monkeypatch.setattr("dfs.runtime.clock.time.sleep", lambda _: None)
 
     def write(_target: object, source: Source, reached: Callable[[int], None], _cancellation: object) -> str:
         nonlocal now_s, tries
@@ -184,9 +184,9 @@ def test_outages_and_pauses_do_not_add_up_to_the_timeout_of_a_chunk(
 ) -> None:
     """Three attempts fail. Each stalls after a report of progress, waits for the masters, or includes a pause."""
     clock, pauses, tries = FakeClock(), Pauses(), []
-    monkeypatch.setattr("dfs.clock.time.monotonic", clock.monotonic)
-    monkeypatch.setattr("dfs.clock.time.sleep", lambda _: None)
-    monkeypatch.setattr("dfs.clock.PAUSES", pauses)
+    monkeypatch.setattr("dfs.runtime.clock.time.monotonic", clock.monotonic)
+    monkeypatch.setattr("dfs.runtime.clock.time.sleep", lambda _: None)
+    monkeypatch.setattr("dfs.runtime.clock.PAUSES", pauses)
 
     def take(*_: object) -> None:
         clock.advance(25.0 * (delay == "masters"))

@@ -19,14 +19,14 @@ from dfs.client.read.local_replicas import LocalReplicas
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.masters import Calls, Masters
 from dfs.client.write.allocation import ChunkReserve
-from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DfsError, InvalidArgument, NoQuorum
-from dfs.ids import new_chunk_handle, new_server_id
 from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.stream import SocketStream
 from dfs.net.messages import MakeDirectory, Stat, StatReply, Touch
 from dfs.net.parts import LocatedExtent, ServerInfo
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.ids import new_chunk_handle, new_server_id
+from dfs.runtime.clock import Deadline
 
 CLOSED_PORT = "127.0.0.1:1"  # refuses connections
 SERVER = ServerInfo(new_server_id(), "c1", CLOSED_PORT, "", is_alive=True)

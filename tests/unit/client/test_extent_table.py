@@ -14,9 +14,9 @@ from dfs.client.read import extent_table
 from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.versions import FileVersion
 from dfs.errors import Conflict, ProtocolError
-from dfs.ids import new_chunk_handle, new_server_id
 from dfs.net.messages import LocateReply
 from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
+from dfs.rules.ids import new_chunk_handle, new_server_id
 
 SERVER = ServerInfo(new_server_id(), "c1", "127.0.0.1:7421", "r1", is_alive=True)
 HANDLE = new_chunk_handle()

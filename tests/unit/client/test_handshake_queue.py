@@ -14,10 +14,10 @@ from unittest import mock
 import pytest
 
 from dfs.client.rpc.handshake_queue import HANDSHAKES_MAX, HandshakeQueue
-from dfs.clock import NOW, Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Stat, StatReply
+from dfs.runtime.clock import NOW, Deadline
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.cluster import MemoryCluster
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from dfs import config as configuration
+from dfs.admin.local.new_cluster import cluster_ini
 from dfs.cli.context import Cli
 from dfs.client import DfsClient
 from dfs.client.settings import Settings
-from dfs.local.new_cluster import cluster_ini
 from dfs.net.security.secret_file import Secret, SecretState, make_secret, replace_secrets
 
 TEXT = cluster_ini("dfs", ["127.0.0.1"], ["127.0.0.1"], 1)

@@ -12,11 +12,11 @@ from typing import BinaryIO, cast
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.client import local_files
 from dfs.client.local_files import NewFile, SourceFile, StreamChunk, open_source, write_new
 from dfs.client.read import download
 from dfs.errors import AlreadyExists, Conflict, IsADirectory, LocalFileError, NotFound
+from dfs.rules.checksum import BLOCK_SIZE
 from tests.support.doubles.local_file_system import without_unnamed_files
 
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import block_checksums, crc32c
 from dfs.client.local_files import SharedFd
 from dfs.client.open_file import DfsFile
 from dfs.client.plan import ServerHealth, located_in
@@ -19,10 +18,11 @@ from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas, drop_files
 from dfs.client.rpc.connections import ChannelPool
 from dfs.errors import ChunkCorrupt
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import STORE_SIZE_MAX, LocateReply, OpenReplica, OpenReplicaReply
 from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.checksum import block_checksums, crc32c
+from dfs.rules.ids import ChunkHandle, ServerId
 from dfs.testing.cluster import wait_until
 from tests.support.forks import is_refused_in_a_child
 

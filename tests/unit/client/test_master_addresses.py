@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from dfs.chunk import master_addresses as chunk
-from dfs.client.admin import ClusterAdmin
+from dfs.client.api.admin import ClusterAdmin
 from dfs.client.plan import MASTERS_MAX
 from dfs.client.rpc.master_addresses import MasterAddresses, address_file
 from dfs.errors import ConnectionFailed

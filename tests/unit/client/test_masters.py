@@ -11,7 +11,6 @@ import pytest
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.link import Link
 from dfs.client.rpc.masters import Calls, ClientSession, Masters, _CallAttempts, _InFlight
-from dfs.clock import Deadline
 from dfs.errors import (
     ERRORS,
     AlreadyExists,
@@ -23,9 +22,10 @@ from dfs.errors import (
     Retry,
     SessionExpired,
 )
-from dfs.ids import new_session_id
 from dfs.net.messages import OUTSTANDING_CALLS_MAX, Done, ErrorReply, MakeDirectory, Message, Mutation, Stat
 from dfs.net.parts import CallId
+from dfs.rules.ids import new_session_id
+from dfs.runtime.clock import Deadline
 
 EXPIRED = ErrorReply.of(SessionExpired("gone"))
 

@@ -13,7 +13,6 @@ from unittest import mock
 
 import pytest
 
-from dfs.checksum import EDGES_SIZE
 from dfs.client import DfsClient
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import Located
@@ -21,15 +20,16 @@ from dfs.client.read.requests import RangeReading, Slice
 from dfs.client.rpc import connections
 from dfs.client.unpacking import UnpackEvents, UnpackItem
 from dfs.client.write.pack_builder import PackBuilder
-from dfs.clock import Deadline, StallTimeout
 from dfs.config import KIB, MIB
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, NotFound
-from dfs.ids import new_chunk_handle
 from dfs.net.blocking.channel import Channel, Received
 from dfs.net.blocking.stream import SocketStream
 from dfs.net.messages import AbandonWrites, Done, ReadRangesReply
 from dfs.net.parts import LocatedExtent, PackedFile
 from dfs.net.sockets import connect_error
+from dfs.rules.checksum import EDGES_SIZE
+from dfs.rules.ids import new_chunk_handle
+from dfs.runtime.clock import Deadline, StallTimeout
 from dfs.testing.clock import FakeClock
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.credentials import both_credentials
@@ -261,7 +261,7 @@ def test_one_timeout_discards_the_connections_of_a_former_address(cluster, clien
 
 def test_the_time_in_which_a_lost_reply_arrived_does_not_count_against_the_timeout(monkeypatch):
     clock, size = FakeClock(), 100 * KIB
-    monkeypatch.setattr("dfs.clock.time", clock)
+    monkeypatch.setattr("dfs.runtime.clock.time", clock)
 
     def receive_slowly_and_fail(_buffer, timeout):
         clock.advance(100)

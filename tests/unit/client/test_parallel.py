@@ -15,10 +15,10 @@ from collections.abc import Iterator
 import pytest
 
 from dfs.client.parallel import Cancellation, CancelledTransfer, Meter, in_order
-from dfs.clock import Deadline
 from dfs.errors import Overloaded
 from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.stream import SocketStream
+from dfs.runtime.clock import Deadline
 
 
 def test_results_come_in_the_order_of_the_items() -> None:

@@ -7,15 +7,15 @@ import random
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE, block_checksums, crc32c
 from dfs.client.local_files import SharedFd
 from dfs.client.plan import ReadPlan, plan_reads
 from dfs.client.read import local_replicas as local_reads
 from dfs.client.read.local_replicas import PIECE_SIZE, LocalReplica, pieces_in_memory
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.blocking.stream import BufferPool
 from dfs.net.messages import LocateReply
 from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
+from dfs.rules.checksum import BLOCK_SIZE, block_checksums, crc32c
+from dfs.rules.ids import ChunkHandle, ServerId
 from dfs.system.syscalls import memfd_create
 
 SIZE = 3 * PIECE_SIZE + BLOCK_SIZE + 77

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.client.plan import (
     ATTEMPT_GROWTH_MAX,
     BACKOFF_MAX_S,
@@ -22,9 +21,10 @@ from dfs.client.plan import (
     split_source,
 )
 from dfs.errors import ChainBroken, DiskFull, TokenExpired
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import LocateReply
 from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import ChunkHandle, ServerId
 
 CHUNK_SIZE = 4 * BLOCK_SIZE
 STATUS = FileStatus("/f", Kind.FILE, 0, 0, 0, 1, 1, 3, 0)

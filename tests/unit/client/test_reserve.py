@@ -11,11 +11,11 @@ from dfs.client.plan import ServerHealth
 from dfs.client.rpc.masters import Masters
 from dfs.client.write import allocation
 from dfs.client.write.allocation import RESERVE_MAX, Allocator, ChunkReserve
-from dfs.clock import Deadline, boot_s
 from dfs.errors import DeadlineExceeded, NoQuorum, NotEnoughServers
-from dfs.ids import ServerId, new_chunk_handle
 from dfs.net.messages import Allocate, AllocateReply, Message
 from dfs.net.parts import AllocatedChunk, ServerInfo
+from dfs.rules.ids import ServerId, new_chunk_handle
+from dfs.runtime.clock import Deadline, boot_s
 
 SERVERS = tuple(ServerInfo(ServerId(bytes([n]) * 16), f"c{n}", f"10.0.0.{n}:7421", "r", True) for n in range(1, 4))
 

@@ -5,10 +5,10 @@ from unittest.mock import patch
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.client.workers import compaction
 from dfs.errors import Conflict
 from dfs.net.parts import NewExtent
+from dfs.rules.checksum import BLOCK_SIZE
 
 BLOCK_COUNT = 9
 CHUNKS = [Random(number).randbytes(BLOCK_COUNT * BLOCK_SIZE) for number in range(2)]

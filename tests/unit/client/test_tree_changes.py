@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from dfs.client.snapshots import Change, ChangeKind, Listing, compare_trees
+from dfs.client.api.snapshots import Change, ChangeKind, Listing, compare_trees
 from dfs.net.parts import FileStatus, Kind
 
 Tree = dict[str, tuple[int, int]]  # relative path -> (inode, version); version 0 is a directory

@@ -9,15 +9,15 @@ from typing import cast
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.client.batch_reads import ManyReader
 from dfs.client.legacy.repacking import WASTE_MIN, Usage, count_usage, plan_repack
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.unpacking import GAP_MAX, RUN_SIZE_MAX, UnpackItem, UnresponsiveServers, is_packable, plan_runs
 from dfs.errors import ConnectionFailed
-from dfs.ids import ChunkHandle, ServerId
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind, LocatedChunk, LocatedFile, NewExtent, ServerInfo
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import ChunkHandle, ServerId
 
 MIB = 1024 * 1024
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.client.admin import MasterAnswer
+from dfs.client.api.admin import MasterAnswer
 from dfs.client.calls.verification import results_of
 from dfs.net.parts import MasterStatus
 

@@ -11,11 +11,11 @@ from dfs.client.plan import ServerHealth
 from dfs.client.rpc.masters import Masters
 from dfs.client.write import allocation
 from dfs.client.write.allocation import KEEPALIVE_FRACTION, KEPT_SIZE, Allocator, ChunkReserve
-from dfs.clock import Deadline
 from dfs.errors import Conflict, NoQuorum
-from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, Done, KeepWrites, Message
 from dfs.net.parts import AllocatedChunk, ServerInfo
+from dfs.rules.ids import ChunkHandle, ServerId, new_chunk_handle
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import WAIT_S, wait_until
 
 SERVER = ServerInfo(ServerId(b"s" * 16), "c1", "10.0.0.1:7421", "r", True)

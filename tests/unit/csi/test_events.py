@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from dfs.admin.local.ports import free_ports
 from dfs.csi import events, node_key, publications
 from dfs.csi.events import Events, describe
 from dfs.csi.kubernetes_api import KubernetesApi
 from dfs.csi.state import UNSENT, NodeState
 from dfs.errors import ConfigError
-from dfs.local.ports import free_ports
-from dfs.log import format_value
 from dfs.mount.handover.saved import REPORT
+from dfs.runtime.log import format_value
 from tests.support.kubernetes.api_server import running_api_server
 
 VOLUME = "/api/v1/persistentvolumes/pv-1"

@@ -24,26 +24,26 @@ from dfs.client import (
     WatchEvent,
     filesystem,
 )
-from dfs.client.admin import ClusterAdmin, HandOver, MasterAnswer
+from dfs.client.api.admin import ClusterAdmin, HandOver, MasterAnswer
+from dfs.client.api.erasure import Erasure
+from dfs.client.api.inspection import Inspection, NodeAnswer
+from dfs.client.api.keys import Keys
+from dfs.client.api.quotas import Quotas
+from dfs.client.api.servers import ServerAdmin
+from dfs.client.api.snapshots import Change, Snapshots
+from dfs.client.api.versioning import Versioning
 from dfs.client.appender import Appender
 from dfs.client.calls.attributes import AttributeCalls
-from dfs.client.calls.erasure import Erasure
 from dfs.client.calls.locks import LockCalls
 from dfs.client.calls.versions import Version
-from dfs.client.inspection import Inspection, NodeAnswer
-from dfs.client.keys import Keys
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.objects import FileRange, KeyPage, KeyVersion, ObjectTree, VersionPage
 from dfs.client.open_file import DfsFile
 from dfs.client.packs import PackEvents, PackItem
-from dfs.client.quotas import Quotas
 from dfs.client.read.chunks import ReadCounts
 from dfs.client.repacking import RepackReport
-from dfs.client.servers import ServerAdmin
-from dfs.client.snapshots import Change, Snapshots
 from dfs.client.transactions import Transaction
 from dfs.client.unpacking import UnpackEvents, UnpackItem
-from dfs.client.versioning.api import Versioning
 from dfs.client.versioning.report import RestoreStep
 from dfs.client.writer import DfsWriter
 from dfs.errors import ERRORS, DfsError

@@ -8,9 +8,9 @@ import re
 from fractions import Fraction
 from pathlib import Path
 
+from dfs.admin.local.new_cluster import CHUNK_PORT, MASTER_PORT, RAFT_PORT
 from dfs.cli.s3 import s3_command
 from dfs.cli.web import web_command
-from dfs.local.new_cluster import CHUNK_PORT, MASTER_PORT, RAFT_PORT
 
 DOCS = Path(__file__).parents[3] / "docs"
 UNITS = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "PiB": 2**50, "million": 10**6, "minutes": 60, "days": 86_400}

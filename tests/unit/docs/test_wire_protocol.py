@@ -16,13 +16,13 @@ import msgspec
 import pytest
 
 import dfs.master.state.commands as _commands  # registers the log-only commands
-from dfs.ids import ChunkHandle
 from dfs.net import messages, parts
 from dfs.net.frames import PREFIX_SIZE, decode_prefix, encode_frame
 from dfs.net.messages import Message, Stat, base, decode, encode
 from dfs.net.parts import Part
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 from dfs.net.security.handshake import NONCE_SIZE, Handshake, Role
+from dfs.rules.ids import ChunkHandle
 from tests.support.sample_messages import sample
 
 ROOT = Path(__file__).parents[3]

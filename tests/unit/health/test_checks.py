@@ -14,7 +14,8 @@ import msgspec
 import pytest
 
 from dfs import __version__
-from dfs.client.inspection import NodeAnswer
+from dfs.admin.local.machine import inspect_machine, is_writable_by_others, measure_sync
+from dfs.client.api.inspection import NodeAnswer
 from dfs.config import DEFAULT_CONFIG, ClusterConfig, parse_config
 from dfs.errors import AuthenticationFailed, ConfigError, ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.health.checks import clocks, state
@@ -27,8 +28,6 @@ from dfs.health.codes import Code, Level
 from dfs.health.diagnosis import diagnose
 from dfs.health.findings import Finding
 from dfs.health.observation import Observation, UnresponsiveMaster
-from dfs.ids import ServerId
-from dfs.local.machine import inspect_machine, is_writable_by_others, measure_sync
 from dfs.net.messages import GetClusterStatusReply, GetReportReply
 from dfs.net.parts import (
     DiskReport,
@@ -42,6 +41,7 @@ from dfs.net.parts import (
     SpaceStatus,
 )
 from dfs.net.sockets import NoRoute, connect_error, is_own_address
+from dfs.rules.ids import ServerId
 
 GIB = 1 << 30
 RULES = HealingRules(1.0, 10.0, 60.0, 600.0, 86_400.0)
@@ -225,8 +225,8 @@ def test_machine_inspection_leaves_no_files(tmp_path: Path) -> None:
 
 def test_a_hanging_disk_does_not_hang_its_measurement(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "probe.py").write_text("import signal; signal.pause()")
-    monkeypatch.setattr("dfs.local.sync_probe.__file__", str(tmp_path / "probe.py"))
-    monkeypatch.setattr("dfs.local.machine.SYNC_WAIT_S", 0.05)
+    monkeypatch.setattr("dfs.admin.local.sync_probe.__file__", str(tmp_path / "probe.py"))
+    monkeypatch.setattr("dfs.admin.local.machine.SYNC_WAIT_S", 0.05)
     assert measure_sync(tmp_path) == float("inf")
 
 
@@ -255,7 +255,7 @@ def test_only_addresses_of_this_machine_are_local() -> None:
 def test_hanging_disk_is_not_blamed_on_its_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = parse_config(DEFAULT_CONFIG.read_text("utf-8"), tmp_path / "cluster.ini")
     config.masters[0].data_dir.mkdir(parents=True)
-    monkeypatch.setattr("dfs.local.machine.measure_sync", lambda _: float("inf"))
+    monkeypatch.setattr("dfs.admin.local.machine.measure_sync", lambda _: float("inf"))
     todo = next(diagnose_machine(inspect_machine(config), config)).todo
     assert "frozen" in todo
     assert "chown" not in todo

@@ -9,13 +9,13 @@ import pytest
 from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
 
+from dfs.admin.health_collector import Extra, observe
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.documents import mirror_json
 from dfs.health import selections
 from dfs.health.checks.mirrors import check_mirrors
 from dfs.health.codes import Code
-from dfs.health.collector import Extra, observe
 from dfs.health.observation import Observation
 from dfs.master.metrics import MasterMetrics
 from dfs.mirror import promote

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from dfs.clock import Deadline
 from dfs.errors import DfsError
-from dfs.feature_level import LEVEL
 from dfs.master.component import Component
 from dfs.master.proposals import ReadIndexQueue
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.security.caller import NODE
+from dfs.rules.feature_level import LEVEL
+from dfs.runtime.clock import Deadline
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.keys import World
 from tests.support.in_process.masters import MasterTrio

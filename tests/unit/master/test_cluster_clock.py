@@ -7,7 +7,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from dfs.feature_level import LEVEL_FIRST
 from dfs.master import cluster_clock
 from dfs.master.cluster_clock import ALONE_AFTER_S, MEMORY_S, TOLERANCE_MS, ClusterClock, bounds_of
 from dfs.net.messages import (
@@ -26,6 +25,7 @@ from dfs.net.messages import (
 )
 from dfs.net.parts import DiskReport
 from dfs.net.security.auth import Rights, check_token
+from dfs.rules.feature_level import LEVEL_FIRST
 from dfs.testing.clock import FakeClock
 from tests.support.in_process.healing import run
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio, tasks_of

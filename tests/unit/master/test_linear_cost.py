@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from dfs.ids import ChunkHandle
 from dfs.master.healing import monitor
 from dfs.master.state.tree.nodes import File
 from dfs.master.state.tree.trash import Trash, Trashed
 from dfs.net.attributes import FILE_MODE, plain
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process import master_workloads
 from tests.support.in_process.master_workloads import WORKS, Filled
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dfs.chunk.heartbeat import ClusterFacts
 from dfs.errors import Overloaded
-from dfs.feature_level import LEVEL
 from dfs.net import messages as m
+from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.healing import run
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio, tasks_of
 

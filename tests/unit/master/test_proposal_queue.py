@@ -9,7 +9,6 @@ from typing import Any, cast
 
 import pytest
 
-from dfs.clock import Deadline
 from dfs.errors import (
     DeadlineExceeded,
     DfsError,
@@ -20,7 +19,6 @@ from dfs.errors import (
     OutcomeUnknown,
     TailOpen,
 )
-from dfs.ids import new_session_id
 from dfs.master import proposals
 from dfs.master.files.tails import TailCoordinator
 from dfs.master.leadership import PROPOSE_TIMEOUT_S, Leadership
@@ -32,6 +30,8 @@ from dfs.net.messages import Done, ErrorReply, Message, Mutation, Touch
 from dfs.net.parts import CallId
 from dfs.net.security.caller import NODE
 from dfs.raft.replicated_log import Waiter
+from dfs.rules.ids import new_session_id
+from dfs.runtime.clock import Deadline
 
 WAIT_S = 30.0
 

@@ -9,7 +9,6 @@ from typing import Any, cast
 
 import pytest
 
-from dfs.clock import Deadline
 from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument, NotFound, NotLeader, Overloaded
 from dfs.master.leadership import BARRIER_TIMEOUT_S, Leadership
 from dfs.master.meter import MasterMeter
@@ -18,6 +17,7 @@ from dfs.net.aio.server import DirectFuture
 from dfs.net.messages import Done, ErrorReply, Message, Stat, encode
 from dfs.net.security.caller import NODE
 from dfs.raft.replicated_log import Waiter
+from dfs.runtime.clock import Deadline
 
 WAIT_S = 30.0
 

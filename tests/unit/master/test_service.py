@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.errors import (
     AlreadyExists,
     Conflict,
@@ -25,8 +24,6 @@ from dfs.errors import (
     Retry,
     TokenInvalid,
 )
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, ServerId, new_session_id
 from dfs.master.state.commands import RaiseLevel
 from dfs.net.messages import (
     LIST_LIMIT_MAX,
@@ -68,6 +65,9 @@ from dfs.net.messages import (
 from dfs.net.parts import CallId, NewChunk, NewExtent
 from dfs.net.security.auth import Rights, check_token
 from dfs.net.security.caller import NODE
+from dfs.rules.checksum import crc32c
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, ServerId, new_session_id
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from dfs.errors import NoQuorum
-from dfs.feature_level import LEVEL
 from dfs.master.healing.server_tasks import LivenessTask, ReportsTask
 from dfs.master.housekeeping import LocksTask, OptionsTask, SessionsTask, TrashTask
 from dfs.master.state.commands import RaiseLevel
@@ -18,6 +17,7 @@ from dfs.master.state.queries.space import space_status
 from dfs.master.tasks import run_periodically
 from dfs.net.messages import Delete, LockFile, MakeDirectory, Touch
 from dfs.net.parts import LOCK_END, FileLock
+from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 LOGGERS = ("dfs.master.tasks", "dfs.master.housekeeping", "dfs.master.healing.server_tasks")

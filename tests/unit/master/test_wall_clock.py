@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from dfs.feature_level import LEVEL
-from dfs.ids import new_session_id
 from dfs.master.component import BackgroundTask
 from dfs.master.files.chunk_locator import KEEP_WITHIN_S
 from dfs.master.state.clients import sessions
 from dfs.master.state.commands import RaiseLevel
 from dfs.net.messages import Allocate, AllocateReply, Delete, MakeDirectory
 from dfs.net.parts import CallId
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import new_session_id
 from tests.support.in_process.masters import GENERAL_TASKS, FakeChunkServer, MasterTrio, tasks_of
 
 pytestmark = pytest.mark.guarantee("One wrong clock is harmless")

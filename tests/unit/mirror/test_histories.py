@@ -12,8 +12,8 @@ import pytest
 
 from dfs import errors
 from dfs.client import NewAttributes
+from dfs.client.api.snapshots import ChangeKind
 from dfs.client.diff import trees
-from dfs.client.snapshots import ChangeKind
 from dfs.master.state.queries import differences
 from dfs.master.state.tree import nodes
 from dfs.mirror import PullEvents, attempt, items, promote, versions

@@ -24,7 +24,7 @@ from dfs.mirror.site import Site
 from dfs.mirror.verification import Verification
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
-from dfs.protection import UNKNOWN_LAYOUT
+from dfs.rules.protection import UNKNOWN_LAYOUT
 from tests.support.in_process.mirror import Killed, picture, refused_files
 
 pytestmark = pytest.mark.guarantee("One bad entry stops nothing else")

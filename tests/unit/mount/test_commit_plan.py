@@ -7,11 +7,11 @@ import tracemalloc
 
 import pytest
 
-from dfs.ids import ChunkHandle
 from dfs.mount.changes import commit_plan, shared_chunks
 from dfs.mount.changes.commit_plan import Rules, Write, changed_spans, plan_safe_writes, plan_writes, uncommitted
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, NewChunk
+from dfs.rules.ids import ChunkHandle
 
 CHUNK_SIZE = 16
 

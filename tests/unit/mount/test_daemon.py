@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from dfs.admin.local.ports import free_ports
 from dfs.cli.mount import mount_helper
 from dfs.client import ClusterAccess
 from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, LocalFileError, NotFound
-from dfs.local.ports import free_ports
 from dfs.mount import daemon, device
 from dfs.mount.device import Mount, detach, unmount
 from dfs.mount.options import MountOptions

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from dfs.admin.local.ports import free_ports
 from dfs.client import ClusterAccess
-from dfs.local.ports import free_ports
 from dfs.mount.daemon import Task
 from dfs.mount.options import MountOptions
 from dfs.mount.supervisor import TRIAL, Held, python

@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dfs.errors import AlreadyExists, ConfigError, TokenExpired, TokenInvalid
-from dfs.ids import ChunkHandle
 from dfs.net.security.auth import (
     TOKEN_SIZE,
     ClusterKey,
@@ -21,6 +20,7 @@ from dfs.net.security.auth import (
     sign_token,
 )
 from dfs.net.security.secret_file import SECRET_SIZE_MAX
+from dfs.rules.ids import ChunkHandle
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 HANDLE = ChunkHandle(bytes(range(16)))

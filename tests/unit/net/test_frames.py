@@ -148,7 +148,7 @@ def forged_prefix(*, version: int = 1, flags: int = 0, header_size: int = 0, pay
     """Build a prefix with arbitrary fields and a valid checksum, independently of `encode_frame`."""
     import struct
 
-    from dfs.checksum import crc32c
+    from dfs.rules.checksum import crc32c
 
     fields = struct.pack("<4sBBHQIIII", b"DFSf", version, flags, 1, 0, 0, header_size, payload_size, crc32c(b""))
     return fields + struct.pack("<I", crc32c(fields))

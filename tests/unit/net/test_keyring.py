@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from dfs.admin.local.rotation import Rotation
 from dfs.errors import ConfigError, Conflict, ConnectionFailed, DfsError, LimitExceeded, NotFound, TokenExpired
-from dfs.ids import ChunkHandle
-from dfs.local.rotation import Rotation
 from dfs.net.messages import TransportStatus
 from dfs.net.security.auth import ClusterKey, Rights, check_token, make_secret, sign_token
 from dfs.net.security.key_tokens import check_receipt, sign_receipt
@@ -24,6 +23,7 @@ from dfs.net.security.secret_file import (
     read_secrets,
     replace_secrets,
 )
+from dfs.rules.ids import ChunkHandle
 
 HANDLE = ChunkHandle(b"h" * 16)
 PATH = Path("cluster.secret")

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from dfs.errors import DfsError, NotFound, StorageCorrupt, VersionMismatch
-from dfs.feature_level import LEVEL
 from dfs.raft.replicated_log import encode_commands
 from dfs.raft.storage.journal import Journal
 from dfs.raft.storage.offline import LogEnd, read_data_dir
 from dfs.raft.storage.records import FORMAT_FIRST, FORMAT_NEWEST, parse_head
+from dfs.rules.feature_level import LEVEL
 from tests.support.sim.raft.group import CommandList
 from tests.support.sim.raft.single import SingleNode as Node
 from tests.support.sim.raft.single import append, entries, journal_directory

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import ProtocolError
-from dfs.feature_level import LEVEL
 from dfs.raft.membership import Membership, PeerStatus, write_marker
 from dfs.raft.wire import (
     AppendReply,
@@ -24,6 +23,7 @@ from dfs.raft.wire import (
     TakeOver,
     Vote,
 )
+from dfs.rules.feature_level import LEVEL
 from tests.support.sim.raft.group import CommandList
 from tests.support.sim.raft.single import SingleNode as Node
 from tests.support.sim.raft.single import append, entries, journal_directory

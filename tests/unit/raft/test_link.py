@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dfs.admin.local.ports import free_ports
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError, FrameTooLarge, ProtocolError, VersionMismatch
-from dfs.local.ports import free_ports
 from dfs.net.resolver import ResolvedAddress, Resolver
 from dfs.net.security.auth import ClusterKey
 from dfs.raft import transport as raft_transport

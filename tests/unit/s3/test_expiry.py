@@ -11,12 +11,13 @@ from dfs.client.namespace import core_of
 from dfs.client.object_metadata import stored_tags
 from dfs.client.object_metadata.record import Metadata
 from dfs.client.objects import ObjectTree
-from dfs.clock import SYSTEM_CLOCK
 from dfs.master import cluster_clock
 from dfs.net import messages as m
 from dfs.net.attributes import XATTRS_SIZE_MAX
 from dfs.net.parts import NewAttributes
 from dfs.net.stamps import LockMode, version_path
+from dfs.rules.upload_names import UPLOADS, upload_name
+from dfs.runtime.clock import SYSTEM_CLOCK
 from dfs.s3 import expiry
 from dfs.s3.bucket_settings import BucketSettings, Setting
 from dfs.s3.context import Settings
@@ -24,7 +25,6 @@ from dfs.s3.metrics import ExpiryCounters
 from dfs.s3.protocol.documents import element, fields
 from dfs.s3.protocol.lifecycle import DAY_MS, Rule, normalized
 from dfs.s3.uploads import Upload, new_upload_id, uploads_in
-from dfs.upload_names import UPLOADS, upload_name
 from tests.support.in_process.cluster import MemoryCluster
 
 pytestmark = pytest.mark.guarantee("Lifecycle rules never delete a young object")

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from dfs.formatting import NAMES_MAX
 from dfs.health.checks.buckets import check_bucket_settings
 from dfs.health.observation import BucketSetting, Observation
+from dfs.rules.formatting import NAMES_MAX
 from dfs.s3 import setting_survey
 from dfs.s3.bucket_settings import BucketSettings, Setting
 from dfs.s3.setting_survey import record_root, survey_settings

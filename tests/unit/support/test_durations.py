@@ -10,7 +10,7 @@ from tests import conftest
 from tests.support import tiers
 from tests.support.durations import BUDGETS_S, budget_problems, read_record, update_record
 
-KILLED, CHECKSUM = "tests/chaos/test_leader_killed.py", "tests/unit/test_checksum.py"
+KILLED, CHECKSUM = "tests/chaos/test_leader_killed.py", "tests/unit/rules/test_checksum.py"
 
 
 def row(*seconds):

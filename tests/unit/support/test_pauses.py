@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dfs.local.process import ProcessIdentity
+from dfs.admin.local.process import ProcessIdentity
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support import pauses
 from tests.support.pauses import Stop, pause

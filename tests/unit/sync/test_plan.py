@@ -18,7 +18,7 @@ from dfs.cli.transfer.runner import Run, run_transfer
 from dfs.client import DfsClient
 from dfs.errors import ConnectionFailed, DfsError, InvalidArgument
 from dfs.net.parts import Kind
-from dfs.partial_names import partial_file_name, upload_name
+from dfs.rules.partial_names import partial_file_name, upload_name
 from dfs.sync.direction import Direction, RunOptions
 from dfs.sync.download import BULK_FILES_MIN, Download
 from dfs.sync.patterns import Rule, Rules

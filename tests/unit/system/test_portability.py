@@ -22,8 +22,11 @@ from dfs.system.users import admitted_groups
 from tests.support.frontends.client_systems import PORTABLE_NAMES
 
 PACKAGE = Path(__file__).parents[3] / "dfs"
-CLIENT = ("*.py", *(f"{name}/**/*.py" for name in ("cli", "client", "fsspec", "health", "mirror", "net", "sync")))
+CLIENT_PACKAGES = ("cli", "client", "config", "fsspec", "health", "mirror", "net", "rules", "runtime", "sync")
+CLIENT = ("*.py", "admin/*.py", *(f"{name}/**/*.py" for name in CLIENT_PACKAGES))
 LINUX_ONLY = (
+    "runtime/data_mounts.py",  # these two run only when a server starts
+    "runtime/descriptor_limit.py",
     "cli/minio_settings.py",  # only `dfs serve` and `dfs server` import it
     "client/workers/",  # children of a master
     "net/aio/",  # the servers' transport
@@ -91,7 +94,7 @@ import asyncio, concurrent.futures.thread, importlib, os, random, signal, sys
 sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "resource", "termios"]))
 del os.register_at_fork, signal.SIGKILL, signal.SIGQUIT, signal.SIGCHLD
 from dfs.cli.registry import COMMANDS
-for module in ("dfs.fsspec", "dfs.recovery.exports", *(entry.module for entry in COMMANDS.values())):
+for module in ("dfs.fsspec", "dfs.admin.recovery.exports", *(entry.module for entry in COMMANDS.values())):
     importlib.import_module(module)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)

@@ -22,8 +22,8 @@ from dfs.chunk.storage.layout import decode_footer, file_size
 from dfs.chunk.storage.volumes.records import HEADER_SIZE, RecordHeader, RecordKind, record_corruption
 from dfs.chunk.storage.volumes.volumes import Volume, VolumeSet
 from dfs.errors import ChunkCorrupt, DfsError, InternalError
-from dfs.ids import ChunkHandle
-from dfs.log import get_logger
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime.log import get_logger
 from dfs.system.files import opened_fd
 
 MOVE_SIZE = 1024 * 1024  # bytes moved per step, which bounds how long writers are blocked

@@ -41,12 +41,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from dfs.checksum import Buffer, combine_blocks, crc32c, first_bad_block
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, MAGIC, TRAILER_SIZE, decode_footer, file_size, trailer_fields
 from dfs.chunk.storage.writeback import PAGE_SIZE
 from dfs.errors import ChunkCorrupt, VersionMismatch
-from dfs.ids import ChunkHandle
-from dfs.log import get_logger
+from dfs.rules.checksum import Buffer, combine_blocks, crc32c, first_bad_block
+from dfs.rules.ids import ChunkHandle
+from dfs.runtime.log import get_logger
 from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd
 

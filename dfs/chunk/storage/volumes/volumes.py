@@ -22,7 +22,6 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from dfs.checksum import BLOCK_SIZE, Buffer, EdgeChecksumCache
 from dfs.chunk.storage.descriptors import DescriptorCache, OpenFile, path_exists
 from dfs.chunk.storage.disk import BALLAST_SIZE, Ballast, Disk, names_in
 from dfs.chunk.storage.group_commit import GroupCommit
@@ -44,8 +43,9 @@ from dfs.chunk.storage.volumes.records import (
 )
 from dfs.chunk.storage.writeback import rewrite_pages
 from dfs.errors import ChunkNotFound, DiskFailed, DiskFull
-from dfs.ids import ChunkHandle, id_text
-from dfs.log import get_logger
+from dfs.rules.checksum import BLOCK_SIZE, Buffer, EdgeChecksumCache
+from dfs.rules.ids import ChunkHandle, id_text
+from dfs.runtime.log import get_logger
 from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd, sync_directory
 

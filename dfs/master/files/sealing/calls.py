@@ -7,15 +7,15 @@ from collections.abc import Sequence
 from typing import TypeVar
 
 from dfs import errors
-from dfs.clock import Clock, Deadline
-from dfs.ids import ChunkHandle, ServerId, id_text
-from dfs.log import get_logger
 from dfs.master.connections import Connections
 from dfs.master.files.sealing.stragglers import gather_without_stragglers
 from dfs.master.raft_state import MasterState
 from dfs.master.state.tree.tails import TailRecord
 from dfs.net import messages as m
 from dfs.net.security.auth import Rights, sign_token
+from dfs.rules.ids import ChunkHandle, ServerId, id_text
+from dfs.runtime.clock import Clock, Deadline
+from dfs.runtime.log import get_logger
 
 FENCE_TIMEOUT_S = 2.0  # per server; a slower server is excluded from the sealed replicas
 PUBLISH_TIMEOUT_S = 30.0  # covers reading, verifying, writing and fsyncing a whole chunk

@@ -15,9 +15,6 @@ from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 
 from dfs import errors
-from dfs.clock import Deadline
-from dfs.ids import ChunkHandle, ServerId, allocated_ms, id_text
-from dfs.log import get_logger
 from dfs.master.files.sealing.calls import FENCE_TIMEOUT_S, TailCalls
 from dfs.master.files.sealing.plan import plan_seal
 from dfs.master.leadership import TASK_TIMEOUT_S, Leadership
@@ -28,6 +25,9 @@ from dfs.master.state.parts import TIME_MAX_MS
 from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree.tails import TailRecord
 from dfs.net import messages as m
+from dfs.rules.ids import ChunkHandle, ServerId, allocated_ms, id_text
+from dfs.runtime.clock import Deadline
+from dfs.runtime.log import get_logger
 
 log = get_logger(__name__)
 

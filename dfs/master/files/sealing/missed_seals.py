@@ -8,14 +8,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
-from dfs.clock import Clock
-from dfs.ids import ChunkHandle, ServerId
-from dfs.log import get_logger
 from dfs.master.deletion.orders import TAILS_PER_SLICE, Deletions
 from dfs.master.files.sealing.calls import PUBLISH_TIMEOUT_S, SEALS_PER_RUN, TailCalls
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
 from dfs.net.parts import HeldTail, ReplicaReport
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.runtime.clock import Clock
+from dfs.runtime.log import get_logger
 
 MISSED_SEAL_RETRY_S = 2.0  # before a server that missed the seal is asked again to publish its tail; doubles each time
 MISSED_SEAL_RETRY_MAX_S = 60.0

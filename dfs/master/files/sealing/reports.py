@@ -7,9 +7,6 @@ from collections.abc import Iterable
 
 import msgspec
 
-from dfs.clock import Clock, Deadline
-from dfs.ids import ChunkHandle, ServerId, allocated_ms
-from dfs.log import get_logger
 from dfs.master.deletion.orders import Deletions
 from dfs.master.files.sealing.calls import FENCE_TIMEOUT_S, TailCalls
 from dfs.master.files.sealing.missed_seals import MissedSeals
@@ -21,6 +18,9 @@ from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, HeldTail
 from dfs.paths import join
+from dfs.rules.ids import ChunkHandle, ServerId, allocated_ms
+from dfs.runtime.clock import Clock, Deadline
+from dfs.runtime.log import get_logger
 
 FENCES_PER_REPORT = 64  # each needs a connection; the rest wait for the server's next report
 LOST_REPORT_S = 15.0  # how long a report of lost tails counts; a server without tails sends no report

@@ -10,10 +10,6 @@ import contextlib
 from collections.abc import Sequence
 
 from dfs import errors
-from dfs.clock import Clock
-from dfs.feature_level import LEVEL_INODES
-from dfs.ids import ChunkHandle, ServerId, allocated_ms
-from dfs.log import get_logger
 from dfs.master.deletion.orders import Deletions
 from dfs.master.deletion.pins import Pins
 from dfs.master.files.sealing.calls import FENCE_TIMEOUT_S, PUBLISH_TIMEOUT_S, TailCalls
@@ -26,7 +22,11 @@ from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree.tails import TailRecord
 from dfs.net import messages as m
 from dfs.paths import shown
-from dfs.small_data import VOLUME_CHUNK_MAX
+from dfs.rules.feature_level import LEVEL_INODES
+from dfs.rules.ids import ChunkHandle, ServerId, allocated_ms
+from dfs.rules.small_data import VOLUME_CHUNK_MAX
+from dfs.runtime.clock import Clock
+from dfs.runtime.log import get_logger
 
 SEARCH_EVERY_S = 60.0  # interval between cluster-wide searches for an imported tail that its chain does not have
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import Final, TypeVar
 
-from dfs.clock import Clock
+from dfs.runtime.clock import Clock
 
 WAIT_MIN_S: Final = 5.0  # for the other requests, after the first has succeeded
 WAIT_FACTOR: Final = 3  # times the duration of that request, if that is longer

@@ -17,7 +17,7 @@ from dfs.master.state.operations.rights import WRITE
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from dfs.paths import join, shown
-from dfs.upload_names import UPLOADS, id_at, id_of_part, is_in_upload, owner_of
+from dfs.rules.upload_names import UPLOADS, id_at, id_of_part, is_in_upload, owner_of
 
 MessageT = TypeVar("MessageT", bound=m.Message)
 

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from typing import Final, TypeVar
 
 from dfs.errors import AccessDenied, AuthenticationFailed, LimitExceeded, NotFound
-from dfs.feature_level import LEVEL_EFFECTS, LEVEL_KEY_LIMITS
 from dfs.master.state import error_texts
 from dfs.master.state.access import append_only
 from dfs.master.state.access.key_attributes import restricted
@@ -27,6 +26,7 @@ from dfs.net import messages as m
 from dfs.net.security.caller import Caller
 from dfs.net.stamps import HISTORY_MARK
 from dfs.paths import INODE_MARK, SNAPSHOTS_MARK, is_below, shown, split, split_inode
+from dfs.rules.feature_level import LEVEL_EFFECTS, LEVEL_KEY_LIMITS
 
 MessageT = TypeVar("MessageT", bound=m.Message)
 KEY_TAILS_MAX: Final = OPEN_TAILS_MAX // KEY_SHARE

@@ -9,13 +9,13 @@ from __future__ import annotations
 from typing import Final
 
 from dfs.errors import AccessDenied
-from dfs.formatting import count_text, shell_quote
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.version_listing import versioning_status
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode
 from dfs.paths import ROOT, is_below
+from dfs.rules.formatting import count_text, shell_quote
 
 CLOCK_SKEW_MAX_MS: Final = 3_600_000  # clients compute the end of a retention; S3 lets their clocks be 15 minutes off
 

@@ -14,9 +14,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from dfs import acl
 from dfs.errors import AccessDenied
-from dfs.feature_level import LEVEL_WHITEOUTS
 from dfs.master.state.handlers import tree_steps
 from dfs.master.state.handlers.batch_commands import files_reply
 from dfs.master.state.handlers.tree_commands import check_copied_links, check_subtree
@@ -31,6 +29,8 @@ from dfs.net import messages as m
 from dfs.net.attributes import CAPABILITY, SET_IDS, WHITEOUT_MODE, Attributes, is_privileged, make_attributes
 from dfs.net.parts import CONTENT_XATTRS, DEVICE_XATTR, NewAttributes, PackedFile
 from dfs.paths import shown
+from dfs.rules import acl
+from dfs.rules.feature_level import LEVEL_WHITEOUTS
 
 MessageT = TypeVar("MessageT", bound=m.Message)
 

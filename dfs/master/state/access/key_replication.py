@@ -13,7 +13,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from dfs.errors import DfsError, InvalidArgument
-from dfs.formatting import count_text
 from dfs.master.state.handlers.tree_steps import copied_paths
 from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.master.state.parts import StateParts
@@ -21,6 +20,7 @@ from dfs.master.state.tree.namespace import ResolvedPath, files_below, walk
 from dfs.master.state.tree.nodes import File, stored_size_of
 from dfs.net import messages as m
 from dfs.net.attributes import with_replication
+from dfs.rules.formatting import count_text
 
 
 def limit_replication(parts: StateParts, key: m.KeyRecord, command: Any) -> Any:

@@ -19,7 +19,6 @@ from typing import Any, Final, Union
 import msgspec
 
 from dfs.errors import DfsError, StorageCorrupt, VersionMismatch
-from dfs.feature_level import LEVEL, LEVEL_FIRST, LEVEL_INODES
 from dfs.master.state.checkpoint.rows import (
     End,
     Nodes,
@@ -31,6 +30,7 @@ from dfs.master.state.parts import BOUND_TABLES, TABLES, TREES, StateParts
 from dfs.master.state.progress import Progress
 from dfs.master.state.table import BoundTable, Piece, require
 from dfs.master.state.tree.nodes import Directory
+from dfs.rules.feature_level import LEVEL, LEVEL_FIRST, LEVEL_INODES
 
 PIECE_SIZE = 256 * 1024  # a piece ends once it reaches this many bytes; one row (a file's extents) can add 7 MiB
 DAMAGED = "the checkpoint is damaged or has an unsupported format"

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final, TypeAlias
 
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_INODES
-from dfs.ids import ID_SIZE
 from dfs.master.state.checkpoint.rows import (
     FullNodeRow,
     FullNodes,
@@ -28,6 +26,8 @@ from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, acco
 from dfs.master.state.tree.sharing import share
 from dfs.net.attributes import DIRECTORY_MODE, FILE_MODE, make_attributes, xattrs_size
 from dfs.paths import check_name
+from dfs.rules.feature_level import LEVEL_ATTRIBUTES, LEVEL_INODES
+from dfs.rules.ids import ID_SIZE
 
 AnyNodeRow: TypeAlias = NodeRow | FullNodeRow
 NODE_PIECES: Final = (Nodes, FullNodes, InodeNodes)

@@ -15,12 +15,12 @@ from typing import Final
 import msgspec
 
 from dfs.errors import Conflict, Overloaded
-from dfs.ids import ID_SIZE
 from dfs.master.state.clients.keys import KEY_SHARE
 from dfs.master.state.clients.working_sets import WorkingSets
 from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.net.messages import HOLDER_LEASE_MS, RETENTION_MS, Allowance
 from dfs.paths import INODE_MARK, ROOT, is_below, parent
+from dfs.rules.ids import ID_SIZE
 
 DELEGATES_MAX: Final = 4_000  # per cluster; a mount beyond it sends each change immediately
 REVOKED_KEPT: Final = 100  # with a working set, this many revoked delegates are kept however long they are silent

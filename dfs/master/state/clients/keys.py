@@ -15,10 +15,10 @@ import msgspec
 from msgspec.structs import replace
 
 from dfs.errors import LimitExceeded, NotFound
-from dfs.ids import ID_SIZE
 from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.net.messages import KEYS_PAGE_MAX, KeyRecord, KeyState
 from dfs.net.security.access_key import GENERATION_MAX
+from dfs.rules.ids import ID_SIZE
 
 KEYS_MAX: Final = 10_000  # including revoked keys
 KEY_SHARE: Final = 10  # one key may use a tenth of each of the cluster's limits

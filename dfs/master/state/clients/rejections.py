@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from dfs.ids import ID_SIZE
 from dfs.master.state.table import UNCHANGED, Table, hex_field
+from dfs.rules.ids import ID_SIZE
 
 REJECTIONS_MAX: Final = 50  # rows; beyond this, the credential with the most rows loses its oldest
 TRASH_IDS_MAX: Final = 4096  # per row: twice the length of a mount's queue

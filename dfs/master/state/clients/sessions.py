@@ -4,7 +4,7 @@ A session stores the result of each call until the client acknowledges it. A ret
 The session IDs of an access key are prefixed with the key's ID, so no other caller can reach its sessions.
 
 A chunk handle encodes the ID of its upload (its *writer*) and the incarnation of the replicated state that allocated it
-(see dfs.ids). Masters that lost their disks or started from an import have a new incarnation, and never abandon
+(see dfs.rules.ids). Masters that lost their disks or started from an import have a new incarnation, and never abandon
 chunks of an earlier one.
 
 Each upload has a cutoff time (`floor_ms`). Chunks allocated to it before that time can never be committed, so their
@@ -22,7 +22,11 @@ from typing import Final
 import msgspec
 
 from dfs.errors import InvalidArgument, Overloaded, SessionExpired
-from dfs.feature_level import (
+from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
+from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, require
+from dfs.net import messages as m
+from dfs.net.parts import CallId
+from dfs.rules.feature_level import (
     LEVEL_ATTRIBUTES,
     LEVEL_FAILURE_DETAILS,
     LEVEL_FIRST,
@@ -30,11 +34,7 @@ from dfs.feature_level import (
     LEVEL_KEY_LIMITS,
     LEVEL_WORKING_SETS,
 )
-from dfs.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writer_of
-from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
-from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, require
-from dfs.net import messages as m
-from dfs.net.parts import CallId
+from dfs.rules.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writer_of
 
 SESSIONS_MAX = 100_000  # about 700 bytes each; each run of the command line tool is one session
 IDLE_KEPT_MS = 20 * 60 * 1000  # a full table evicts sessions idle this long; clients retry for at most 10 minutes

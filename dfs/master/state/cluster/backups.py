@@ -7,9 +7,9 @@ from typing import Final, Protocol
 
 import msgspec
 
-from dfs.ids import ID_SIZE, ChunkHandle, allocated_ms
 from dfs.master.state.table import UNCHANGED, MetadataRestore, Table, hex_list_field
 from dfs.net.messages import BackupFile, NewerCopy
+from dfs.rules.ids import ID_SIZE, ChunkHandle, allocated_ms
 
 EXPORT_PINS_MAX: Final = 32  # further exports extend the newest pin
 OLDER_BACKUPS_MAX: Final = 100  # more than any `backup_count`, which the leader applies after each backup

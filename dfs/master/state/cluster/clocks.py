@@ -6,8 +6,8 @@ from typing import Final, Protocol
 
 import msgspec
 
-from dfs.feature_level import LEVEL_ATTRIBUTES
 from dfs.master.state.table import UNCHANGED, Table, require
+from dfs.rules.feature_level import LEVEL_ATTRIBUTES
 
 
 class ClockOwner(Protocol):

@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from dfs.erasure import Code
 from dfs.errors import DfsError
 from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.paths import is_below, split
+from dfs.rules.erasure import Code
 
 POLICIES_MAX: Final = 1_000  # per cluster; each rename of a directory examines all of them
 

@@ -13,10 +13,10 @@ from dfs.errors import (
     InvalidArgument,
     LimitExceeded,
 )
-from dfs.ids import ID_SIZE, ServerId
 from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.master.state.views import RegisteredServer
-from dfs.protection import Layout, layout_of
+from dfs.rules.ids import ID_SIZE, ServerId
+from dfs.rules.protection import Layout, layout_of
 
 SERVERS_MAX = 10_000
 LABEL_SIZE_MAX = 255  # bytes of UTF-8 in a name, an address or a rack

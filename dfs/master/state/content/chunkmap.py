@@ -19,7 +19,6 @@ from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 
-from dfs.ids import ID_SIZE, ChunkHandle, ServerId, id_text
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_pages import PageRow, PageRows, PageTable
 from dfs.master.state.content.groups import GroupTable, Slot, slot_of
@@ -27,6 +26,7 @@ from dfs.master.state.content.inline import INLINE, InlineTable, is_inline, on_s
 from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, hex_list_field, require
 from dfs.master.state.views import NO_HOME, ChunkView, GarbageChunk, Group
 from dfs.net.frames import PAYLOAD_SIZE_MAX
+from dfs.rules.ids import ID_SIZE, ChunkHandle, ServerId, id_text
 
 CHUNK_LENGTH_MAX = PAYLOAD_SIZE_MAX  # bytes
 SETS_PER_PIECE = 300  # replica sets checked before yielding to the event loop: about 3 ms

@@ -14,9 +14,9 @@ from typing import Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from dfs.ids import ChunkHandle
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import PAGE_MAX, PAGE_MIN, Page
+from dfs.rules.ids import ChunkHandle
 
 STEP_MAX: Final = 2_000  # references updated after each command: a few milliseconds
 

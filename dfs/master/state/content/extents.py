@@ -19,8 +19,8 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
-from dfs.ids import ID_SIZE, ChunkHandle
 from dfs.master.state.views import Extent
+from dfs.rules.ids import ID_SIZE, ChunkHandle
 
 EMPTY = b""
 EXTENTS_MAX = 262_144  # per flat list: 7 MiB when packed, or 16 TiB of data in 64 MiB chunks

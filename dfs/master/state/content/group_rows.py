@@ -7,11 +7,11 @@ from typing import Final
 
 import msgspec
 
-from dfs.erasure import Code
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.table import UNCHANGED, Table, hex_list_field, require
 from dfs.master.state.views import Group
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ChunkHandle, ServerId
 
 
 class GroupRow(msgspec.Struct, frozen=True, array_like=True, gc=False):

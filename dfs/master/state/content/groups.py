@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from dfs.erasure import Code
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.views import Group
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ChunkHandle, ServerId
 
 SLOTS_CACHED_MAX: Final = 4096  # equal slots share one object; a server has about three distinct ones
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from dfs.ids import ChunkHandle, ServerId
+from dfs.rules.ids import ChunkHandle, ServerId
 
 INLINE: Final = ServerId(b"")  # pseudo server ID that marks a replica set as inline; sorts before all real IDs
 MEMORY_MAX: Final = 64 * 1024 * 1024  # bytes for all inline chunks on each master; further data goes to chunk servers

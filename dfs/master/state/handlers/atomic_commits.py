@@ -7,7 +7,6 @@ All paths, versions and the combined quota use are validated before any change. 
 from __future__ import annotations
 
 from dfs.errors import InvalidArgument, NotADirectory
-from dfs.feature_level import LEVEL_TRANSACTIONS
 from dfs.master.state.handlers.content_commands import (
     attributes_at,
     check_replication,
@@ -28,6 +27,7 @@ from dfs.master.state.tree.quotas import Growth, growths
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.paths import join, shown
+from dfs.rules.feature_level import LEVEL_TRANSACTIONS
 
 
 @mutation(

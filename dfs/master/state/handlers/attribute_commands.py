@@ -9,9 +9,7 @@ import stat
 from collections.abc import Sequence
 from typing import Final
 
-from dfs import acl
 from dfs.errors import AlreadyExists, InvalidArgument, IsADirectory
-from dfs.feature_level import LEVEL_ATTRIBUTES, LEVEL_EMPTIED_DIRECTORIES
 from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.handlers.tree_commands import existing, modification_us, require_expected, rest_ns, stat_reply
@@ -30,6 +28,8 @@ from dfs.net.attributes import LINK_SIZE_MAX, PERMISSIONS, changed, default_mode
 from dfs.net.parts import TIME_NOW, NewAttributes
 from dfs.net.stamps import stored_stamp
 from dfs.paths import shown
+from dfs.rules import acl
+from dfs.rules.feature_level import LEVEL_ATTRIBUTES, LEVEL_EMPTIED_DIRECTORIES
 
 _TYPES: Final = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
 

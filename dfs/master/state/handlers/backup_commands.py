@@ -7,8 +7,6 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from dfs.errors import Conflict
-from dfs.feature_level import LEVEL_BACKUPS, LEVEL_KEPT_COPIES
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.cluster.backups import EXPORT_PINS_MAX, Pin, merge_copies, merge_examined
 from dfs.master.state.commands import (
     AcceptNewerCopies,
@@ -23,6 +21,8 @@ from dfs.master.state.commands import (
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
+from dfs.rules.feature_level import LEVEL_BACKUPS, LEVEL_KEPT_COPIES
+from dfs.rules.ids import ChunkHandle, ServerId
 
 
 @leader_command(

@@ -5,7 +5,6 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dfs.errors import LimitExceeded
-from dfs.feature_level import LEVEL_BATCHES
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.atomic_commits import commit_together  # noqa: F401 - release 0.4 defines it here
 from dfs.master.state.handlers.content_commands import commit_many, needs_to_commit_many
@@ -17,6 +16,7 @@ from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.parts import FileFailure
+from dfs.rules.feature_level import LEVEL_BATCHES
 
 
 @mutation(

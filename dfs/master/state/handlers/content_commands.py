@@ -11,16 +11,6 @@ from copy import copy
 from functools import partial
 
 from dfs.errors import AlreadyExists, Conflict, DfsError, InvalidArgument, IsADirectory, LimitExceeded, Overloaded
-from dfs.feature_level import (
-    LEVEL_ATTRIBUTES,
-    LEVEL_EDITS,
-    LEVEL_FIRST,
-    LEVEL_LATER_VERSIONS,
-    LEVEL_OBJECT_LINKS,
-    LEVEL_OBJECTS,
-    LEVEL_VERSIONS,
-)
-from dfs.ids import ID_SIZE
 from dfs.master.state import error_texts, file_extents
 from dfs.master.state.content import extent_tree
 from dfs.master.state.content import extents as packing
@@ -57,6 +47,16 @@ from dfs.net import messages as m
 from dfs.net.attributes import Attributes, changed, new_file, with_replication, without_content_xattrs
 from dfs.net.parts import FileFailure, NewAttributes, PackedFile
 from dfs.paths import INODE_MARK, is_below, shown
+from dfs.rules.feature_level import (
+    LEVEL_ATTRIBUTES,
+    LEVEL_EDITS,
+    LEVEL_FIRST,
+    LEVEL_LATER_VERSIONS,
+    LEVEL_OBJECT_LINKS,
+    LEVEL_OBJECTS,
+    LEVEL_VERSIONS,
+)
+from dfs.rules.ids import ID_SIZE
 
 LINKED_NAMES_MAX = 4_000  # hard links that one command updates, which takes about 0.2 s
 _EXTENTS_PER_NAME = 64  # referencing this many extents costs as much as updating a name

@@ -8,8 +8,6 @@ locks. A delegate's ID is a valid fencing token until the table forgets or fence
 from __future__ import annotations
 
 from dfs.errors import Fenced, FileLocked, InvalidArgument
-from dfs.feature_level import LEVEL_DELEGATIONS, LEVEL_LOCK_RETENTION
-from dfs.ids import ID_SIZE
 from dfs.master.state.clients.locks import DELEGATED
 from dfs.master.state.commands import RevokeDelegations
 from dfs.master.state.handlers.lock_commands import checked
@@ -20,6 +18,8 @@ from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock
 from dfs.net.parts import LOCK_END, FileLock
+from dfs.rules.feature_level import LEVEL_DELEGATIONS, LEVEL_LOCK_RETENTION
+from dfs.rules.ids import ID_SIZE
 
 
 def require_token(parts: StateParts, key_id: bytes, token: bytes) -> None:

@@ -5,8 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from dfs.errors import Conflict, Fenced, InvalidArgument
-from dfs.feature_level import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
-from dfs.ids import ID_SIZE
 from dfs.master.state.clients.delegates import Delegate
 from dfs.master.state.clients.working_sets import DIRECTORIES_MAX, WorkingSet
 from dfs.master.state.commands import NarrowDirectories, RevokeDirectories
@@ -18,6 +16,8 @@ from dfs.master.state.parts import NODES_MAX, StateParts
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.paths import ROOT, is_below, shown
+from dfs.rules.feature_level import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
+from dfs.rules.ids import ID_SIZE
 
 ALLOWED_NAMES_MAX: Final = 2048
 ALLOWED_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes, without replicas

@@ -9,15 +9,6 @@ from collections.abc import Sequence
 from copy import copy
 
 from dfs.errors import Conflict, InvalidArgument, IsADirectory, LimitExceeded, NotFound
-from dfs.feature_level import (
-    LEVEL_ATTRIBUTES,
-    LEVEL_EDITS,
-    LEVEL_FIRST,
-    LEVEL_HOLES,
-    LEVEL_ID_SKIPS,
-    LEVEL_KEPT_RANGES,
-    LEVEL_LATER_VERSIONS,
-)
 from dfs.master.state import error_texts, file_extents
 from dfs.master.state.content import extent_tree
 from dfs.master.state.content import extents as packing
@@ -50,6 +41,15 @@ from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, KEPT_EXTENTS_MAX, KEPT_NUMBER, NewExtent
 from dfs.paths import shown
+from dfs.rules.feature_level import (
+    LEVEL_ATTRIBUTES,
+    LEVEL_EDITS,
+    LEVEL_FIRST,
+    LEVEL_HOLES,
+    LEVEL_ID_SKIPS,
+    LEVEL_KEPT_RANGES,
+    LEVEL_LATER_VERSIONS,
+)
 
 
 def _write(

@@ -9,10 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from dfs.erasure import Code
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory, NotFound, ReadOnly
-from dfs.feature_level import LEVEL_CODED_COPIES, LEVEL_ERASURE
-from dfs.ids import ChunkHandle, id_text
 from dfs.master.state.cluster.erasure_policies import POLICIES_MAX, Policy
 from dfs.master.state.commands import ExpandMembers, FormGroups, MoveHomes, NewGroup
 from dfs.master.state.handlers.history_commands import count_change
@@ -27,6 +24,9 @@ from dfs.master.state.views import Group
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
 from dfs.paths import shown
+from dfs.rules.erasure import Code
+from dfs.rules.feature_level import LEVEL_CODED_COPIES, LEVEL_ERASURE
+from dfs.rules.ids import ChunkHandle, id_text
 
 AFTER_MAX_DAYS: Final = 3650
 

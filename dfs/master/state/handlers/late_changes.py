@@ -9,12 +9,12 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.ids import ID_SIZE
 from dfs.master.state.operations import effects
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.net import messages as m
+from dfs.rules.ids import ID_SIZE
 
 
 def relocated(parts: StateParts, change: m.DeferredChange) -> m.DeferredChange:

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dfs import errors
-from dfs.feature_level import LEVEL_INODES, LEVEL_LOCK_RETENTION, LEVEL_VERSIONED_LINKS
 from dfs.master.state.commands import PinInodes
 from dfs.master.state.content import extents
 from dfs.master.state.handlers.tree_commands import (
@@ -38,6 +37,7 @@ from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.attributes import new_file
 from dfs.paths import is_below, join, shown
+from dfs.rules.feature_level import LEVEL_INODES, LEVEL_LOCK_RETENTION, LEVEL_VERSIONED_LINKS
 
 _ASIDE = "/\0exchange"  # a path that nothing has, for swapping the keys of the snapshot and quota tables
 

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.errors import Conflict, DfsError, Fenced, InvalidArgument, LimitExceeded, NotFound
-from dfs.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES, LEVEL_VERSIONS
 from dfs.master.state.content.extents import Packable
 from dfs.master.state.handlers.content_commands import check_replication
 from dfs.master.state.handlers.mirror_editor import Editor
@@ -26,6 +25,7 @@ from dfs.master.state.tree.snapshots import SnapshotDirectory
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, FileFailure, NewExtent
 from dfs.paths import shown
+from dfs.rules.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES, LEVEL_VERSIONS
 
 
 @mutation(

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.errors import Conflict, InvalidArgument, InvalidName, IsADirectory, NotFound
-from dfs.feature_level import LEVEL_PULL_NOTES
 from dfs.master.state import file_extents
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import Piece
@@ -33,6 +32,7 @@ from dfs.net.attributes import Attributes, changed, make_attributes, with_stamp,
 from dfs.net.parts import KEPT_NUMBER, TRUSTED_XATTRS, NewAttributes
 from dfs.net.stamps import HISTORY, STAMP_XATTR, stored_stamp
 from dfs.paths import shown
+from dfs.rules.feature_level import LEVEL_PULL_NOTES
 
 _SAVED_NAME: Final = f"{m.LOCAL_CHANGES}YYYYMMDD-HHMMSS.mmm"
 _IN_HISTORIES: Final = (m.PullAction.DIRECTORY, m.PullAction.FILE, m.PullAction.REMOVE)  # no links and no moves

@@ -7,8 +7,6 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from dfs.errors import ChunkExists, Conflict, DfsError, InvalidArgument, LimitExceeded
-from dfs.feature_level import LEVEL_HOLES, LEVEL_ID_SKIPS
-from dfs.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.master.state import error_texts
 from dfs.master.state.content import extents as packing
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
@@ -20,7 +18,9 @@ from dfs.master.state.tree.quotas import Growth, growths
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, SIZE_TOTAL_MAX, NewChunk, NewExtent
 from dfs.paths import ROOT
-from dfs.small_data import INLINE_ACCEPTED_SIZE_MAX
+from dfs.rules.feature_level import LEVEL_HOLES, LEVEL_ID_SKIPS
+from dfs.rules.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
+from dfs.rules.small_data import INLINE_ACCEPTED_SIZE_MAX
 
 CRC_MAX = 0xFFFFFFFF
 

@@ -11,13 +11,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.feature_level import (
-    LEVEL_EMPTIED_DIRECTORIES,
-    LEVEL_EXPIRY,
-    LEVEL_HIDDEN_UPLOADS,
-    LEVEL_OBJECTS,
-    LEVEL_VERSIONS,
-)
 from dfs.master.state import error_texts, file_extents
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import Piece
@@ -47,8 +40,15 @@ from dfs.net import messages as m
 from dfs.net.attributes import changed
 from dfs.net.directory_keys import is_stored
 from dfs.net.parts import CONTENT_XATTRS, FileFailure, NewAttributes
-from dfs.partial_names import is_saved_upload
 from dfs.paths import is_below, join, parent, shown, split
+from dfs.rules.feature_level import (
+    LEVEL_EMPTIED_DIRECTORIES,
+    LEVEL_EXPIRY,
+    LEVEL_HIDDEN_UPLOADS,
+    LEVEL_OBJECTS,
+    LEVEL_VERSIONS,
+)
+from dfs.rules.partial_names import is_saved_upload
 
 COMPOSE_EXTENTS_MAX = 100_000  # extents that one command copies, not counting shared pages; takes about 0.3 s
 

@@ -16,8 +16,6 @@ from typing import Final
 
 from dfs import paths
 from dfs.errors import Conflict, DfsError, InvalidArgument, Overloaded
-from dfs.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_COMPACTION
-from dfs.ids import ChunkHandle, id_text
 from dfs.master.state import file_extents
 from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.content.extents import HOLE, Packable
@@ -30,6 +28,8 @@ from dfs.master.state.tree.detached import components, is_detached
 from dfs.master.state.tree.nodes import File, Node, node_below
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent, Part
+from dfs.rules.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_COMPACTION
+from dfs.rules.ids import ChunkHandle, id_text
 
 WORK_MAX: Final = 16_384  # extents and snapshots that one command examines; a later survey finds what it skipped
 

@@ -13,7 +13,6 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 
 from dfs.errors import InvalidArgument, LimitExceeded, TailOpen
-from dfs.feature_level import LEVEL_INTERVALS, LEVEL_SCHEDULES
 from dfs.master.state.cluster.schedules import SCHEDULES_MAX, Schedule
 from dfs.master.state.handlers.snapshot_commands import add_snapshot, check_new_snapshot, drop_snapshot, live_directory
 from dfs.master.state.operations.declarations import Change, leader_command, mutation
@@ -23,6 +22,7 @@ from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.detached import is_detached
 from dfs.net import messages as m
 from dfs.paths import SNAPSHOTS, is_below, join, shown
+from dfs.rules.feature_level import LEVEL_INTERVALS, LEVEL_SCHEDULES
 
 
 @m.message(0x0850)

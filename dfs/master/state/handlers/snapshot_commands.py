@@ -23,7 +23,6 @@ from dfs.errors import (
     NotADirectory,
     NotPermitted,
 )
-from dfs.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_FIRST, LEVEL_INODES, LEVEL_NAMES, LEVEL_PULL_NOTES
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.tree_commands import stat_reply
 from dfs.master.state.operations.declarations import Change, mutation
@@ -43,6 +42,7 @@ from dfs.master.state.tree.snapshots import SNAPSHOTS_MAX
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import SNAPSHOTS, check_name, join, overlap, shown, split
+from dfs.rules.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_FIRST, LEVEL_INODES, LEVEL_NAMES, LEVEL_PULL_NOTES
 
 
 def _snapshot_path(command: m.CreateSnapshot | m.RemoveSnapshot) -> Sequence[str]:

@@ -8,8 +8,6 @@ from __future__ import annotations
 from copy import copy
 
 from dfs.errors import ChunkExists, Conflict, InvalidArgument, IsADirectory, LimitExceeded
-from dfs.feature_level import LEVEL_DISKS, LEVEL_FIRST, LEVEL_ID_SKIPS, LEVEL_INODES
-from dfs.ids import ID_SIZE, allocated_ms, id_text
 from dfs.master.state import error_texts, file_extents
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetAppenders, ReopenTail
 from dfs.master.state.content import extents
@@ -28,6 +26,8 @@ from dfs.net.attributes import new_file
 from dfs.net.messages import REPLICATION_MAX, Done
 from dfs.net.parts import NewAttributes
 from dfs.paths import shown
+from dfs.rules.feature_level import LEVEL_DISKS, LEVEL_FIRST, LEVEL_ID_SKIPS, LEVEL_INODES
+from dfs.rules.ids import ID_SIZE, allocated_ms, id_text
 
 TOUCH_LAG_MS = 15_000  # how far a writer's own mtime update may precede the leader's report of the last record
 REOPENED_MODE = 0o600  # the owner and mode of the original file are unknown

@@ -8,20 +8,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dfs import errors
-from dfs.feature_level import (
-    LEVEL_ANY_SNAPSHOT,
-    LEVEL_ATTRIBUTES,
-    LEVEL_EARLY_TIMES,
-    LEVEL_EMPTIED_DIRECTORIES,
-    LEVEL_EMPTY_TARGETS,
-    LEVEL_EXPIRY,
-    LEVEL_FIRST,
-    LEVEL_INODES,
-    LEVEL_NAMES,
-    LEVEL_PRESERVING_COPIES,
-    LEVEL_WHITEOUTS,
-    LEVEL_YIELDING_DELETES,
-)
 from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.file_extents import has_version
@@ -60,6 +46,20 @@ from dfs.net.attributes import DIRECTORY_MODE, WHITEOUT_MODE, new_entry, new_fil
 from dfs.net.parts import TIME_MS_MIN, TIME_NOW, Kind, NewAttributes, saturated, split_time
 from dfs.net.security.access_key import check_key_name
 from dfs.paths import ROOT, SNAPSHOTS, basename, join, parent, shown, split
+from dfs.rules.feature_level import (
+    LEVEL_ANY_SNAPSHOT,
+    LEVEL_ATTRIBUTES,
+    LEVEL_EARLY_TIMES,
+    LEVEL_EMPTIED_DIRECTORIES,
+    LEVEL_EMPTY_TARGETS,
+    LEVEL_EXPIRY,
+    LEVEL_FIRST,
+    LEVEL_INODES,
+    LEVEL_NAMES,
+    LEVEL_PRESERVING_COPIES,
+    LEVEL_WHITEOUTS,
+    LEVEL_YIELDING_DELETES,
+)
 
 EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
 

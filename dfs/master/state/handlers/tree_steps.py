@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from dfs.errors import AlreadyExists, DfsError, InvalidArgument, LimitExceeded, NotADirectory
-from dfs.feature_level import LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands
@@ -30,6 +29,7 @@ from dfs.master.state.tree.quotas import Growth
 from dfs.net import messages as m
 from dfs.net.stamps import Written
 from dfs.paths import is_below, join, shown
+from dfs.rules.feature_level import LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 
 STEP_MAX = 2_000  # entries per command, which then takes about 0.1 s
 _EXTENTS_PER_ENTRY: Final = 16  # this many extents take as long as one entry

@@ -5,8 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory, NotPermitted
-from dfs.feature_level import LEVEL_CONSENT, LEVEL_VERSIONS
-from dfs.formatting import shell_quote
 from dfs.master.state.handlers.tree_commands import existing, require_expected
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
@@ -21,6 +19,8 @@ from dfs.net import messages as m
 from dfs.net.attributes import DIRECTORY_MODE, make_attributes, with_stamps_of
 from dfs.net.stamps import HISTORY
 from dfs.paths import join, overlap, shown
+from dfs.rules.feature_level import LEVEL_CONSENT, LEVEL_VERSIONS
+from dfs.rules.formatting import shell_quote
 
 PERIOD_MAX_MS: Final = m.DefaultRetention(years=100).duration_ms  # as in S3
 KEEP_COUNT_MAX: Final = 1_000_000

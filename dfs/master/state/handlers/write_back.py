@@ -19,8 +19,6 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.errors import RESERVED_MAX, Conflict, DfsError, Fenced, InvalidArgument, LimitExceeded, Overloaded, TailOpen
-from dfs.feature_level import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
-from dfs.ids import ID_SIZE
 from dfs.master.state.clients.delegates import Delegate
 from dfs.master.state.clients.rejections import TRASH_IDS_MAX
 from dfs.master.state.clients.working_sets import WorkingSet
@@ -40,6 +38,8 @@ from dfs.master.state.tree.nodes import File, stored_size_of
 from dfs.net import messages as m
 from dfs.net.attributes import ID_MAX, make_attributes
 from dfs.net.parts import CallId, NewAttributes
+from dfs.rules.feature_level import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
+from dfs.rules.ids import ID_SIZE
 
 TIME_AHEAD_MAX_MS: Final = 1000  # how far the time of a change may be ahead of the cluster time
 MORE_EXTENTS_MAX: Final = 64  # in one batch, so that the data of a change fits in a flat extent list

@@ -1,6 +1,6 @@
 """Code that only serves older feature levels and the clients of earlier releases.
 
-A cluster lacks the features of higher levels (dfs.feature_level), and also has these limits.
+A cluster lacks the features of higher levels (dfs.rules.feature_level), and also has these limits.
 
 Below level 6:
 - `setrep` changes only live files, and `cp -a` warns and makes an ordinary copy.

@@ -6,8 +6,8 @@ from collections import Counter, defaultdict
 from collections.abc import Collection
 
 from dfs.master.state.views import RegisteredServer
-from dfs.protection import Layout, Location, Topology, staying_servers
 from dfs.rules.addresses import host_of, is_loopback
+from dfs.rules.protection import Layout, Location, Topology, staying_servers
 
 
 def layout_by_labels(servers: Collection[RegisteredServer]) -> Layout:

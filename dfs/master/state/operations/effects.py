@@ -1,7 +1,7 @@
 """The effects for which an access key needs lesser rights than its type of request does (`Need.when`).
 
 The append right suffices for a request that leaves all existing names and bytes as they are, and for the key's own
-multipart uploads (dfs.upload_names). All paths here are resolved. The rules apply from `LEVEL_EFFECTS` on.
+multipart uploads (dfs.rules.upload_names). All paths here are resolved. The rules apply from `LEVEL_EFFECTS` on.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dfs.net import messages as m
 from dfs.net.attributes import changed
 from dfs.net.parts import TIME_NOW, NewAttributes
 from dfs.paths import basename, is_below, parent, split
-from dfs.upload_names import UPLOADS, id_at, id_of_part, is_part_name, owner_of
+from dfs.rules.upload_names import UPLOADS, id_at, id_of_part, is_part_name, owner_of
 
 # --- creating
 

@@ -10,14 +10,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from dfs.errors import AccessDenied, InvalidArgument
-from dfs.feature_level import LEVEL_LOCK_RETENTION
-from dfs.ids import ID_SIZE
 from dfs.master.state.operations.rights import needs_secret
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import Subtree
 from dfs.net import messages as m
 from dfs.net.lock_ranges import SNAPSHOT_INODES, inode_for_key
 from dfs.paths import shown
+from dfs.rules.feature_level import LEVEL_LOCK_RETENTION
+from dfs.rules.ids import ID_SIZE
 
 
 def own_holder(_parts: StateParts, key: m.KeyRecord, request: Any) -> Any:

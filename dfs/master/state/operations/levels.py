@@ -7,7 +7,10 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.feature_level import (
+from dfs.master.state.operations.declarations import COMMANDS, Change
+from dfs.net import messages as m
+from dfs.net.attributes import check_new, without_attributes, without_nanoseconds, without_stamps
+from dfs.rules.feature_level import (
     LEVEL,
     LEVEL_ATTRIBUTES,
     LEVEL_DELEGATIONS,
@@ -16,9 +19,6 @@ from dfs.feature_level import (
     LEVEL_INODES,
     LEVEL_WRITE_BACK,
 )
-from dfs.master.state.operations.declarations import COMMANDS, Change
-from dfs.net import messages as m
-from dfs.net.attributes import check_new, without_attributes, without_nanoseconds, without_stamps
 
 MutationT = TypeVar("MutationT", bound=m.Mutation)
 

@@ -12,7 +12,6 @@ from typing import Any, TypeVar
 import msgspec
 
 from dfs.errors import Conflict, LinkLoop, NotADirectory, NotFound
-from dfs.feature_level import LEVEL_INODES
 from dfs.master.state.operations.conflicts import recall_for
 from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.master.state.operations.lookups import Lookup, is_set
@@ -25,6 +24,7 @@ from dfs.net import messages as m
 from dfs.net.parts import PackedFile
 from dfs.net.stamps import split_version
 from dfs.paths import INODE_MARK, ROOT, shown, split, split_inode
+from dfs.rules.feature_level import LEVEL_INODES
 
 MessageT = TypeVar("MessageT", bound=m.Message)
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from dfs.errors import AccessDenied
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
-from dfs.upload_names import UPLOADS
+from dfs.rules.upload_names import UPLOADS
 
 ANY: Final = 0  # every key has at least one right
 READ, LIST, APPEND, WRITE, GOVERN = (right.value for right in m.KeyRights)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from dfs.erasure import Code
-from dfs.feature_level import LEVEL_MACHINES
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.legacy.racks import layout_by_labels, why_labels_are_unsafe
 from dfs.master.state.parts import StateParts
 from dfs.master.state.views import ChunkView, Group
-from dfs.protection import domain_limit, why_unplaceable
+from dfs.rules.erasure import Code
+from dfs.rules.feature_level import LEVEL_MACHINES
+from dfs.rules.ids import ChunkHandle, ServerId
+from dfs.rules.protection import domain_limit, why_unplaceable
 
 
 def why_code_is_refused(parts: StateParts, code: Code) -> str:

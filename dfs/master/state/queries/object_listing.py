@@ -11,8 +11,6 @@ from collections.abc import Iterator
 from typing import Final, Generic, TypeVar
 
 from dfs.errors import InvalidArgument, NotADirectory, NotFound
-from dfs.ids import ChunkHandle
-from dfs.key_order import common_prefix, successor
 from dfs.master.state.implicit_directories import is_key, require_root
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import statuses_of
@@ -21,8 +19,10 @@ from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net import messages as m
 from dfs.net.attributes import xattrs_size
 from dfs.net.stamps import HISTORY
-from dfs.partial_names import is_saved_upload
 from dfs.paths import join, split
+from dfs.rules.ids import ChunkHandle
+from dfs.rules.key_order import common_prefix, successor
+from dfs.rules.partial_names import is_saved_upload
 
 VISITED_MAX: Final = 5000  # nodes per page, including those that are not keys
 

@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 
 from dfs import paths
 from dfs.errors import Conflict
-from dfs.formatting import utc_time
 from dfs.master.state.content import extents
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.lineage import gaps_of
@@ -23,6 +22,7 @@ from dfs.net.attributes import make_attributes, xattrs_size
 from dfs.net.messages import PastKind, PastRecord
 from dfs.net.parts import FileStatus
 from dfs.net.stamps import version_path
+from dfs.rules.formatting import utc_time
 
 VISITS_MAX = 2_000  # entries per page, which takes about 10 ms
 _AHEAD_MAX_US: Final = 60_000_000  # a time that is further ahead dates from before a reset of the cluster time

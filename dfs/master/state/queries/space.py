@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from dfs.ids import ServerId
 from dfs.master.state.content.chunkmap import Tally
 from dfs.master.state.parts import NODES_MAX, StateParts
 from dfs.net.parts import SIZE_TOTAL_MAX, SpaceStatus, saturated
+from dfs.rules.ids import ServerId
 
 
 def space_status(parts: StateParts, live: Collection[ServerId] | None, coded: Iterable[Tally] = ()) -> SpaceStatus:

@@ -9,11 +9,11 @@ from __future__ import annotations
 from typing import Final
 
 from dfs.errors import LinkLoop, NotFound
-from dfs.feature_level import LEVEL_INODES
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import OutsideRoot
 from dfs.master.state.tree.nodes import Directory, Node
 from dfs.paths import ROOT, SNAPSHOTS, decode_name, is_below, join, parent, shown
+from dfs.rules.feature_level import LEVEL_INODES
 
 LINKS_MAX: Final = 40  # per path resolution, as in Linux
 

@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from itertools import groupby
 from operator import itemgetter
 
-from dfs.feature_level import LEVEL_CONSENT
-from dfs.key_order import common_prefix, successor
 from dfs.master.state.implicit_directories import is_key
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.object_listing import Page, check_listing
@@ -24,8 +22,10 @@ from dfs.net import messages as m
 from dfs.net.attributes import xattrs_size
 from dfs.net.parts import saturated
 from dfs.net.stamps import HISTORY_MARK, NULL_ID, check_version_id
-from dfs.partial_names import is_in_saved_upload
 from dfs.paths import NAME_SIZE_MAX, split
+from dfs.rules.feature_level import LEVEL_CONSENT
+from dfs.rules.key_order import common_prefix, successor
+from dfs.rules.partial_names import is_in_saved_upload
 
 
 def versioning_status(parts: StateParts, path: str) -> m.VersioningStatus:

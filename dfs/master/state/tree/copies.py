@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from dfs.errors import InvalidName
-from dfs.inheritance import Inheritance
 from dfs.master.state.tree.file_walk import has_history, has_old_versions, visible_in, without_history
 from dfs.master.state.tree.namespace import Namespace
 from dfs.master.state.tree.nodes import Directory, File, Node, account
 from dfs.master.state.tree.sharing import take_totals
 from dfs.net.attributes import NO_INHERITANCE, copied, with_stamp
 from dfs.paths import SNAPSHOTS_MARK
+from dfs.rules.inheritance import Inheritance
 
 
 def is_linked(node: Node) -> bool:

@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from itertools import islice
 
 from dfs.errors import InvalidName, NotADirectory, NotFound, ReadOnly
-from dfs.inheritance import Inheritance
 from dfs.master.state import error_texts
 from dfs.master.state.tree.detached import (
     TRASH_MARK,
@@ -55,6 +54,7 @@ from dfs.paths import (
     split,
     split_snapshot,
 )
+from dfs.rules.inheritance import Inheritance
 
 FIRST_ID = 2  # the first inode or version number to be allocated; the root has inode 1
 _NAMES_EXAMINED = 8  # by `unlinked_name`, whose cost must not grow with the number of hard links

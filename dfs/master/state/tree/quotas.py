@@ -20,7 +20,6 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dfs.errors import RESERVED_MAX, QuotaExceeded, TailOpen
-from dfs.formatting import shell_quote
 from dfs.master.state import error_texts
 from dfs.master.state.clients.delegates import DelegateTable
 from dfs.master.state.error_texts import Size
@@ -30,6 +29,7 @@ from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, Node, node_below
 from dfs.net.parts import QuotaStatus, saturated
 from dfs.paths import is_below, join, parent, shown
+from dfs.rules.formatting import shell_quote
 
 QUOTAS_MAX = 10_000  # directories with a quota
 REMOVED_MAX = 10_000  # quotas of removed directories; beyond it the oldest is dropped

@@ -17,13 +17,13 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dfs.errors import LimitExceeded, TailOpen
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.table import UNCHANGED, Table, hex_field, hex_list_field, require
 from dfs.master.state.tree.detached import detached_name, is_detached
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
 from dfs.net.parts import AppenderState
 from dfs.paths import INODE_MARK, ROOT, is_below, parent, shown
+from dfs.rules.ids import ChunkHandle, ServerId
 
 OPEN_TAILS_MAX = 10_000  # files being appended to concurrently
 VERSIONS_MAX = 64  # prefix versions kept per file; a reader of one of them can continue during appends

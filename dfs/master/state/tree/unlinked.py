@@ -21,12 +21,12 @@ from typing import Final
 
 import msgspec
 
-from dfs.ids import ID_SIZE
 from dfs.master.state.clients.keys import KEY_SHARE
 from dfs.master.state.table import UNCHANGED, Table, hex_field
 from dfs.master.state.tree.inodes import DETACHED
 from dfs.master.state.tree.nodes import Directory, Node, account
 from dfs.net.messages import HOLDER_LEASE_MS
+from dfs.rules.ids import ID_SIZE
 
 RETAINED_MAX: Final = 100_000  # per cluster; further files have only the lease
 KEY_RETAINED_MAX: Final = RETAINED_MAX // KEY_SHARE

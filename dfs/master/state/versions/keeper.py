@@ -27,7 +27,7 @@ from dfs.net.attributes import FILE_MODE, plain, with_stamp
 from dfs.net.messages import VersioningSettings, VersioningState
 from dfs.net.stamps import HISTORY, NULL_ID, SETTLE_US, UNLOCKED, Stamp, VersionLock, Written, entry_name, stored_stamp
 from dfs.paths import basename, is_below, parent, shown
-from dfs.upload_names import UPLOADS
+from dfs.rules.upload_names import UPLOADS
 
 
 class Keeper(NamedTuple):

@@ -11,12 +11,12 @@ from __future__ import annotations
 import enum
 
 from dfs.errors import InvalidArgument, NotPermitted
-from dfs.formatting import utc_time
 from dfs.master.state.versions.spans import NO_ORIGIN, NameOrigin
 from dfs.net.messages import DefaultRetention, VersioningSettings, VersioningState
 from dfs.net.parts import TIME_MS_MAX
 from dfs.net.stamps import SETTLE_US, UNLOCKED, LockMode, Stamp, VersionLock, Written
 from dfs.paths import shown
+from dfs.rules.formatting import utc_time
 
 
 class Effect(enum.Enum):

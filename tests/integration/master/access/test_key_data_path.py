@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from dfs.checksum import BLOCK_SIZE, block_checksums, crc32c
 from dfs.client import DfsClient
 from dfs.client.parallel import Cancellation
 from dfs.client.write.upload import NO_CALL
-from dfs.clock import Deadline
 from dfs.errors import ChunkCorrupt, DfsError, StaleReplica, TokenInvalid
 from dfs.master.access import grants as key_grants
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.net.parts import CRC_HIDDEN, LocatedExtent, NewChunk, NewExtent, PackedFile
+from dfs.rules.checksum import BLOCK_SIZE, block_checksums, crc32c
+from dfs.runtime.clock import Deadline
 from tests.support.credentials import client_with_key
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 from tests.support.waiting import wait_for_error

@@ -14,14 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.chunk.serving import admission
 from dfs.cli.exit_codes import EXIT_REFUSED, exit_code_of
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.parallel import Cancellation
 from dfs.client.rpc import connections
 from dfs.client.write import upload
-from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed, NotFound, Overloaded, TokenInvalid
 from dfs.master.access import control as access_control
 from dfs.master.access import grants as key_grants
@@ -32,6 +30,8 @@ from dfs.net.blocking.channel import Channel
 from dfs.net.parts import NewExtent, PackedFile
 from dfs.net.security import port
 from dfs.net.security.caller import NODE
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.runtime.clock import Deadline
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.waiting import wait_for_error
 

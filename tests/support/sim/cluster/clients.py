@@ -8,11 +8,11 @@ from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from dfs.errors import SPACE, SPACE_EXHAUSTED, ChunkNotFound, ConnectionFailed, DfsError, NotEnoughServers
-from dfs.ids import ChunkHandle, new_session_id
 from dfs.net import messages as m
 from dfs.net.copy_orders import CopyOrder, CopyResult
 from dfs.net.parts import CallId, NewChunk, NewExtent, ServerInfo
 from dfs.net.stamps import VersionLock
+from dfs.rules.ids import ChunkHandle, new_session_id
 from tests.support.sim.cluster.contents import Content, cut, joined, size_of
 from tests.support.sim.cluster.disk import WHOLE, block_pieces, report_of
 from tests.support.sim.cluster.network import FromKey

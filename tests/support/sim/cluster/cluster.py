@@ -19,9 +19,6 @@ import msgspec
 
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import DfsError, NoQuorum, Overloaded
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, ServerId, new_session_id
-from dfs.log import unexpected
 from dfs.master import write_guard
 from dfs.master.assembly import Master
 from dfs.master.state.content.chunkmap import ChunkMap
@@ -30,6 +27,9 @@ from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.net.security.auth import ClusterKey
 from dfs.rules.addresses import host_of
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, ServerId, new_session_id
+from dfs.runtime.log import unexpected
 from tests.support.doubles.virtual_loop import VirtualLoop
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.clients import Clients

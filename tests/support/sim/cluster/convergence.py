@@ -7,14 +7,14 @@ import contextlib
 from collections.abc import Iterable, Iterator
 
 from dfs.errors import Conflict, DfsError
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, allocated_ms, id_text
 from dfs.master.compaction.survey import Survey
 from dfs.master.state.commands import BALANCE_ASKED
 from dfs.master.state.queries.listings import list_directory
 from dfs.master.state.tree.file_walk import visible_after
 from dfs.net import messages as m
-from dfs.partial_names import is_saved_upload
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, allocated_ms, id_text
+from dfs.rules.partial_names import is_saved_upload
 from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.disk import WHOLE, Copy, block_pieces
 from tests.support.sim.cluster.protection import factor_of, members_of, used_chunks

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from dfs.chunk.heartbeat import DeletionOrders, queue_orders
 from dfs.errors import DfsError
-from dfs.ids import ChunkHandle
 from dfs.net import messages as m
+from dfs.rules.ids import ChunkHandle
 from tests.support.sim.cluster.lockstep import LockstepThread
 from tests.support.sim.cluster.network import call
 

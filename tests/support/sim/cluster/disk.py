@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple
 
-from dfs.ids import ChunkHandle
 from dfs.net.messages import BackupFile, HistoryMark
 from dfs.net.parts import ReplicaReport
-from dfs.small_data import VOLUME_CHUNK_MAX
+from dfs.rules.ids import ChunkHandle
+from dfs.rules.small_data import VOLUME_CHUNK_MAX
 
 BLOCKS = (1, 2, 4)  # every chunk has three blocks; a set of them is a bit mask
 WHOLE = sum(BLOCKS)

@@ -1,12 +1,12 @@
-"""A naive model of the failure domains that follow from the registry. It shares no code with dfs.protection."""
+"""A naive model of the failure domains that follow from the registry. It shares no code with dfs.rules.protection."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 
-from dfs.ids import ServerId
 from dfs.master.state.views import RegisteredServer
+from dfs.rules.ids import ServerId
 
 
 def _groups(servers: Sequence[RegisteredServer], are_together: Callable[..., bool]) -> dict[str, frozenset[str]]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dfs.ids import ChunkHandle
 from dfs.net import messages as m
+from dfs.rules.ids import ChunkHandle
 from tests.support.sim.cluster.contents import Content, cut, joined, size_of, zeros
 from tests.support.sim.cluster.version_model import VersionModel
 

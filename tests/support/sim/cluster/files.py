@@ -15,7 +15,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.master.state import commands as c
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.file_extents import extents_in
@@ -26,6 +25,7 @@ from dfs.master.state.tree.nodes import File, Node
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.net.stamps import HISTORY
+from dfs.rules.ids import ChunkHandle, ServerId, id_text
 from tests.support.sim.cluster.contents import Content, Piece, cut, joined, size_of, zeros
 from tests.support.sim.cluster.file_model import FileModel, snapshot_path, trash_path
 from tests.support.sim.cluster.versions import VersionCheck, is_waiting

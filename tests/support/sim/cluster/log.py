@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dfs.checksum import crc32c
 from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import decode_command
@@ -22,6 +21,7 @@ from dfs.master.state.parts import StateParts
 from dfs.raft.fitness import Fitness
 from dfs.raft.replicated_log import CheckpointFile, ChecksumStatus, LogStatus, Waiter
 from dfs.raft.storage.checkpoint import CheckpointHead, write_checkpoint
+from dfs.rules.checksum import crc32c
 from tests.support.sim.cluster.metadata import Image, Lineage
 
 if TYPE_CHECKING:

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from dfs.clock import Deadline
 from dfs.config import MasterConfig
 from dfs.errors import DfsError
 from dfs.master.assembly import build_master
@@ -25,6 +24,7 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.copy_orders import CopyOrder
 from dfs.net.security.caller import NODE, Caller
+from dfs.runtime.clock import Deadline
 from tests.support.in_process.masters import serve
 from tests.support.sim.cluster.log import Replication, SimLog
 from tests.support.sim.cluster.network import FromKey, Node, SimConnections

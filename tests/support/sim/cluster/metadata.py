@@ -6,10 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.parts import StateParts
 from dfs.net.messages import BackupFile
+from dfs.rules.ids import ChunkHandle, ServerId
 from tests.support.sim.cluster.file_model import FileModel
 
 LOST_BACKUP = "the lost state's backup"  # the name of a claim

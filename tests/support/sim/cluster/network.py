@@ -7,10 +7,10 @@ import contextlib
 from collections.abc import AsyncIterator, Coroutine
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.master.connections import Connections
 from dfs.net import messages as m
+from dfs.runtime.clock import Deadline
 from tests.support.doubles.virtual_loop import Machine
 
 if TYPE_CHECKING:

@@ -23,10 +23,10 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, TypeAlias
 
-from dfs.ids import ChunkHandle
 from dfs.master.state import commands as c
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
+from dfs.rules.ids import ChunkHandle
 from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy
 from tests.support.sim.cluster.files import Files
 from tests.support.sim.cluster.metadata import LOST_BACKUP, Claim, Image

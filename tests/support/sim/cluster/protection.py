@@ -21,12 +21,12 @@ from dfs.health.codes import Effect
 from dfs.health.diagnosis import diagnose
 from dfs.health.observation import Observation
 from dfs.health.survival import survival
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.commands import FormGroups
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.handlers.relocation import RelocateExtents
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
+from dfs.rules.ids import ChunkHandle, ServerId
 from tests.support.sim.cluster.domains import expected_domains
 from tests.support.sim.cluster.servers import SimServer
 

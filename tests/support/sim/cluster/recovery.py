@@ -12,18 +12,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dfs.admin.local import backup_restore
+from dfs.admin.recovery.copies import CopyKind, MetadataCopy
+from dfs.admin.recovery.installation import keep_newer_copies
+from dfs.admin.recovery.inventory import Inventory
 from dfs.errors import Overloaded
-from dfs.feature_level import LEVEL_BACKUPS, LEVEL_KEPT_COPIES
-from dfs.ids import id_text
-from dfs.local import backup_restore
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.backup.offline_exports import request_pin
 from dfs.master.raft_state import MasterState
 from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
-from dfs.recovery.copies import CopyKind, MetadataCopy
-from dfs.recovery.installation import keep_newer_copies
-from dfs.recovery.inventory import Inventory
+from dfs.rules.feature_level import LEVEL_BACKUPS, LEVEL_KEPT_COPIES
+from dfs.rules.ids import id_text
 from tests.support.sim.cluster.log import Replication
 from tests.support.sim.cluster.masters import SimMaster
 from tests.support.sim.cluster.metadata import LOST_BACKUP, Claim, Image

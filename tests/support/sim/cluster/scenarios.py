@@ -6,11 +6,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
 from unittest.mock import patch
 
-from dfs.ids import ChunkHandle
 from dfs.master.files import writers
 from dfs.master.state.views import Group
 from dfs.master.write_guard import WriteGuard
 from dfs.net import messages as m
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.cluster import STEPS_MAX, SimCluster
 from tests.support.sim.cluster.masters import SimMaster

@@ -8,8 +8,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFull, NoQuorum, StaleReplica
-from dfs.feature_level import LEVEL_MACHINES
-from dfs.ids import ChunkHandle, ServerId, id_text
 from dfs.net import messages as m
 from dfs.net.parts import (
     ClientTraffic,
@@ -23,6 +21,8 @@ from dfs.net.parts import (
     StartProgress,
 )
 from dfs.rules.addresses import RACK_UNSET
+from dfs.rules.feature_level import LEVEL_MACHINES
+from dfs.rules.ids import ChunkHandle, ServerId, id_text
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.deletions import SimDeletions
 from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy, Disk, Tail, report_of

@@ -11,8 +11,8 @@ from unittest import mock
 from dfs.client import DfsClient, filesystem
 from dfs.client.packs import PackEvents, PackItem
 from dfs.errors import DfsError
-from dfs.feature_level import LEVEL
 from dfs.net.parts import NewAttributes
+from dfs.rules.feature_level import LEVEL
 from tests.support.sim.crash_points.world import CHUNK_SIZE, RECORD_SIZE, Operation, Scope
 
 SMALL, LARGE = b"small" * 100, bytes(range(256)) * 600  # one message; three chunks

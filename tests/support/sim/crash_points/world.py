@@ -21,13 +21,13 @@ from dfs.chunk.replication.replicator import Replicator
 from dfs.chunk.tails.service import TailReports
 from dfs.client import DfsClient, core
 from dfs.client.rpc.connections import ChannelPool
-from dfs.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.errors import ConnectionFailed, DfsError
 from dfs.master.raft_state import MasterState
 from dfs.master.state.queries.space import space_status
 from dfs.net.blocking.channel import Channel
 from dfs.net.messages import Message, Mutation
 from dfs.net.parts import Kind, ScrubStatus
+from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 from tests.support.in_process.masters import GENERAL_TASKS, tasks_of
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from functools import cache
 
-from dfs.ids import ServerId, new_chunk_handle
 from dfs.master.deletion.rule import Facts, Form, Membership
 from dfs.master.deletion.trust import NO_DOUBT, Doubt
 from dfs.master.servers.chunk_report import Verdict, classify
 from dfs.master.state.views import ChunkView
 from dfs.net.parts import ReplicaReport
+from dfs.rules.ids import ServerId, new_chunk_handle
 from tests.support.sim.deletion_model.state import Copy, State
 
 ALLOCATED_MS, LENGTH, CRC = 100, 10, 7

@@ -12,7 +12,7 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from dfs.chaos.linearizability import UNKNOWN
+from dfs.admin.chaos.linearizability import UNKNOWN
 from dfs.raft.fitness import SYNCS_KEPT
 from tests.support.sim.raft.clients import Client
 from tests.support.sim.raft.invariants import InvariantViolation

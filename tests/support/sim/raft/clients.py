@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from contextvars import Context
 from typing import Any
 
-from dfs.chaos.linearizability import UNKNOWN, Call, Model
+from dfs.admin.chaos.linearizability import UNKNOWN, Call, Model
 from dfs.errors import DfsError, NotFound, NotLeader
 from dfs.master.state.commands import encode_command
 from dfs.master.state.queries.listings import stat_path

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextvars import Context
 from dataclasses import dataclass, field
 
-from dfs.chaos.linearizability import check, split
+from dfs.admin.chaos.linearizability import check, split
 from dfs.errors import DfsError, DiskFailed, DiskFull
 from tests.support.doubles.virtual_loop import Machine
 from tests.support.sim.raft.availability import check_availability, check_disk_availability

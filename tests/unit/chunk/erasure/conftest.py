@@ -2,7 +2,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE
+from dfs.rules.checksum import BLOCK_SIZE
 from tests.support.in_process.chunk_server import LoopbackChunkServer, loopback_servers
 from tests.support.in_process.groups import LoopbackGroup
 

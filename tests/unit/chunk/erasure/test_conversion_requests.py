@@ -4,13 +4,13 @@ import pytest
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, block_checksums
 from dfs.chunk.serving import service
 from dfs.chunk.storage.layout import encode_footer
-from dfs.ids import new_chunk_handle
 from dfs.net import messages as m
 from dfs.net.parts import ReplicaReport
 from dfs.net.security.auth import Rights
+from dfs.rules.checksum import BLOCK_SIZE, block_checksums
+from dfs.rules.ids import new_chunk_handle
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import LoopbackChunkServer, token
 from tests.support.in_process.groups import LoopbackGroup, call, store_member

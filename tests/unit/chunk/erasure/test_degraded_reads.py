@@ -6,21 +6,21 @@ from contextlib import closing
 import pytest
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE
 from dfs.chunk.erasure import layouts
 from dfs.chunk.streams import Slots
 from dfs.client.plan import Located, ServerHealth
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.local_replicas import LocalReplicas
 from dfs.client.rpc.connections import ChannelPool
-from dfs.clock import SYSTEM_CLOCK
-from dfs.ids import id_text, new_chunk_handle
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.net.parts import LocatedExtent
 from dfs.net.security.auth import ClusterKey, Rights
 from dfs.net.security.caller import Caller
 from dfs.net.security.key_tokens import Operation, read_scope, sign_key_token
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import id_text, new_chunk_handle
+from dfs.runtime.clock import SYSTEM_CLOCK
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, info, soon, token
 from tests.support.in_process.groups import LoopbackGroup, call, store_member

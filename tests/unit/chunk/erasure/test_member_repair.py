@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE
 from dfs.chunk.erasure import sources, stripes
 from dfs.chunk.replication.replicator import Replicator
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.token_bucket import TokenBucket
 from dfs.testing.cluster import WAIT_S, wait_until
-from dfs.token_bucket import TokenBucket
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, soon
 from tests.support.in_process.groups import LoopbackGroup, store_member
 

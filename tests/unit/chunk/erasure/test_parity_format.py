@@ -8,12 +8,12 @@ import pytest
 from pyeclib import ec_iface
 
 from dfs import errors
-from dfs.checksum import BLOCK_SIZE, block_checksums, crc32c
 from dfs.chunk.erasure.codec import Codec, codec_for, padded
 from dfs.chunk.erasure.description import Description
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, Footer
-from dfs.erasure import DESCRIPTION_SIZE_MAX, Code
-from dfs.ids import ChunkHandle
+from dfs.rules.checksum import BLOCK_SIZE, block_checksums, crc32c
+from dfs.rules.erasure import DESCRIPTION_SIZE_MAX, Code
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.chunk_server import LoopbackChunkServer
 from tests.support.in_process.groups import LoopbackGroup, store_member
 

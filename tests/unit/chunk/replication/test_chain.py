@@ -11,13 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE, block_checksums, crc32c
 from dfs.chunk import streams as streams_module
 from dfs.chunk.replication import chain as chain_module
 from dfs.chunk.replication.chain import WRITE_PIECE_SIZE_MAX, PeerConnections
 from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.store import FileReplicaWriter
-from dfs.clock import Deadline
 from dfs.errors import (
     ChainBroken,
     ChunkCorrupt,
@@ -33,7 +31,6 @@ from dfs.errors import (
     TokenExpired,
     TokenInvalid,
 )
-from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.blocking.listener import Listener
 from dfs.net.messages import (
@@ -49,6 +46,9 @@ from dfs.net.messages import (
     WriteData,
 )
 from dfs.net.security.auth import Rights
+from dfs.rules.checksum import BLOCK_SIZE, block_checksums, crc32c
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import (
     KEY,

@@ -17,9 +17,9 @@ from dfs.chunk.replication.replicator import (
     CopyQueue,
     worker_count,
 )
-from dfs.ids import ChunkHandle
 from dfs.net.messages import COPIES_WAITING_MAX
 from dfs.net.parts import COPY_PREEMPTED, CopyReplica
+from dfs.rules.ids import ChunkHandle
 
 
 def order(number: int, *, urgent: bool = False, token: bytes = b"t", length: int = 1) -> CopyReplica:

@@ -13,15 +13,15 @@ from contextlib import ExitStack
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE, crc32c
 from dfs.chunk.replication.replicator import IN_FLIGHT_MAX, PIECE_SIZE, CopyJob, Replicator
-from dfs.clock import Deadline
 from dfs.errors import DiskFailed, DiskFull
-from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.messages import ErrorReply, ReadChunk, ReadChunkReply
 from dfs.net.parts import CopyReplica
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.rules.checksum import BLOCK_SIZE, crc32c
+from dfs.rules.ids import ChunkHandle, ServerId, new_chunk_handle
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import WAIT_S, wait_until
 from dfs.testing.replicas import content, put
 from tests.support.doubles.memory_store import MemoryReplicaWriter, MemoryStore

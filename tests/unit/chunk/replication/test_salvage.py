@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE, crc32c
 from dfs.chunk.replication.replicator import Replicator
 from dfs.chunk.storage.store import FileStore
 from dfs.errors import ChunkCorrupt
-from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net.parts import CopyReplica
 from dfs.net.security.auth import Rights
+from dfs.rules.checksum import BLOCK_SIZE, crc32c
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
 from dfs.testing.replicas import content, flip, path_of, put, quarantined, small_volumes, stored_in
 from tests.support.doubles.power_cut_disk import Disk, KilledError
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, loopback_servers, token

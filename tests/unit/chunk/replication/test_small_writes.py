@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE, block_checksums, crc32c
 from dfs.chunk import streams as streams_module
 from dfs.errors import ChainBroken, ChunkCorrupt, ChunkExists, InvalidArgument, Overloaded, ProtocolError, TokenInvalid
-from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.messages import STORE_SIZE_MAX, StoreChunk, WriteChunkReply
 from dfs.net.security.auth import Rights
+from dfs.rules.checksum import BLOCK_SIZE, block_checksums, crc32c
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import (
     KEY,

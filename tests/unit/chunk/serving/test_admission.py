@@ -11,14 +11,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dfs.checksum import block_checksums, crc32c
 from dfs.chunk.heartbeat import ClusterFacts
 from dfs.chunk.serving import admission
 from dfs.chunk.serving.admission import RULES, Admission, handle_of
 from dfs.chunk.streams import APPENDS_SIZE_MAX, RANGES_MEMORY_MAX, READS_MAX, STREAMS_MAX
-from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ConnectionFailed, DfsError, Overloaded, ProtocolError, TokenExpired, TokenInvalid
-from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.messages.base import _TYPES
@@ -26,6 +23,9 @@ from dfs.net.parts import RecordGroup
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 from dfs.net.security.caller import NODE, Caller
 from dfs.net.security.key_tokens import GENERATION_REVOKED, Grant, Operation, sign_key_token, write_scope
+from dfs.rules.checksum import block_checksums, crc32c
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
+from dfs.runtime.clock import SYSTEM_CLOCK
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import (
     KEY,

@@ -12,7 +12,7 @@ from dfs.chunk.storage.disk_choice import DiskChoice
 from dfs.chunk.storage.replicas import Space
 from dfs.chunk.storage.store import FileStore
 from dfs.config import GIB, MIB
-from dfs.ids import new_chunk_handle
+from dfs.rules.ids import new_chunk_handle
 from dfs.testing.clock import FakeClock
 from dfs.testing.replicas import put
 

@@ -15,13 +15,13 @@ import pytest
 from dfs.chunk.serving.service import ChunkService
 from dfs.chunk.storage.replicas import Space
 from dfs.chunk.storage.store import FileStore
-from dfs.clock import Deadline
 from dfs.errors import ConnectionFailed, DiskFailed
-from dfs.ids import new_chunk_handle
 from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.messages import ReadChunk
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
+from dfs.rules.ids import new_chunk_handle
+from dfs.runtime.clock import Deadline
 from dfs.testing.replicas import DATA, content, path_of, put
 
 KEY = ClusterKey.from_secret(b"0" * 64, "test")

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.chunk.storage.backups import backup_path
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails.log import TailFile
 from dfs.errors import Conflict, NotFound, TailClosed
 from dfs.net import messages as m
 from dfs.net.parts import RecordGroup
+from dfs.rules.checksum import crc32c
 from dfs.testing.replicas import content, put, quarantined, stored_in
 from tests.support.in_process.draining import DrainingServer
 

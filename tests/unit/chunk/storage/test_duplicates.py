@@ -16,7 +16,7 @@ from dfs.chunk.storage.replicas import Replica, Space
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.volumes import VolumeSet
 from dfs.errors import ChunkExists, DiskFull
-from dfs.ids import new_chunk_handle
+from dfs.rules.ids import new_chunk_handle
 from dfs.testing.replicas import content, flip, path_of, put, quarantined, stored_in
 
 WAIT_S = 30.0

@@ -15,17 +15,17 @@ from typing import Any, cast
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.volumes import VOLUME_SIZE
 from dfs.chunk.tails.log import TailLog
 from dfs.chunk.tails.service import TailService
 from dfs.errors import DiskFailed, TailClosed
-from dfs.ids import ChunkHandle
 from dfs.net.messages import AppendRecords, CreateTail, FenceTail, FenceTailReply, PublishTail
 from dfs.net.parts import RecordGroup
-from dfs.small_data import VOLUME_CHUNK_MAX
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle
+from dfs.rules.small_data import VOLUME_CHUNK_MAX
 from dfs.testing.replicas import put
 from tests.support.doubles.raced_lock import RacedLock
 

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE, block_checksums
 from dfs.chunk.storage import writeback
 from dfs.chunk.storage.identity import NEW_DISK_FILE
 from dfs.chunk.storage.layout import file_size
@@ -19,7 +18,8 @@ from dfs.chunk.storage.replica_index import INDEX_FILE
 from dfs.chunk.storage.replicas import Space
 from dfs.chunk.storage.store import FileStore
 from dfs.errors import ChunkCorrupt, ChunkNotFound, ConfigError, DiskFailed, DiskFull, Overloaded
-from dfs.ids import id_text, new_chunk_handle
+from dfs.rules.checksum import BLOCK_SIZE, block_checksums
+from dfs.rules.ids import id_text, new_chunk_handle
 from dfs.testing.replicas import DATA, content, flip, path_of, put, quarantined
 
 SHORT_ID = b'{"format":1,"cluster":"test","server_id":"ab","data_dirs":[]}'

@@ -17,7 +17,7 @@ from dfs.chunk.storage import identity
 from dfs.chunk.storage.identity import ADOPT_FILE, IDENTITY_FILE, LOCK_FILE, MOVED_FILE, DataDirectory
 from dfs.chunk.storage.store import FileStore
 from dfs.errors import ConfigError, DiskFailed
-from dfs.ids import ServerId
+from dfs.rules.ids import ServerId
 from dfs.testing.replicas import content, put, quarantined
 
 REFUSAL = rf"is a copy .* start chunk server .* touch .*{MOVED_FILE}"

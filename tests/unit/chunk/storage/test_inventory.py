@@ -13,7 +13,7 @@ from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.inventory import LIST_EVERY_S, LIST_SHARE_MAX, Inventory
 from dfs.chunk.storage.store import FileStore
 from dfs.errors import ChunkNotFound, DiskFailed
-from dfs.ids import ChunkHandle
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.clock import FakeClock
 from dfs.testing.replicas import content, path_of, put, roomy, small_volumes, volumes_of
 

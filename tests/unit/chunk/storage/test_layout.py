@@ -7,7 +7,6 @@ import struct
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE, block_checksums, combine_blocks, crc32c
 from dfs.chunk.storage.layout import (
     CHUNK_SIZE_MAX,
     FOOTER_SIZE_MAX,
@@ -18,7 +17,8 @@ from dfs.chunk.storage.layout import (
     file_size,
 )
 from dfs.errors import ChunkCorrupt, VersionMismatch
-from dfs.ids import ChunkHandle
+from dfs.rules.checksum import BLOCK_SIZE, block_checksums, combine_blocks, crc32c
+from dfs.rules.ids import ChunkHandle
 
 HANDLE = ChunkHandle(bytes(range(16)))
 LENGTHS = [1, 2, BLOCK_SIZE - 1, BLOCK_SIZE, BLOCK_SIZE + 1, 7 * BLOCK_SIZE, CHUNK_SIZE_MAX - 1, CHUNK_SIZE_MAX]

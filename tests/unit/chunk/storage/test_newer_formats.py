@@ -8,14 +8,14 @@ from types import ModuleType
 import msgspec
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.chunk.storage import layout
 from dfs.chunk.storage.replica_index import INDEX_FILE
 from dfs.chunk.storage.volumes import records
 from dfs.chunk.storage.volumes.records import RecordHeader, RecordKind, VolumeName, encode_header
 from dfs.chunk.tails.log import JOURNAL_START, TAIL_SUFFIX, Seal, TailLog, encode_frame, read_seal
 from dfs.errors import VersionMismatch
-from dfs.ids import ChunkHandle
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.replicas import put, small_volumes, volumes_of
 
 pytestmark = pytest.mark.guarantee("Unknown data is never skipped")

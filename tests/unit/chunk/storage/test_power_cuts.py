@@ -13,7 +13,7 @@ import pytest
 
 from dfs.chunk.storage import identity
 from dfs.chunk.storage.store import FileStore
-from dfs.ids import ID_SIZE, ChunkHandle
+from dfs.rules.ids import ID_SIZE, ChunkHandle
 from dfs.testing.replicas import content, put, roomy
 from tests.support.doubles.power_cut_disk import Disk, KilledError
 from tests.support.in_process.draining import DrainingServer

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.records import HEADER_SIZE
 from dfs.errors import ChunkNotFound
-from dfs.ids import new_chunk_handle
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import new_chunk_handle
 from dfs.testing.replicas import (
     DATA,
     content,

@@ -16,8 +16,8 @@ from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.streams import Streams
 from dfs.errors import ChunkExists
-from dfs.ids import id_text, new_chunk_handle
-from dfs.small_data import VOLUME_CHUNK_MAX
+from dfs.rules.ids import id_text, new_chunk_handle
+from dfs.rules.small_data import VOLUME_CHUNK_MAX
 from dfs.system import files
 from dfs.testing.replicas import DATA, flip, path_of, put, quarantined
 from tests.support.doubles.raced_lock import RacedLock

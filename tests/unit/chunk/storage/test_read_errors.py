@@ -10,7 +10,6 @@ from typing import Any, cast
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.storage.disk import UNREADABLE_MAX, UNREADABLE_S
 from dfs.chunk.storage.identity import COPY_SUFFIX
@@ -19,9 +18,10 @@ from dfs.chunk.storage.volumes.records import BAD_PAGES_MAX, HEADER_SIZE
 from dfs.chunk.storage.writeback import PAGE_SIZE
 from dfs.chunk.tails.service import TailService
 from dfs.errors import ChunkCorrupt, DfsError, DiskFailed
-from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net.messages import AppendRecords, CreateTail, FenceTail, PublishTail, ReadTail
 from dfs.net.parts import RecordGroup
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
 from dfs.testing.clock import FakeClock
 from dfs.testing.replicas import DATA, content, path_of, put, quarantined, record_size, roomy, volumes_of
 

@@ -14,13 +14,13 @@ from unittest import mock
 
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.chunk.storage import replica_index, scan
 from dfs.chunk.storage.progress import StoreProgress
 from dfs.chunk.storage.replica_index import INDEX_FILE, RECORD_SIZE, ReplicaIndex
 from dfs.chunk.storage.store import FileStore
 from dfs.errors import ChunkCorrupt
-from dfs.ids import ChunkHandle
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.replicas import content, path_of, put, quarantined, roomy
 from tests.support.in_process.draining import DrainingServer
 

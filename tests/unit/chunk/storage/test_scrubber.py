@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import BLOCK_SIZE
 from dfs.chunk.storage.scrub_schedule import CATCH_UP_FACTOR, FILE_COST, PASS_SHARE
 from dfs.chunk.storage.scrubber import (
     BUSY_STREAMS,
@@ -24,7 +23,8 @@ from dfs.chunk.storage.scrubber import (
 from dfs.chunk.storage.server_scrub import ServerScrub
 from dfs.chunk.storage.store import FileStore
 from dfs.config import DEFAULT_CONFIG, ClusterConfig, parse_config
-from dfs.ids import ChunkHandle, ServerId
+from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.ids import ChunkHandle, ServerId
 from dfs.testing.clock import FakeClock
 from dfs.testing.replicas import DATA, content, flip, path_of, put, quarantined, roomy
 from tests.support.doubles.memory_store import MemoryStore

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import block_checksums, crc32c
 from dfs.chunk.storage.volumes.volumes import VolumeSet
-from dfs.clock import NOW
 from dfs.errors import ChunkCorrupt, ChunkExists, DfsError, DiskFull, InvalidArgument, TokenInvalid
-from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.messages import Ping, Pong, StoreChunk, StoreMany, StoreManyReply, WriteChunkReply
 from dfs.net.parts import ReplicaReport
 from dfs.net.security.auth import Rights, joint_handle
+from dfs.rules.checksum import block_checksums, crc32c
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
+from dfs.runtime.clock import NOW
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, read, soon, token
 

@@ -16,11 +16,11 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import block_checksums, crc32c
 from dfs.chunk.storage.replicas import Space
 from dfs.chunk.storage.store import FileStore
 from dfs.errors import ChunkNotFound, DfsError
-from dfs.ids import ChunkHandle, new_chunk_handle
+from dfs.rules.checksum import block_checksums, crc32c
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
 
 SMALL_MAX = 1000  # largest chunk stored in a volume
 INCARNATIONS = 12  # consecutive process incarnations

@@ -10,7 +10,6 @@ from typing import cast
 
 import pytest
 
-from dfs.checksum import Buffer, crc32c
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.identity import DataDirectory
@@ -18,7 +17,6 @@ from dfs.chunk.storage.replicas import Space
 from dfs.chunk.tails.log import JOURNAL_START, TAIL_SUFFIX, TailFile, TailLog, TailStart
 from dfs.chunk.tails.open_tail import Forward, OpenTail, PendingAck
 from dfs.chunk.tails.service import TAIL_DIRECTORY, TAIL_PAYLOAD_MAX, TailService
-from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import (
     ChunkCorrupt,
     ChunkNotFound,
@@ -30,7 +28,6 @@ from dfs.errors import (
     ProtocolError,
     TailClosed,
 )
-from dfs.ids import ChunkHandle, ServerId, id_text, new_chunk_handle
 from dfs.net.blocking.channel import Channel, Received
 from dfs.net.blocking.stream import SMALL_SIZE, BufferPool
 from dfs.net.messages import (
@@ -44,6 +41,9 @@ from dfs.net.messages import (
     ReplicateRecordsReply,
 )
 from dfs.net.parts import RecordGroup
+from dfs.rules.checksum import Buffer, crc32c
+from dfs.rules.ids import ChunkHandle, ServerId, id_text, new_chunk_handle
+from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
 from tests.support.doubles.memory_store import MemoryStore
 
 HANDLE = ChunkHandle(bytes(range(16)))

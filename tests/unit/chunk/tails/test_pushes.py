@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 
 from dfs import errors
-from dfs.checksum import crc32c
 from dfs.chunk import streams
 from dfs.chunk.replication.chain import downstream_deadline
 from dfs.chunk.streams import APPENDS_SIZE_MAX
@@ -24,8 +23,6 @@ from dfs.chunk.tails import pushes
 from dfs.chunk.tails.pushes import PIECE_SIZE_MIN, PUSH_SIZE_MIN, PUSHES_MAX
 from dfs.chunk.tails.service import BATCH_TIMEOUT_S, TailService
 from dfs.client.appender import APPEND_TIMEOUT_S
-from dfs.clock import SYSTEM_CLOCK, StallTimeout
-from dfs.ids import new_chunk_handle
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received, expect
 from dfs.net.blocking.stream import _is_free
@@ -33,6 +30,9 @@ from dfs.net.parts import RecordGroup
 from dfs.net.security.auth import ClusterKey, Rights
 from dfs.net.security.caller import Caller
 from dfs.net.security.key_tokens import Operation, sign_key_token
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import new_chunk_handle
+from dfs.runtime.clock import SYSTEM_CLOCK, StallTimeout
 from dfs.testing import cluster
 from dfs.testing.cluster import WAIT_S
 from tests.support.in_process.chunk_server import KEY, loopback_servers, refusal, soon, token

@@ -9,7 +9,6 @@ from random import Random
 import msgspec
 import pytest
 
-from dfs.checksum import crc32c
 from dfs.chunk.tails.log import (
     FORMAT_VERSION,
     JOURNAL_START,
@@ -32,9 +31,10 @@ from dfs.errors import (
     TailClosed,
     VersionMismatch,
 )
-from dfs.ids import ChunkHandle
 from dfs.net.messages import APPENDERS_MAX, GROUP_RECORDS_MAX, RESULTS_MAX
 from dfs.net.parts import AppenderState, RecordGroup
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle
 
 A, B = b"a" * 16, b"b" * 16
 HANDLE = ChunkHandle(bytes(range(16)))

@@ -15,7 +15,6 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from dfs.checksum import BLOCK_SIZE, crc32c
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.storage.disk import measure_space
 from dfs.chunk.storage.replicas import Space, SpaceProbe
@@ -23,7 +22,6 @@ from dfs.chunk.storage.store import FileStore
 from dfs.chunk.tails.log import JOURNAL_START, Round
 from dfs.chunk.tails.service import TailService
 from dfs.errors import ChunkCorrupt, ChunkNotFound, DiskFull, Overloaded, StaleReplica, TailClosed
-from dfs.ids import ChunkHandle
 from dfs.net.messages import (
     AppendRecords,
     CreateTail,
@@ -33,6 +31,8 @@ from dfs.net.messages import (
     PublishTailReply,
 )
 from dfs.net.parts import RecordGroup
+from dfs.rules.checksum import BLOCK_SIZE, crc32c
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.replicas import content, path_of
 
 HANDLE = ChunkHandle(bytes(range(16)))

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed, NoQuorum
 from dfs.http import auditing
 from dfs.http.auditing import DenialReporter, ForwardHttpOrigin, on_behalf_of
@@ -17,6 +16,7 @@ from dfs.master.access import audit
 from dfs.net import messages as m
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.forwarding import HttpOrigin, forwarded
+from dfs.runtime.clock import Deadline
 from tests.support.in_process.keys import World
 
 ORIGIN = HttpOrigin("192.0.2.1", "r1")

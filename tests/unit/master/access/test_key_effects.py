@@ -17,7 +17,7 @@ from dfs.master.state.queries.listings import list_trash, list_tree, stat_path
 from dfs.net import messages as m
 from dfs.net.parts import CONTENT_XATTRS, TIME_NOW, Kind, NewAttributes, PackedFile
 from dfs.paths import at_inode, is_below
-from dfs.upload_names import upload_name
+from dfs.rules.upload_names import upload_name
 from tests.support.in_process.keys import EXTENTS, User, World, content
 
 pytestmark = pytest.mark.guarantee("A key without the write right can add data and cannot destroy any")

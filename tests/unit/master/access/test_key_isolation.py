@@ -9,9 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from dfs import acl, errors
+from dfs import errors
 from dfs.errors import ConnectionFailed
-from dfs.ids import SessionId
 from dfs.master.access.replies import redacted
 from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.commands import BeginTail, as_caller
@@ -22,6 +21,8 @@ from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, FileFailure, FileLock, NewAttributes, PackedFile
 from dfs.net.security.caller import NODE
 from dfs.paths import at_inode
+from dfs.rules import acl
+from dfs.rules.ids import SessionId
 from tests.support.in_process.keys import EXTENTS, User, World, content
 
 pytestmark = pytest.mark.guarantee("A key is confined to its directory")

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from dfs.errors import AuthenticationFailed, Overloaded, Unsupported
-from dfs.ids import SessionId
 from dfs.master import proposals
 from dfs.master.access import audit
 from dfs.master.access import control as access_control
@@ -29,6 +28,7 @@ from dfs.net import messages as m
 from dfs.net.parts import AppenderState, CallId, FileLock
 from dfs.net.security.caller import Caller
 from dfs.paths import at_inode
+from dfs.rules.ids import SessionId
 from tests.support.in_process.keys import ALL, User, World, content
 
 HOLDER = b"h" * 16

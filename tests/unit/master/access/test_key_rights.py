@@ -11,7 +11,6 @@ import msgspec
 import pytest
 
 from dfs.errors import NotEnoughServers
-from dfs.ids import ChunkHandle
 from dfs.master.access.replies import REDACTIONS, redacted
 from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.master.state.queries.listings import stat_path
@@ -20,6 +19,7 @@ from dfs.net.messages import base
 from dfs.net.parts import LOCK_END, CallId, FileLock, NewAttributes, PackedFile
 from dfs.net.security.key_tokens import sign_receipt
 from dfs.paths import at_inode
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.keys import EXTENTS, User, World, content
 from tests.support.sample_messages import sample
 

@@ -3,12 +3,12 @@
 import msgspec
 import pytest
 
-from dfs.feature_level import LEVEL, LEVEL_VERSIONS
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, SIZE_TOTAL_MAX, NewExtent, PackedFile
+from dfs.rules.feature_level import LEVEL, LEVEL_VERSIONS
 from tests.support.in_process.keys import World
 from tests.support.in_process.single_master import Master
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.clock import Deadline
 from dfs.errors import (
     Conflict,
     DiskFailed,
@@ -21,7 +20,6 @@ from dfs.errors import (
     Overloaded,
     Unsupported,
 )
-from dfs.feature_level import LEVEL, LEVEL_FIRST
 from dfs.master.admin import upgrade
 from dfs.master.admin.upgrade import NewClusterTask
 from dfs.master.raft_state import MasterState
@@ -55,6 +53,8 @@ from dfs.net.messages import (
 )
 from dfs.net.parts import NewAttributes
 from dfs.raft.storage.checkpoint import read_pieces
+from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
+from dfs.runtime.clock import Deadline
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 

@@ -12,8 +12,6 @@ import pytest
 
 from dfs import errors
 from dfs.client import DfsClient
-from dfs.clock import Deadline
-from dfs.ids import new_chunk_handle, new_session_id
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.deletion.newer_copies import request_keep
 from dfs.master.files.sealing.reports import LOST_REPORT_S
@@ -26,6 +24,8 @@ from dfs.master.write_guard import WriteGuard
 from dfs.net import messages as m
 from dfs.net.parts import CallId, Kind, NewChunk, NewExtent
 from dfs.net.security.caller import NODE
+from dfs.rules.ids import new_chunk_handle, new_session_id
+from dfs.runtime.clock import Deadline
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.commands import Dfs
 

@@ -13,10 +13,7 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient
-from dfs.clock import Deadline
 from dfs.errors import AuthenticationFailed, Conflict, InvalidArgument, Unsupported
-from dfs.feature_level import LEVEL_CLOCK_RESET
-from dfs.ids import allocated_ms
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.cluster_clock import ALONE_AFTER_S
 from dfs.master.housekeeping import OptionsTask, TrashTask
@@ -27,6 +24,9 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import NewChunk, NewExtent
 from dfs.net.security.caller import NODE
+from dfs.rules.feature_level import LEVEL_CLOCK_RESET
+from dfs.rules.ids import allocated_ms
+from dfs.runtime.clock import Deadline
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.keys import World
 

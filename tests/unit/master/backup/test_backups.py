@@ -17,17 +17,14 @@ import msgspec
 import pytest
 
 from dfs import errors
-from dfs.checksum import crc32c
+from dfs.admin.local import backup_restore
 from dfs.chunk.storage.backups import BackupStore, backup_path
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.identity import DataDirectory
 from dfs.chunk.storage.replicas import Space
-from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.config import ChunkServerConfig
 from dfs.health.checks.backups import diagnose_backup
 from dfs.health.codes import Level
-from dfs.ids import new_chunk_handle, new_server_id
-from dfs.local import backup_restore
 from dfs.master.admin.data_directory import needs_restore, replace_state
 from dfs.master.backup.schedule import FIRST_DELAY_S
 from dfs.master.deletion.pins import allocation_times
@@ -42,6 +39,9 @@ from dfs.net.parts import NewChunk, NewExtent
 from dfs.net.security.auth import Rights, sign_token
 from dfs.raft.storage.journal import Journal
 from dfs.raft.storage.offline import read_data_dir
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import new_chunk_handle, new_server_id
+from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
 from tests.support.doubles.memory_log import MemoryLog
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.single_master import SERVERS, Master

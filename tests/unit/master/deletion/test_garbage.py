@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.deletion import garbage
 from dfs.master.deletion.garbage import SCAN_MAX, plan_garbage
 from dfs.master.servers.delete_queue import ORDERS_WAITING_MAX, RESEND_AFTER_S, DeleteOrders
 from dfs.master.state.views import GarbageChunk
 from dfs.net.parts import ReplicaReport
+from dfs.rules.ids import ChunkHandle, ServerId
 
 A, B = ServerId(b"a" * 16), ServerId(b"b" * 16)
 

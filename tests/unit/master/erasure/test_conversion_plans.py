@@ -8,8 +8,6 @@ from random import Random
 
 import pytest
 
-from dfs.erasure import UNREADABLE, Code, losses_tolerated
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.compaction import plan as compaction
 from dfs.master.compaction.coverage import Coverage
 from dfs.master.compaction.survey import Survey
@@ -23,6 +21,8 @@ from dfs.master.state.queries.groups import why_code_is_refused
 from dfs.master.state.views import ChunkView, RegisteredServer
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
+from dfs.rules.erasure import UNREADABLE, Code, losses_tolerated
+from dfs.rules.ids import ChunkHandle, ServerId
 from tests.support.in_process.single_master import SERVERS, Master
 
 KIB, MIB = 1024, 1024 * 1024

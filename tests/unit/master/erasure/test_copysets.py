@@ -3,14 +3,14 @@
 from collections import Counter
 from random import Random
 
-from dfs.erasure import Code
-from dfs.ids import ServerId
 from dfs.master.erasure.placement import Placement
 from dfs.master.healing.copysets import RINGS, copysets
 from dfs.master.healing.group_health import GroupHealth
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.state.content.groups import Slot
 from dfs.master.state.views import NO_HOME, ChunkView
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ServerId
 
 CODE, ROOM = Code(4, 2), 1 << 40
 SERVERS = [

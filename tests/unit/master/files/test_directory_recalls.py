@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from dfs.errors import NotEnoughServers
-from dfs.ids import ChunkHandle
 from dfs.master.files.delegation_policy import DelegationPolicy
 from dfs.master.state.commands import BeginTail, ExpireLocks
 from dfs.master.state.handlers.schedule_commands import RunSchedule
@@ -14,6 +13,7 @@ from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
 from dfs.paths import at_inode
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.delegates import Delegate
 from tests.support.in_process.keys import EXTENTS, World, content
 from tests.support.sample_messages import sample

@@ -10,11 +10,11 @@ from typing import NoReturn
 import pytest
 
 from dfs.errors import ChunkCorrupt
-from dfs.ids import SessionId
 from dfs.master.files.tails import TailTask
 from dfs.master.state.commands import ChangeReplicas, ReplicaChange
 from dfs.net.messages import Delete, TailReport
 from dfs.net.parts import CallId
+from dfs.rules.ids import SessionId
 from tests.support.sim.record_append import DEADLINE, PATH, TIME_MS, SimServer, TailWorld
 
 

@@ -8,7 +8,6 @@ import functools
 import pytest
 
 from dfs.errors import Conflict, LimitExceeded, Unsupported
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
 from dfs.master.housekeeping import LocksTask, TrashTask
 from dfs.master.state.commands import RaiseLevel
 from dfs.master.state.legacy import index_build
@@ -16,6 +15,7 @@ from dfs.master.state.tree import restore
 from dfs.net import messages as m
 from dfs.net.parts import HeldTail, NewAttributes, PackedFile
 from dfs.paths import at_inode
+from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from dfs.clock import SYSTEM_CLOCK, Deadline
 from dfs.errors import InvalidArgument
-from dfs.ids import SessionId
 from dfs.master.files import watches
 from dfs.master.files.recent_changes import CHANGES_MAX, PATHS_MAX, RecentChanges, changed_paths
 from dfs.net import messages as m
 from dfs.net.messages.changes import WATCH_RANGES_MAX, coarsened
 from dfs.net.parts import CallId, PackedFile
+from dfs.rules.ids import SessionId
+from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
 
 OWN, OTHER = SessionId(b"o" * 16), SessionId(b"x" * 16)
 

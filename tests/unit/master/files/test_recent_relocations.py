@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from dfs.errors import LimitExceeded
-from dfs.ids import ChunkHandle
 from dfs.master.files import recent_relocations
 from dfs.master.files.recent_relocations import RecentRelocations
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk
+from dfs.rules.ids import ChunkHandle
 
 
 def copy(target: bytes, *sources: m.ChunkSpan) -> RelocateExtents:

@@ -9,10 +9,10 @@ from collections.abc import Callable
 import pytest
 
 from dfs.errors import NotEnoughServers
-from dfs.ids import ServerId
 from dfs.master.files import sampling
 from dfs.master.healing.placement import DomainIndex
 from dfs.net import messages as m
+from dfs.rules.ids import ServerId
 from tests.support.in_process.healing import Scene, run
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 

@@ -6,9 +6,9 @@ import itertools
 
 import pytest
 
-from dfs.ids import ServerId
 from dfs.master.files.sealing.plan import SealPlan, plan_seal
 from dfs.net.messages import FenceTailReply
+from dfs.rules.ids import ServerId
 
 
 def fresh(length: int, published: int = -1) -> FenceTailReply:

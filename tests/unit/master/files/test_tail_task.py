@@ -7,12 +7,12 @@ from typing import cast
 from unittest.mock import AsyncMock
 
 from dfs.errors import NotEnoughServers
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.files.sealing.calls import SEALS_PER_RUN
 from dfs.master.files.tails import TailCoordinator, TailTask
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.tree.tails import TailRecord
+from dfs.rules.ids import ChunkHandle, ServerId
 
 LOST = 2 * SEALS_PER_RUN + 5
 SERVERS = (ServerId(b"s" * 16),)

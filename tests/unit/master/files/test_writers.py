@@ -11,8 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.errors import Conflict, Overloaded
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, new_nonzero_id, new_writers_handle
 from dfs.master.files import writers
 from dfs.master.files.chunk_locator import KEEP_WITHIN_S
 from dfs.master.files.writers import WritersTask
@@ -22,6 +20,8 @@ from dfs.master.state.clients.sessions import WriterTable
 from dfs.master.state.commands import BeginIncarnation, FenceWriters, RaiseLevel
 from dfs.net.messages import AbandonWrites, Allocate, AllocateReply, CommitFile, Done, KeepWrites
 from dfs.net.parts import NewChunk, NewExtent
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, new_nonzero_id, new_writers_handle
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 INTERVAL_S = WritersTask.interval_s

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dfs.ids import ServerId
 from dfs.master.healing.balance import STEPS_MAX, Filled, Flow, MoveBudget, plan_balance, spread_of
+from dfs.rules.ids import ServerId
 
 pytestmark = pytest.mark.guarantee("Disk usage is balanced")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from dfs.errors import Conflict, InvalidArgument, NotEnoughServers, NotFound, Overloaded, Retry
-from dfs.ids import ServerId
 from dfs.net.messages import (
     Allocate,
     AllocateReply,
@@ -24,6 +23,7 @@ from dfs.net.messages import (
     SetMaintenanceReply,
 )
 from dfs.net.parts import DiskReport
+from dfs.rules.ids import ServerId
 from tests.support.in_process.healing import Scene, run
 from tests.support.in_process.masters import MIB, FakeChunkServer
 

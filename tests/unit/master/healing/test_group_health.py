@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dfs.erasure import Code
 from dfs.master.healing.group_health import GroupHealth
 from dfs.master.healing.server_set import Availability, ServerSet, ServerSnapshot
 from dfs.master.state.content.groups import Slot
+from dfs.rules.erasure import Code
 
 LENGTH = 1 << 20
 LOST = {"availability": Availability.LOST, "room": 0}

@@ -6,7 +6,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from dfs.ids import ChunkHandle, new_chunk_handle
 from dfs.master.healing import monitor as monitor_module
 from dfs.master.healing import repair as repair_module
 from dfs.master.healing.tasks import REFILLED_MAX, CopyScheduler
@@ -24,6 +23,7 @@ from dfs.net.messages import (
     StatReply,
 )
 from dfs.net.parts import CopyFailure, NewChunk, NewExtent
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
 from tests.support.in_process.healing import Scene, run
 from tests.support.in_process.masters import MIB, FakeChunkServer
 

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from dfs.ids import ChunkHandle
 from dfs.master.healing import monitor
 from dfs.master.healing.survey import Work
 from dfs.master.state.commands import ChangeReplicas, ReplicaChange
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.master_workloads import CRC, SIZE, Filled
 
 KEPT = 10

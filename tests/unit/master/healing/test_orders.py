@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.deletion.surplus import TRIMS_WAITING_MAX, SurplusReplicas
 from dfs.master.healing import orders
 from dfs.master.healing.orders import (
@@ -21,6 +20,7 @@ from dfs.master.healing.repair import CopyPlan
 from dfs.master.healing.survey import Work
 from dfs.master.state.views import ChunkView
 from dfs.net.parts import COPY_PREEMPTED, CopyFailure
+from dfs.rules.ids import ChunkHandle, ServerId
 
 TARGET, SOURCE, OTHER = (ServerId(bytes([number]) * 16) for number in (1, 2, 3))
 CHUNK = ChunkView(100, 5, 3, (SOURCE, OTHER), 1)

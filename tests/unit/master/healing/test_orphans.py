@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from dfs.errors import Conflict, InvalidArgument, NotEnoughServers
-from dfs.ids import ChunkHandle, allocated_ms, new_chunk_handle
 from dfs.master.housekeeping import OptionsTask
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.chunk_report import ORPHANS_MAX
@@ -17,6 +16,7 @@ from dfs.master.servers.sessions import REPORT_EVERY_S
 from dfs.master.state import parts as limits
 from dfs.net.messages import Allocate, AllocateReply, CommitFile, Delete, EmptyTrash, MakeDirectory, Touch, Undelete
 from dfs.net.parts import AllocatedChunk, NewChunk, NewExtent
+from dfs.rules.ids import ChunkHandle, allocated_ms, new_chunk_handle
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 pytestmark = pytest.mark.guarantee("Referenced chunks are never collected")

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dfs.ids import ServerId
 from dfs.master.healing.placement import Candidate, plan_chains, replicas_needed
+from dfs.rules.ids import ServerId
 
 SIZE = 64
 

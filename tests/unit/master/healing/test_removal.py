@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from dfs.errors import Conflict
-from dfs.ids import ServerId, new_chunk_handle
 from dfs.master.state.commands import BeginTail, SetServerMode
 from dfs.master.state.queries.listings import stat_path
+from dfs.rules.ids import ServerId, new_chunk_handle
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 

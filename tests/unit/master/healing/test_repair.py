@@ -9,7 +9,6 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.healing.repair import (
     LOW_PRIORITY_COPIES_MAX,
     LOW_PRIORITY_COPIES_MIN,
@@ -26,6 +25,7 @@ from dfs.master.healing.survey import Bucket, Survey, Work, assess, choose_surpl
 from dfs.master.state.content.chunkmap import ReplicaSet
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import COPIES_WAITING_MAX
+from dfs.rules.ids import ChunkHandle, ServerId
 
 GIB = 1 << 30
 LIVE = (Availability.PRESENT, Availability.LEAVING)

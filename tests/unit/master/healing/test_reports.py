@@ -10,7 +10,6 @@ import pytest
 
 from dfs.config import DATA_DIRS_MAX
 from dfs.errors import InvalidArgument, NotLeader, OutcomeUnknown
-from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.master.healing import reports
 from dfs.master.healing.server_tasks import GarbageTask
 from dfs.master.housekeeping import OptionsTask
@@ -30,6 +29,7 @@ from dfs.net.messages import (
     RegisterServerReply,
 )
 from dfs.net.parts import DeleteReplica, DiskReport, NewChunk, NewExtent
+from dfs.rules.ids import ChunkHandle, ServerId, new_chunk_handle
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 

@@ -16,8 +16,8 @@ from dfs.master.servers.suspects import CATCH_UP_S, CatchUp, Leaders, Verdict, V
 from dfs.master.servers.view import COPY_SHARE
 from dfs.net import messages as m
 from dfs.net.parts import LinkSample
-from dfs.protection import Location
 from dfs.raft.fitness import FollowerReport
+from dfs.rules.protection import Location
 from tests.support.in_process.healing import Scene, run
 from tests.support.in_process.masters import MIB
 

@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dfs.errors import InvalidArgument
-from dfs.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.master.servers import chunk_report
 from dfs.master.servers.chunk_report import HandleColumn, RecentChanges, ReportReceiver, Verdict, classify
 from dfs.master.state.views import ChunkView
 from dfs.net.messages import ChunkReport
 from dfs.net.parts import ReplicaReport
+from dfs.rules.ids import ChunkHandle, ServerId, new_chunk_handle
 
 A, B = ServerId(b"a" * 16), ServerId(b"b" * 16)
 BEGAN_MS, HORIZON_MS = 5_000, 9_000

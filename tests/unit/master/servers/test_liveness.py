@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dfs.ids import ServerId
 from dfs.master.servers.view import NEVER_SEEN_S, ClusterView, Liveness, Transition
 from dfs.net.messages import Heartbeat
 from dfs.net.parts import ClientTraffic, DiskReport
+from dfs.rules.ids import ServerId
 
 A, B = ServerId(b"a" * 16), ServerId(b"b" * 16)
 HOME, AWAY = "10.0.0.1:7500", "10.0.0.2:7500"

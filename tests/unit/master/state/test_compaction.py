@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 
-from dfs.ids import ChunkHandle
 from dfs.master.compaction import plan
 from dfs.master.compaction.plan import Options, Planner
 from dfs.master.compaction.survey import Survey
@@ -19,6 +18,7 @@ from dfs.master.state.queries.files import regular_file
 from dfs.master.state.queries.listings import list_tree
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, NewChunk, NewExtent, PackedFile
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.single_master import SERVERS, Master
 
 KIB, MIB = 1024, 1024 * 1024

@@ -9,7 +9,6 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
-from dfs.feature_level import LEVEL
 from dfs.master.state import commands
 from dfs.master.state.handlers.relocation import RelocatedExtents, RelocateExtents
 from dfs.master.state.handlers.table import COMMANDS
@@ -20,6 +19,7 @@ from dfs.master.state.operations.rights import ANY, NODE_ONLY, on_root
 from dfs.net import messages as m
 from dfs.net.messages import base
 from dfs.net.parts import LOCK_END, CallId, FileLock, NewAttributes, NewChunk
+from dfs.rules.feature_level import LEVEL
 from tests.support.sample_messages import sample
 
 CALL, HOLDER, LOCK = CallId(b"s" * 16, 1, 1), b"h" * 16, FileLock(1, 1, True, True, 0, LOCK_END)

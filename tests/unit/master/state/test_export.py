@@ -13,7 +13,6 @@ from random import Random
 import pytest
 
 from dfs.errors import AlreadyExists, StorageCorrupt
-from dfs.ids import ChunkHandle, ServerId, SessionId, new_chunk_handle
 from dfs.master.admin.data_directory import check_empty, install
 from dfs.master.admin.export import export_lines, import_pieces, load_export, read_export
 from dfs.master.raft_state import MasterState
@@ -24,6 +23,7 @@ from dfs.net import parts
 from dfs.net.parts import ReplicaReport
 from dfs.raft.storage.checkpoint import read_pieces, verify_checkpoint
 from dfs.raft.storage.journal import Journal
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId, new_chunk_handle
 
 
 @pytest.fixture(scope="module")

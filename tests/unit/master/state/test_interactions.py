@@ -11,8 +11,6 @@ from random import Random
 import pytest
 
 from dfs.errors import InvalidName
-from dfs.feature_level import LEVEL, LEVEL_CLOCK_RESET
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state import file_extents
@@ -40,6 +38,8 @@ from dfs.master.state.tree.tails import named_paths
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE, Caller
+from dfs.rules.feature_level import LEVEL, LEVEL_CLOCK_RESET
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 from tests.differential.differences import seeds
 from tests.support.models.state_chooser import StateChooser
 from tests.support.models.state_commands import KEEP_MS, with_present, without_sessions

@@ -13,10 +13,7 @@ import msgspec
 import pytest
 from msgspec import inspect
 
-from dfs import acl
 from dfs.errors import InvalidArgument, Overloaded, ProtocolError, Unsupported, VersionMismatch
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_IMPORTS
-from dfs.ids import ServerId, SessionId
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import checkpoint
@@ -29,6 +26,9 @@ from dfs.master.state.operations.levels import require_level
 from dfs.master.state.queries.listings import list_tree
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileFailure, NewAttributes, PackedFile
+from dfs.rules import acl
+from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_IMPORTS
+from dfs.rules.ids import ServerId, SessionId
 
 SESSION = SessionId(b"s" * 16)
 

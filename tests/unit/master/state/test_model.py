@@ -13,8 +13,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dfs.errors import VersionMismatch
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, RaiseLevel, encode_command
@@ -26,6 +24,8 @@ from dfs.master.state.tree import sharing
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import join
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 from tests.support.models.naive_attributes import DIRECTORY, PRESENT
 from tests.support.models.naive_snapshots import NaiveWholeState
 from tests.support.models.naive_state import NaiveFile

@@ -23,8 +23,6 @@ from random import Random
 import msgspec
 import pytest
 
-from dfs.checksum import crc32c
-from dfs.ids import ChunkHandle, SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state import commands
 from dfs.master.state.cluster.backups import Pin
@@ -36,6 +34,8 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import AppenderState, CallId
 from dfs.net.security.caller import NODE, Caller
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ChunkHandle, SessionId
 from tests.support.models.naive_snapshots import NaiveWholeState
 from tests.support.models.state_chooser import StateChooser
 from tests.support.models.state_commands import KEEP_MS, SERVERS, SESSIONS, Chooser, with_present, without_sessions

@@ -12,10 +12,7 @@ import msgspec
 import pytest
 
 import dfs.master.state
-from dfs.checksum import crc32c
 from dfs.errors import StorageCorrupt
-from dfs.feature_level import LEVEL
-from dfs.ids import SessionId
 from dfs.master.admin.export import export_lines
 from dfs.master.raft_state import MasterState
 from dfs.master.state import invariants
@@ -28,6 +25,9 @@ from dfs.master.state.table import Table, check_all_listed, hex_field, owned_by
 from dfs.master.state.tree.trash import TrashRows
 from dfs.net import messages as m
 from dfs.net.parts import CallId
+from dfs.rules.checksum import crc32c
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import SessionId
 
 DATA = Path(__file__).parents[3] / "data"
 CALLS = [CallId(SessionId(b"s" * 16), number, number) for number in (1, 2)]

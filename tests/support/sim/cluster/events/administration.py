@@ -7,8 +7,8 @@ import contextlib
 from functools import partial
 
 from dfs.errors import Conflict, DfsError
-from dfs.ids import id_text
 from dfs.net import messages as m
+from dfs.rules.ids import id_text
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.events.run import (
     DIRECTORIES,

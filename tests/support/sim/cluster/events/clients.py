@@ -6,7 +6,7 @@ import contextlib
 
 from dfs.errors import DfsError
 from dfs.net import messages as m
-from dfs.partial_names import partial_file_name, upload_name
+from dfs.rules.partial_names import partial_file_name, upload_name
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.events.run import (
     DIRECTORIES,

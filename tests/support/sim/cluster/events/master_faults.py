@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 
 from dfs.errors import DfsError
-from dfs.feature_level import LEVEL
+from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.events.run import Events, Run
 from tests.support.sim.cluster.masters import SimMaster

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, TypeAlias
 
-from dfs.ids import ChunkHandle
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.servers import SimServer

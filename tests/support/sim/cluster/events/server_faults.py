@@ -7,8 +7,8 @@ import contextlib
 from collections.abc import Iterator
 
 from dfs.errors import DfsError
-from dfs.ids import ChunkHandle
 from dfs.net import messages as m
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy
 from tests.support.sim.cluster.events.run import (

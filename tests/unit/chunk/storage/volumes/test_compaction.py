@@ -16,7 +16,7 @@ from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes import compaction
 from dfs.chunk.storage.volumes.records import HEADER_SIZE
 from dfs.errors import DiskFull
-from dfs.ids import ChunkHandle
+from dfs.rules.ids import ChunkHandle
 from dfs.testing.replicas import content, flip, put, record_size, small_volumes, volumes_of
 
 RESERVE = 1 << 30

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import block_checksums, crc32c
 from dfs.chunk.storage.disk import BALLAST_NAME, BALLAST_SIZE, STEP_SIZE
 from dfs.chunk.storage.quarantine import Quarantine
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.records import HEADER_SIZE
 from dfs.errors import ChunkNotFound, DfsError, DiskFull
-from dfs.ids import ChunkHandle, new_chunk_handle
+from dfs.rules.checksum import block_checksums, crc32c
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
 from dfs.testing.replicas import SMALL_VOLUME, content, flip, put, record_size, small_volumes, volumes_of
 
 opened = functools.partial(small_volumes, volume_chunk_max=4096)

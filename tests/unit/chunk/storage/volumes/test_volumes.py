@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.checksum import block_checksums, crc32c
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.identity import MOVED_FILE, DataDirectory
 from dfs.chunk.storage.layout import encode_footer
@@ -23,9 +22,10 @@ from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.store import FileStore
 from dfs.chunk.storage.volumes.records import HEADER_SIZE
 from dfs.chunk.storage.volumes.volumes import VolumeSet
-from dfs.clock import SYSTEM_CLOCK
 from dfs.errors import ChunkNotFound, DfsError, DiskFailed, DiskFull
-from dfs.ids import ChunkHandle, new_chunk_handle
+from dfs.rules.checksum import block_checksums, crc32c
+from dfs.rules.ids import ChunkHandle, new_chunk_handle
+from dfs.runtime.clock import SYSTEM_CLOCK
 from dfs.testing.cluster import wait_until
 from dfs.testing.replicas import (
     content,

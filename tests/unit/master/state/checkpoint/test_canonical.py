@@ -9,14 +9,14 @@ from random import Random
 
 import pytest
 
-from dfs.feature_level import LEVEL
-from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients import sessions
 from dfs.master.state.commands import RaiseLevel
 from dfs.master.state.tree import nodes
 from dfs.net import messages as m
 from dfs.net.parts import CallId
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import SessionId
 from tests.differential.differences import seeds
 from tests.support.sim.raft.restored import make_directory, state_with
 from tests.support.sim.raft.state_logs import checksum_of, random_log

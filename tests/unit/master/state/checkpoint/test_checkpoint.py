@@ -10,8 +10,6 @@ import msgspec
 import pytest
 
 from dfs.errors import InternalError, StorageCorrupt, VersionMismatch
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state import parts as parts_module
 from dfs.master.state.checkpoint import checkpoint
@@ -25,6 +23,8 @@ from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net import parts
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 
 SESSION = SessionId(b"s" * 16)
 

@@ -9,8 +9,6 @@ import msgspec
 import pytest
 
 from dfs.errors import StorageCorrupt
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import rows as checkpoint_rows
@@ -23,6 +21,8 @@ from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent, PackedFile
+from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 
 pytestmark = pytest.mark.guarantee("A snapshot costs what changed")
 

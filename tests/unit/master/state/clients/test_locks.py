@@ -16,8 +16,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded
-from dfs.feature_level import LEVEL
-from dfs.ids import SessionId
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients import locks
@@ -26,6 +24,8 @@ from dfs.master.state.commands import ExpireLocks, RaiseLevel, encode_command
 from dfs.master.state.handlers.lock_commands import get_lock
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, CallId, FileLock
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import SessionId
 
 HOLDERS = tuple(bytes([number]) * 16 for number in (1, 2, 3))
 SESSION = SessionId(b"s" * 16)

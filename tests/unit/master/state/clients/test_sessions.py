@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from dfs.errors import Overloaded
-from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.clients import sessions
 from dfs.master.state.clients.sessions import IDLE_KEPT_MS, SessionTable
@@ -14,6 +13,7 @@ from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.queries.space import space_status
 from dfs.net.messages import OUTSTANDING_CALLS_MAX, Done, ErrorReply, MakeDirectory, Message, RemoveDirectory
 from dfs.net.parts import CallId
+from dfs.rules.ids import SessionId
 
 ONE, TWO = SessionId(b"1" * 16), SessionId(b"2" * 16)
 

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.state.content.chunkmap import ChunkMap
+from dfs.rules.ids import ChunkHandle, ServerId
 
 SERVERS = [ServerId(bytes([number]) * 16) for number in range(1, 7)]
 

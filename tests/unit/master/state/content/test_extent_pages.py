@@ -6,13 +6,13 @@ from random import Random
 
 import pytest
 
-from dfs.ids import ChunkHandle
 from dfs.master.state import file_extents
 from dfs.master.state.commands import ExpireTrash, RaiseLevel
 from dfs.master.state.content import extent_pages, extent_tree, extents
 from dfs.master.state.queries.files import regular_file
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, NewChunk, NewExtent
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.single_master import SERVERS, Master
 
 

@@ -7,7 +7,6 @@ from itertools import count
 import pytest
 
 from dfs.errors import DfsError, InvalidArgument, LimitExceeded
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint.checkpoint import read_piece
@@ -17,7 +16,8 @@ from dfs.master.state.content.chunkmap import InlineRows
 from dfs.master.state.queries.space import space_status
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent
-from dfs.small_data import INLINE_ACCEPTED_SIZE_MAX
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
+from dfs.rules.small_data import INLINE_ACCEPTED_SIZE_MAX
 
 SERVERS = tuple(ServerId(bytes([number]) * 16) for number in range(1, 5))
 DATA = b"some bytes"

@@ -9,8 +9,6 @@ from typing import Any, TypeVar
 import pytest
 
 from dfs.errors import Conflict, IsADirectory, NotFound
-from dfs.feature_level import LEVEL, LEVEL_EMPTY_TARGETS
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state import parts as limits
 from dfs.master.state.commands import (
@@ -30,6 +28,8 @@ from dfs.master.state.tree.trash import RELEASE_STEP_MAX
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import PATH_SIZE_MAX
+from dfs.rules.feature_level import LEVEL, LEVEL_EMPTY_TARGETS
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 
 SERVERS = [ServerId(bytes([number]) * 16) for number in (1, 2, 3, 4)]
 MessageT = TypeVar("MessageT", bound=m.Message)

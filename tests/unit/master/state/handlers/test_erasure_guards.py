@@ -12,8 +12,6 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dfs.erasure import Code
-from dfs.ids import ChunkHandle, ServerId
 from dfs.master.raft_state import MasterState
 from dfs.master.state import commands as c
 from dfs.master.state.content.chunkmap import ChunkMap, CodedChunk
@@ -22,6 +20,8 @@ from dfs.master.state.handlers.server_commands import trim_replicas
 from dfs.master.state.queries.groups import are_homes_safe, is_backed_up, is_protecting, may_trim, replicas_to_leave
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
+from dfs.rules.erasure import Code
+from dfs.rules.ids import ChunkHandle, ServerId
 from tests.support.in_process.single_master import SERVERS, Master
 from tests.support.sim.cluster.protection import factor_of, survived, used_chunks
 from tests.support.sim.source_mutations import Mutations

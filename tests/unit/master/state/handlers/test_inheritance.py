@@ -12,13 +12,13 @@ from unittest import mock
 
 import pytest
 
-from dfs import acl
-from dfs.ids import ChunkHandle
 from dfs.master.state.commands import BeginTail
 from dfs.master.state.queries.files import regular_file
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
+from dfs.rules import acl
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.keys import World
 from tests.support.in_process.single_master import SERVERS, Master
 

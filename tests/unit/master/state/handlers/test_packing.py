@@ -7,13 +7,13 @@ import random
 import pytest
 
 from dfs.errors import LimitExceeded, NotADirectory
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer
 from dfs.master.state.queries.files import content_below
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent, PackedFile
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 
 SERVER = ServerId(bytes(16))
 SESSION = SessionId(b"s" * 16)

@@ -12,7 +12,7 @@ from dfs.master.state.operations.levels import require_level
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewAttributes
-from dfs.upload_names import UPLOADS
+from dfs.rules.upload_names import UPLOADS
 from tests.support.in_process.keys import World
 from tests.support.in_process.single_master import SESSION, Master
 

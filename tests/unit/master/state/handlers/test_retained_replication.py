@@ -8,8 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from dfs.errors import Unsupported
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireTrash, PinInodes, PutServer, RaiseLevel, SetOptions
 from dfs.master.state.handlers import tree_steps
@@ -19,6 +17,8 @@ from dfs.master.state.tree.namespace import files_below, walk
 from dfs.net import messages as m
 from dfs.net.attributes import with_replication
 from dfs.net.parts import CallId, NewChunk, NewExtent
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 from tests.support.tiers import sampled
 
 SERVERS = tuple(ServerId(bytes([number]) * 16) for number in (1, 2, 3))

@@ -6,8 +6,6 @@ from random import Random
 
 import pytest
 
-from dfs.feature_level import LEVEL_ATTRIBUTES
-from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel
 from dfs.master.state.legacy import moves
@@ -16,6 +14,8 @@ from dfs.master.state.queries.listings import list_directory
 from dfs.master.state.queries.open_files import find_files
 from dfs.net import messages as m
 from dfs.net.parts import CallId, Kind
+from dfs.rules.feature_level import LEVEL_ATTRIBUTES
+from dfs.rules.ids import SessionId
 
 SESSION = SessionId(b"s" * 16)
 

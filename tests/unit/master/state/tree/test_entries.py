@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
-from dfs.ids import ChunkHandle
 from dfs.master.state.content import extents
 from dfs.master.state.tree.nodes import BLOCK_MAX, EntryTable, File
 from dfs.master.state.views import Extent
 from dfs.net.attributes import FILE_MODE, plain
+from dfs.rules.ids import ChunkHandle
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -9,7 +9,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.errors import InvalidArgument, NotFound, NotLeader
-from dfs.ids import ChunkHandle
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_pages import PageTable
 from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, WalkPage, walk_page
@@ -26,6 +25,7 @@ from dfs.net.messages import (
     SurveyFilesReply,
     Touch,
 )
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 Shape = dict[str, "int | Shape"]  # name -> a file's extent count, or a directory's contents

@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 
 from dfs.errors import InvalidName, LimitExceeded, Overloaded
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST
-from dfs.ids import ChunkHandle
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireTrash, RaiseLevel
 from dfs.master.state.content import extents
@@ -22,6 +20,8 @@ from dfs.master.state.tree.inodes import InodeIndex
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, NewExtent, PackedFile
 from dfs.paths import at_inode, decode_name
+from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.single_master import SERVERS, Master
 
 TAIL = ChunkHandle(b"t" * 16)

@@ -12,8 +12,6 @@ from random import Random
 import pytest
 
 from dfs.errors import Conflict, InvalidName, NotFound, Overloaded
-from dfs.feature_level import LEVEL, LEVEL_ATTRIBUTES
-from dfs.ids import ChunkHandle
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireTrash, RaiseLevel
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.queries.files import contents_of
@@ -24,6 +22,8 @@ from dfs.master.state.tree import inodes
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, Kind, NewAttributes, NewExtent, PackedFile
 from dfs.paths import at_inode, decode_name
+from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES
+from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.single_master import SERVERS, Master
 
 

@@ -9,8 +9,6 @@ import pytest
 
 from dfs import paths
 from dfs.errors import InvalidName
-from dfs.feature_level import LEVEL
-from dfs.ids import SessionId
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel
 from dfs.master.state.queries.listings import stat_path
@@ -18,6 +16,8 @@ from dfs.master.state.tree import path_bounds
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.parts import CallId
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import SessionId
 
 SESSION = SessionId(b"s" * 16)
 DEEP = "/d" * 501

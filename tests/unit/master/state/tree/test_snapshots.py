@@ -12,8 +12,6 @@ from typing import Any, TypeVar
 import msgspec
 import pytest
 
-from dfs.feature_level import LEVEL
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireTrash, PutServer, RaiseLevel
@@ -25,6 +23,8 @@ from dfs.master.state.tree import quotas, sharing
 from dfs.master.state.views import Extent
 from dfs.net import messages as m
 from dfs.net import parts
+from dfs.rules.feature_level import LEVEL
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 
 SERVERS = [ServerId(bytes([number]) * 16) for number in (1, 2, 3)]
 SESSION = SessionId(b"s" * 16)

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotFound, QuotaExceeded, TailOpen
-from dfs.ids import ChunkHandle, ServerId, SessionId
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, PutServer, ReplicaChange
@@ -19,6 +18,7 @@ from dfs.master.state.tree import tails as limits
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.parts import AppenderState
+from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 
 SERVERS = tuple(ServerId(bytes([number]) * 16) for number in (1, 2, 3))
 A, B = b"a" * 16, b"b" * 16

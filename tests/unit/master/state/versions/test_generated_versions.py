@@ -7,7 +7,6 @@ from itertools import groupby, pairwise
 
 import pytest
 
-from dfs.key_order import common_prefix
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, PinInodes
 from dfs.master.state.queries.listings import list_tree
 from dfs.master.state.tree.file_walk import entries_after
@@ -16,6 +15,7 @@ from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
 from dfs.net.stamps import HISTORY_MARK, NULL_ID, LockMode, VersionLock, Written, stamp_of
 from dfs.paths import at_inode
+from dfs.rules.key_order import common_prefix
 from tests.support.in_process.single_master import SERVERS
 from tests.support.in_process.versioned_master import ENABLED, SUSPENDED, VersionedMaster
 from tests.support.tiers import sampled

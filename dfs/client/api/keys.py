@@ -1,0 +1,150 @@
+"""The client API for access keys."""
+
+from __future__ import annotations
+
+import builtins
+import secrets
+import time
+from collections.abc import Iterable
+from typing import Final
+
+from dfs import paths
+from dfs.client.calls.attributes import creator
+from dfs.client.rpc.masters import Caller, Calls, Masters
+from dfs.errors import DeadlineExceeded, InvalidArgument, Unsupported
+from dfs.net import messages as m
+from dfs.net.key_file import KeyFile
+from dfs.net.security.access_key import KEY_ID_SIZE
+from dfs.net.security.auth import ClusterKey
+from dfs.rules.feature_level import LEVEL_KEYS
+from dfs.rules.ids import ServerId
+from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
+
+NEW_CLUSTER_POLL_S: Final = 0.1  # polling interval while a new cluster raises its feature level
+HEARTBEAT_POLL_S: Final = 0.1
+HEARTBEATS_AWAITED: Final = 2  # the second heartbeat shows that the reply to the first has arrived
+
+
+def parse_rights(rights: str | Iterable[str]) -> m.KeyRights:
+    """Convert names of rights, or a comma-separated string of them, to flags; raise `InvalidArgument`."""
+    found = m.KeyRights(0)
+    for name in rights.split(",") if isinstance(rights, str) else rights:
+        right = m.KeyRights.__members__.get(name.strip().upper())
+        if right is None:
+            raise InvalidArgument(f"unknown right {name!r}; the rights are read, list, append, write and govern")
+        found |= right
+    return found
+
+
+class Keys(Caller):
+    """Access keys, available as `DfsClient.keys`. All methods except `own` need the cluster secret."""
+
+    def __init__(self, masters: Masters, calls: Calls, timeout_s: float, secret: ClusterKey) -> None:
+        super().__init__(masters, calls, timeout_s)
+        self._secret = secret
+
+    def create(
+        self,
+        name: str,
+        path: paths.AnyPath,
+        rights: str | Iterable[str],
+        *,
+        expires_ms: int = 0,
+        owner: tuple[int, int] | None = None,
+        key_id: bytes = b"",
+    ) -> m.KeyRecord:
+        """Create a key for a directory, and the directory if it is missing. `key_file` returns the key's credential.
+
+        `rights` are any of "read", "list", "append", "write" and "govern". `expires_ms` is in milliseconds since 1970
+        (0: never). With `owner`, a UID and GID, the key creates all entries as that user. `key_id` defaults to 16
+        random bytes.
+        """
+        fields = key_id or secrets.token_bytes(KEY_ID_SIZE), name, paths.normalise(path), int(parse_rights(rights))
+        number, own_ids = self._secret.number, creator().creator
+        deadline = Deadline.after(self._timeout_s)
+        while True:
+            try:
+                return self._change(
+                    lambda call: m.CreateKey(call, *fields, number, expires_ms, owner, own_ids), m.KeyReply
+                ).key
+            except Unsupported:  # a new cluster reports the newest feature level shortly before it reaches it
+                if deadline.has_passed or self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).level < LEVEL_KEYS:
+                    raise
+            time.sleep(NEW_CLUSTER_POLL_S)
+
+    def rotate(self, name: str, *, expires_ms: int | None = None) -> m.KeyRecord:
+        """Replace a key's secret, which invalidates the old one. `expires_ms` None keeps the expiry time.
+
+        This also enables a key that an import or a restore from backup has disabled.
+        """
+        number = self._secret.number
+        return self._change(lambda call: m.RotateKey(call, name, number, expires_ms), m.KeyReply).key
+
+    def enable(self, name: str) -> m.KeyRecord:
+        """Enable a key that an import, a restore or a rollback has disabled. Its secret does not change.
+
+        The chunk servers accept it after their next heartbeat; see `wait_for_servers`.
+        """
+        return self._change(lambda call: m.EnableKey(call, name), m.KeyReply).key
+
+    def wait_for_servers(self) -> None:
+        """Wait until all chunk servers that are not dead know of the changes to keys so far.
+
+        Raise `DeadlineExceeded`, which names the remaining servers, after the client's timeout.
+        """
+        deadline, first = Deadline.after(self._timeout_s), self._heartbeat_counts()
+        while True:
+            time.sleep(HEARTBEAT_POLL_S)
+            counts = self._heartbeat_counts()
+            first = {it: count for it, count in first.items() if count <= counts.get(it, 0)}  # others registered again
+            waiting = [
+                it.info.name
+                for it in self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).servers
+                if it.info.is_alive
+                and counts.get(it.info.server_id, 0) < first.get(it.info.server_id, 0) + HEARTBEATS_AWAITED
+            ]
+            if not waiting:
+                return
+            if deadline.has_passed:
+                raise DeadlineExceeded(
+                    f"these chunk servers did not confirm the changes to access keys within {self._timeout_s:g} s, "
+                    f"and may refuse an enabled key until their next heartbeat: {', '.join(waiting)}"
+                )
+
+    def _heartbeat_counts(self) -> dict[ServerId, int]:
+        counts = {it.server_id: it.heartbeat_count for it in self._ask(m.GetReport(), m.GetReportReply).loads}
+        if any(count < 0 for count in counts.values()):
+            raise Unsupported("the leader cannot tell which chunk servers know of changes to keys; upgrade the masters")
+        return counts
+
+    def revoke(self, name: str, *, key_id: bytes = b"") -> m.KeyRecord:
+        """Invalidate a key permanently and release its locks. With `key_id`, only if the key has that ID."""
+        return self._change(lambda call: m.RevokeKey(call, name, key_id), m.KeyReply).key
+
+    def list(self) -> builtins.list[m.KeyRecord]:
+        """Return all keys, including revoked ones, sorted by name and creation time."""
+        found: builtins.list[m.KeyRecord] = []
+        while True:
+            reply = self._ask(m.ListKeys(found[-1].key_id if found else b""), m.ListKeysReply)
+            found += reply.keys
+            if not reply.has_more:
+                return sorted(found, key=lambda key: (key.name, key.created_ms))
+
+    def now_ms(self) -> int:
+        """Return the time by which the masters expire keys, for `KeyRecord.status`."""
+        return self._ask(m.ListKeys(b"\xff" * KEY_ID_SIZE), m.ListKeysReply).now_ms or SYSTEM_CLOCK.wall_ms()
+
+    def get(self, key_id: bytes) -> m.KeyRecord:
+        """Return the key with this ID, even if it is no longer valid; raise `NotFound`."""
+        if len(key_id) != KEY_ID_SIZE:
+            raise InvalidArgument(f"the ID of an access key must be {KEY_ID_SIZE} bytes, got {len(key_id)}")
+        return self._ask(m.GetKey(key_id), m.KeyReply).key
+
+    def own(self) -> m.KeyRecord:
+        """Return the key that this client uses; raise `NotFound` if it uses the cluster secret."""
+        return self._ask(m.GetKey(), m.KeyReply).key
+
+    def key_file(self, key: m.KeyRecord) -> KeyFile:
+        """Derive a key's secret and return its key file. `KeyFile.write` saves it."""
+        credential = self._secret.derive_access_key(key.key_id, key.generation, key.secret_number)
+        return KeyFile(credential, self._masters.addresses, key.root, key.name, key.expires_ms)

@@ -1,0 +1,263 @@
+"""The client API for snapshots, and the comparison of two directory trees."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import partial
+
+from msgspec.structs import replace
+
+from dfs import paths
+from dfs.client.diff import trees
+from dfs.client.diff.pages import MasterDiffer, changed_ranges
+from dfs.client.diff.trees import Listing as Listing  # noqa: PLC0414 - part of the API
+from dfs.client.rpc.masters import Caller, Calls, Masters, Progress
+from dfs.errors import InvalidArgument, NotFound, Unsupported
+from dfs.net import messages as m
+from dfs.net.parts import FileStatus, Kind, SnapshotStatus
+from dfs.rules.feature_level import LEVEL_MIRRORS
+
+
+def name_for_now(prefix: str) -> str:
+    """Return a snapshot name that ends with the current time in UTC."""
+    return datetime.now(UTC).strftime(f"{prefix}%Y%m%d-%H%M%S.%f")[:-3]
+
+
+class Snapshots(Caller):
+    """Directory snapshots, available as `DfsClient.snapshots`. `directory` is always the live directory's path."""
+
+    def __init__(
+        self,
+        masters: Masters,
+        calls: Calls,
+        timeout_s: float,
+        list_directory: Callable[[str], Iterator[FileStatus]],
+        stat: Callable[[str], FileStatus] | None = None,
+    ) -> None:
+        super().__init__(masters, calls, timeout_s)
+        self._list_directory, self._stat = list_directory, stat
+
+    def path(self, directory: str, name: str) -> str:
+        """Return the path under which a snapshot's content can be read."""
+        paths.check_name(name)
+        return paths.join(paths.join(paths.normalise(directory), paths.SNAPSHOTS), name)
+
+    def create(self, directory: str, name: str) -> SnapshotStatus:
+        """Snapshot a directory atomically, in constant time; raise `AlreadyExists` if the name is taken."""
+        directory = paths.normalise(directory)
+        return self._change(lambda call: m.CreateSnapshot(call, directory, name), m.SnapshotReply).snapshot
+
+    def remove(self, directory: str, name: str) -> SnapshotStatus:
+        """Delete a snapshot, freeing the data that only it references, and return its last status."""
+        directory = paths.normalise(directory)
+        return self._change(lambda call: m.RemoveSnapshot(call, directory, name), m.SnapshotReply).snapshot
+
+    def restore(self, directory: str, name: str, inner: str = "", *, safety_name: str = "") -> FileStatus:
+        """Restore a directory, or the relative path `inner` in it, from a snapshot atomically.
+
+        With `safety_name`, the current state is first saved as a snapshot of that name. Otherwise, replaced data that
+        is in no snapshot is deleted permanently.
+        """
+        directory = paths.normalise(directory)
+        inner = paths.normalise(inner)[1:] if inner else ""
+        return self._change(
+            lambda call: m.RestoreSnapshot(call, directory, name, inner, safety_name), m.StatReply
+        ).status
+
+    def list(self, path: str = "/") -> Iterator[SnapshotStatus]:
+        """Yield the snapshots of a directory and of all directories below it, sorted by directory and name."""
+        path, after = paths.normalise(path), ("", "")
+        while True:
+            reply = self._ask(m.ListSnapshots(path, *after), m.ListSnapshotsReply)
+            yield from reply.entries
+            if not reply.has_more or not reply.entries:
+                return
+            after = reply.entries[-1].directory, reply.entries[-1].name
+
+    def space(self, *, progress: Progress = None) -> m.SnapshotSpace:
+        """Have the leader compute how much space each snapshot of the cluster holds. This needs the cluster secret.
+
+        The time grows with the number of files; `progress` is called while it lasts. Raise `Unsupported` if the leader
+        runs release 0.4 or an earlier one.
+        """
+        entries: tuple[m.SnapshotUsage, ...] = ()
+        while True:
+            after = (entries[-1].snapshot.directory, entries[-1].snapshot.name) if entries else ("", "")
+            try:
+                reply = self._run_task(m.MeasureSnapshots(*after), m.MeasureSnapshotsReply, progress)
+            except Unsupported:
+                raise Unsupported(
+                    "the leader runs a release that cannot measure single snapshots; upgrade the masters, or see "
+                    "`dfs df` for the total"
+                ) from None
+            entries += reply.space.entries
+            if not reply.has_more:
+                return replace(reply.space, entries=entries)
+
+    def set_schedule(
+        self,
+        directory: str,
+        *,
+        hourly: int | None = None,
+        daily: int | None = None,
+        weekly: int | None = None,
+        every_s: float | None = None,
+        keep: int | None = None,
+    ) -> tuple[m.ScheduleStatus, ...]:
+        """Make the leader snapshot a directory once per hour, day or week, and keep that many of each kind.
+
+        The interval schedule takes a snapshot every `every_s` (whole minutes, up to a day) and keeps `keep` of them.
+        None leaves a value unchanged. Keeping 0 removes a schedule but not its snapshots. A schedule never removes a
+        snapshot that it did not take. Return the directory's schedules. Raise `Unsupported` below feature level 3, or
+        below level 4 for an interval schedule.
+        """
+        counts = hourly, daily, weekly, keep
+        if any(count is not None and count < 0 for count in counts):
+            raise InvalidArgument("the number of snapshots to keep must not be negative")
+        path = paths.normalise(directory)
+        hours, days, weeks, kept = (-1 if count is None else count for count in counts)
+        interval_s = 0 if every_s is None else m.period_length_s(m.interval_period(every_s))
+        try:
+            return self._change(
+                lambda call: m.SetSchedules(call, path, hours, days, weeks, interval_s, kept), m.ListSchedulesReply
+            ).entries
+        except Unsupported:  # below LEVEL_INTERVALS
+            if interval_s or keep:
+                raise
+        return self._change(lambda call: m.SetSchedule(call, path, hours, days, weeks), m.ListSchedulesReply).entries
+
+    def remove_schedule(self, directory: str) -> tuple[m.ScheduleStatus, ...]:
+        """Remove and return the schedules of a directory, keeping their snapshots; raise `NotFound` if it has none."""
+        removed = self.set_schedule(directory)
+        if not removed:
+            raise NotFound(f"{paths.shown(directory)} has no snapshot schedule; see `dfs snapshot schedule ls`")
+        self.set_schedule(directory, hourly=0, daily=0, weekly=0, keep=0)
+        return removed
+
+    def schedules(self, path: str = "/") -> Iterator[m.ScheduleStatus]:
+        """Yield the snapshot schedules of a directory and of all directories below it, sorted by directory."""
+        path, after = paths.normalise(path), ""
+        while True:
+            try:
+                reply = self._ask(m.ListSchedules(path, after), m.ListSchedulesReply)
+            except Unsupported:  # the masters predate schedules
+                return
+            yield from reply.entries
+            if not reply.has_more or not reply.entries:
+                return
+            after = reply.entries[-1].directory
+
+    def changes(self, directory: str, old: str, new: str = "") -> Iterator[Change]:
+        """Yield the changes from snapshot `old` to snapshot `new` (default: the live directory), sorted by path.
+
+        Content, mode, owner, extended attributes and the mtime of files are compared, and renames are detected by inode
+        number. The time is proportional to the number of changes. A comparison with the live directory is not atomic.
+        """
+        differ, is_root_modified = self._differ(directory, old, new)
+        if is_root_modified:
+            yield Change(ChangeKind.MODIFIED, ".", Kind.DIRECTORY, old_path=".")
+        yield from _changes(differ)
+
+    def changed_paths(self, directory: str, old: str, new: str = "", *, existing: bool = False) -> Iterator[str]:
+        """Yield each relative path that was created, modified or deleted, sorted; `existing` omits the deleted ones.
+
+        Unlike `changes`, this includes the contents of created, deleted and renamed directories.
+        """
+        differ, is_root_modified = self._differ(directory, old, new)
+        if is_root_modified:
+            yield "."
+        yield from sorted(
+            path
+            for path, before, after in trees.by_path(differ)
+            if (not existing if after is None else before is None or trees.is_modified(before, after))
+        )
+
+    def changed_ranges(self, old_file: str, new_file: str) -> Iterator[m.ChangedRange]:
+        """Yield the byte ranges of `new_file` that it does not share with `old_file`, usually its path in a snapshot.
+
+        All other bytes equal those at the same offset of `old_file`. No data is read, so a range that was rewritten
+        with the same bytes counts as changed. Entries other than regular files have no content.
+        """
+        before, after = (
+            self._ask(m.Stat(paths.normalise(it), is_itself=True), m.StatReply) for it in (old_file, new_file)
+        )
+        old, new = before.status, after.status
+        if new.extent_count:
+            path, version = (old.path, old.version) if old.extent_count else (new.path, 0)
+            yield from changed_ranges(self._ask, m.DiffFile(path, new.path, version, new.version))
+        if after.is_open and self._stat is not None and (size := self._stat(new.path).size) > new.size:
+            yield m.ChangedRange(new.size, size - new.size)  # records that are not sealed yet
+
+    def mirrors(self, path: str = "/") -> Iterator[m.MirrorStatus]:
+        """Yield the mirrors at and below a directory, sorted by directory. `dfs.mirror.pull` creates one."""
+        path, after = paths.normalise(path), ""
+        while True:
+            try:
+                reply = self._ask(m.ListMirrors(path, after), m.ListMirrorsReply)
+            except Unsupported:  # the masters predate mirrors
+                return
+            yield from reply.entries
+            if not reply.has_more:
+                return
+            after = reply.entries[-1].directory
+
+    def _differ(self, directory: str, old: str, new: str) -> tuple[trees.Differ, bool]:
+        """Return the comparison of two snapshots, and whether the attributes of the directory itself differ."""
+        if old == new:
+            raise InvalidArgument(f"cannot compare snapshot {old!r} with itself; specify two different snapshots")
+        before = self.path(directory, old)
+        after = self.path(directory, new) if new else paths.normalise(directory)
+        if self._has_feature_level(LEVEL_MIRRORS):
+            differ = MasterDiffer(self._ask, before, after)
+            return differ, trees.is_modified(*map(m.DiffEntry, differ.roots()))
+        return trees.listing_differ(partial(self._list_below, before), partial(self._list_below, after)), False
+
+    def _list_below(self, root: str, inner: str) -> Iterator[FileStatus]:
+        return self._list_directory(paths.join(root, inner) if inner else root)
+
+
+class ChangeKind(enum.Enum):
+    """What happened to an entry."""
+
+    CREATED = "created"
+    DELETED = "deleted"
+    MODIFIED = "modified"
+    RENAMED = "renamed"
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """One difference between two trees.
+
+    `path` is relative and refers to the new tree, except for a deletion. `source` is the old path of a renamed entry.
+    The contents of a created or deleted directory are not listed separately, unless they were moved.
+    """
+
+    kind: ChangeKind
+    path: str
+    entry_kind: Kind
+    source: str = ""
+    old_path: str = field(default="", compare=False)  # of a modified entry
+
+
+def compare_trees(old: Listing, new: Listing) -> list[Change]:
+    """Return the differences sorted by path. Memory use depends on their number, not on the size of the trees."""
+    return _changes(trees.listing_differ(old, new))
+
+
+def _changes(differ: trees.Differ) -> list[Change]:
+    found = []
+    for old, new, is_renamed in trees.with_renames(differ, prefers_names=True):
+        if old is not None and new is not None:
+            if is_renamed:
+                found.append(Change(ChangeKind.RENAMED, new.path, new.entry.status.kind, old.path))
+            if trees.is_modified(old.entry, new.entry):
+                found.append(Change(ChangeKind.MODIFIED, new.path, new.entry.status.kind, old_path=old.path))
+        elif new is not None:
+            found.append(Change(ChangeKind.CREATED, new.path, new.entry.status.kind))
+        elif old is not None:
+            found.append(Change(ChangeKind.DELETED, old.path, old.entry.status.kind))
+    return sorted(found, key=lambda change: (change.path, change.kind.value))

@@ -1,1 +1,0 @@
-"""What a server checks and adjusts on its machine before it starts."""
