@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import pkgutil
 import re
+import tomllib
 from fractions import Fraction
 from pathlib import Path
 
@@ -15,7 +16,8 @@ from dfs.cli.web import web_command
 DOCS = Path(__file__).parents[3] / "docs"
 UNITS = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "PiB": 2**50, "million": 10**6, "minutes": 60, "days": 86_400}
 _QUANTITY = re.compile(rf"(\d+(?:,\d{{3}})*(?:/\d+)?)(?: ({'|'.join(UNITS)}))?")
-_CONSTANT = re.compile(r"`(dfs\.[\w.]+)`")
+CONSTANTS = tomllib.loads(Path(__file__).with_name("limits.toml").read_text("utf-8"))
+DERIVED = {"Client sessions in 20 minutes", "Replication factor", "Runs of `dfs compact`"}  # from other limits
 
 
 def quantities(text: str) -> list[Fraction]:
@@ -31,10 +33,11 @@ def value_of(name: str) -> float:
 
 def test_limits_equal_their_constants() -> None:
     lines = (DOCS / "reference/limits.md").read_text("utf-8").splitlines()
-    rows = [line.strip("| ").split(" | ") for line in lines if _CONSTANT.search(line)]
+    rows = [line.strip("| ").split(" | ") for line in lines if line.startswith("|")]
+    rows = [row for row in rows if row[0] not in ("Item", "---", *DERIVED)]
     assert len(rows) > 50
     documented = {item: quantities(limit) for item, limit, *_ in rows}
-    assert documented == {item: [value_of(name) for name in _CONSTANT.findall(source)] for item, *_, source in rows}
+    assert documented == {item: [value_of(name) for name in names] for item, names in CONSTANTS.items()}
     assert len(documented) == len(rows), "two rows have the same name"
 
 
