@@ -5,4 +5,10 @@ The client library is `dfs.client`.
 
 from __future__ import annotations
 
+import sys
+
+from dfs.moved import MovedModules
+
 __version__ = "0.7.0"
+
+sys.meta_path.append(MovedModules())

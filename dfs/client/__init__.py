@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from dfs.client.read.open_file import DfsFile
     from dfs.client.rpc.connections import ClusterAccess, ReadRules
     from dfs.client.versioning.locks import LockReport
-    from dfs.client.versioning.report import VersionsReport
+    from dfs.client.versioning.report import RestoreStep, VersionsReport
     from dfs.client.watch.table import WatchEvent
     from dfs.client.writer import DfsWriter
     from dfs.net.messages import DefaultRetention, DeletedVersion, VersioningSettings, VersioningState, VersioningStatus
@@ -40,6 +40,7 @@ __all__ = [
     "NewAttributes",
     "ObjectTree",
     "ReadRules",
+    "RestoreStep",
     "Stamp",
     "Version",
     "VersionLock",
@@ -53,11 +54,11 @@ _MODULES = {  # of the names that dfs.client.filesystem does not have
     "DeletedVersion": "dfs.net.messages",
     "LockReport": "dfs.client.versioning.locks",
     "Version": "dfs.client.calls.versions",
-    "VersionsReport": "dfs.client.versioning.report",
     "WatchEvent": "dfs.client.watch.table",
     **dict.fromkeys(
         ("DefaultRetention", "VersioningSettings", "VersioningState", "VersioningStatus"), "dfs.net.messages"
     ),
+    **dict.fromkeys(("RestoreStep", "VersionsReport"), "dfs.client.versioning.report"),
     **dict.fromkeys(("LockMode", "Stamp", "VersionLock"), "dfs.net.stamps"),
 }
 

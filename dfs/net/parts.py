@@ -167,7 +167,7 @@ class NewAttributes(Part, frozen=True, array_like=True, gc=False):
     """Attributes to set on a file or directory. None keeps the current value, or selects the default for a new entry.
 
     The default mode is 0644 for a file and 0755 for a directory. The default owner is `creator`, or else 0:0.
-    A setgid bit or default ACL of the parent directory overrides these defaults (dfs.rules.inheritance).
+    A setgid bit or default ACL of the parent directory overrides these defaults.
     """
 
     mode: int | None = None  # permissions; only `CreateFile` uses the file type bits

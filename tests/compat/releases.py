@@ -3,7 +3,8 @@
 To record a release:
 
 1. Extend the archive with every table and record that the format has gained, as sixth_release.py does. List new public
-   classes in library.py, and new commands in tests/data/compat/calls-v7.txt.
+   classes in library.py, and new commands in tests/data/compat/calls-v7.txt. Add the public modules that are new in
+   docs/reference/library.md to tests/data/compat/import-paths.txt.
 2. In a checkout of the release, run these. The archive of a release never changes afterwards.
 
        python tests/compat/store.py v7                  # archive a cluster's data

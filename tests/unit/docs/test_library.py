@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import ast
+import importlib
 import inspect
+import pkgutil
 import re
 import textwrap
 from pathlib import Path
+from types import ModuleType
 
 from dfs.client import (
     ClusterAccess,
@@ -168,6 +171,42 @@ def test_every_class_that_the_client_takes_or_returns_is_described() -> None:
         if isinstance(getattr(filesystem, name, None), type) and getattr(filesystem, name).__module__.startswith("dfs")
     }
     assert {name for name in named if not name.endswith("Reply")} - documented <= {"DfsError"}
+
+
+def public_modules() -> dict[str, ModuleType]:
+    """Import the modules of the table "Public modules", in which `package.*` stands for all modules of a package."""
+    table = DOCUMENT.read_text("utf-8").partition("\n## Public modules\n")[2].partition("\n## ")[0]
+    names = []
+    for name, is_package in re.findall(r"`(dfs(?:\.\w+)+)(\.\*)?`", table):
+        names.append(name)
+        if is_package:
+            names += [found.name for found in pkgutil.iter_modules(importlib.import_module(name).__path__, f"{name}.")]
+    return {name: importlib.import_module(name) for name in names}
+
+
+def test_public_modules_have_everything_that_the_reference_describes() -> None:
+    exported = [
+        getattr(module, name)
+        for module in public_modules().values()
+        for name in getattr(module, "__all__", vars(module))
+    ]
+    described = [thing for things in CLASSES.values() for thing in things if thing not in DfsClient.__mro__[1:]]
+    assert not [thing for thing in described if not any(thing is other for other in exported)]
+
+
+def test_pages_name_only_public_modules() -> None:
+    """Users take a dotted name for an import path, which then must work forever. Write dfs/raft/log.py instead."""
+    root, public = DOCUMENT.parents[2], {*public_modules(), "dfs.csi"}  # the chart runs `python -m dfs.csi`
+    top = "|".join(module.name for module in pkgutil.iter_modules([str(root / "dfs")]))
+    named = {
+        name
+        for page in [root / "README.md", *(root / "docs").rglob("*.md")]
+        for name in re.findall(rf"(?<![\w./-])dfs\.(?:{top})\b(?:\.\w+)*", page.read_text("utf-8"))
+    }
+    assert "dfs.client" in named
+    objects = {name: pkgutil.resolve_name(name) for name in named}
+    modules = {name if inspect.ismodule(found) else name.rpartition(".")[0] for name, found in objects.items()}
+    assert not modules - public
 
 
 if __name__ == "__main__":
