@@ -105,15 +105,13 @@ def is_selected(item: pytest.Item, config: pytest.Config) -> bool:
     return tier in (None, item.stash[TIER]) and (text is None or checks_guarantee(item, text))
 
 
-@pytest.hookimpl(tryfirst=True)  # before `-m` selects
+@pytest.hookimpl(tryfirst=True)  # before `-k` and `-m` deselect, so that every test is checked
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
-        tier = item.stash[TIER] = tier_of(item.nodeid, {marker.name for marker in item.iter_markers()})
+        tier = item.stash[TIER] = tier_of({marker.name for marker in item.iter_markers()})
         if tier not in possible_tiers(module_of(item)):
             raise pytest.UsageError(f"{item.nodeid}: the {tier} tier would miss this test; see tests/support/tiers.py")
         item.user_properties.append(("tier", tier))  # for tests/support/durations.py
-        if tier != "quick":
-            item.add_marker(tier)
         timeout = item.get_closest_marker("timeout")
         if tier != "quick" and (timeout is None or timeout.args[0] < TIMEOUTS_S[tier]):
             item.add_marker(pytest.mark.timeout(TIMEOUTS_S[tier]), append=False)

@@ -54,9 +54,17 @@ def test_tests_do_not_import_the_benchmarks() -> None:
 
 
 def test_test_lists_in_conftest_name_existing_files() -> None:
-    """Otherwise a slow module that is moved would silently become part of `make test`."""
-    prefixes = (*tiers.PREFIXES, *conftest.FAILOVER, *conftest.REAL_STARTS)
-    assert not [prefix for prefix in prefixes if not any(ROOT.glob(prefix.partition("::")[0] + "*"))]
+    """Otherwise a module that is moved would silently lose its settings."""
+    prefixes = (*conftest.FAILOVER, *conftest.REAL_STARTS)
+    assert not [prefix for prefix in prefixes if not any(ROOT.glob(prefix + "*"))]
+
+
+def test_slow_modules_have_a_tier_mark() -> None:
+    """A new integration test or simulation without one would silently become part of `make test`."""
+    modules = [shown(path) for path in ROOT.glob("tests/*/**/test_*.py")]
+    slow = [module for module in modules if not module.startswith(("tests/unit/", "tests/contract/"))]
+    unmarked = [it for it in slow if "quick" in tiers.possible_tiers(it) and "mark.long" not in text_of(ROOT / it)]
+    assert not unmarked, "add `pytestmark = pytest.mark.long` or `.full`; see tests/support/tiers.py"
 
 
 def test_tiers_are_within_their_budgets() -> None:

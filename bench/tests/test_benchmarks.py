@@ -32,6 +32,8 @@ from dfs.testing.cluster import ClusterUnderTest
 from tests.support import ssh
 from tests.support.frontends.s3 import new_credentials, running_gateway
 
+pytestmark = pytest.mark.full
+
 ROOT = Path(__file__).parent.parent.parent
 REMOTE = {"dfs"} if is_permitted() else set()
 DFS = {*REMOTE, "dfs, same machine"}

@@ -15,6 +15,8 @@ from bench.harness.figures import SCHEMA, Calibration, Figure, Key, Machine, Opt
 from bench.harness.machine import Ticks, file_system, verdict
 from bench.report.table import HEADINGS, noise_lines, rows, show, summary
 
+pytestmark = pytest.mark.long
+
 MACHINE = Machine(2, "a processor", 8 << 30, "6.1.0", "ext4", "3.11.2")
 QUIET = Calibration("calls", 0.010, 0.001, 0.05, 0.0, 0.3)
 

@@ -22,6 +22,8 @@ from dfs.master.state.handlers.table import MUTATIONS
 from tests.support.call_counts import calls_in, count_calls_of_daemons, deviation, sample
 from tests.support.mount.counting import lift_time_limits_of_daemons
 
+pytestmark = pytest.mark.full
+
 SIZES = replace(TINY, sources=50, overwrites=50, commits=30)
 # A new leader would cause a gap in the change feed.
 SETTINGS = {"fsync": "no", "election_timeout_min": "5 s", "election_timeout_max": "6 s"}
@@ -105,7 +107,6 @@ def excessive_costs(inputs, work, cluster, limits, totals, python_calls):
     return found
 
 
-@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not is_mountable(), reason="requires root and /dev/fuse")
 def test_everyday_jobs_stay_within_their_round_trips(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,6 +12,8 @@ from bench.harness import machine
 from bench.harness.figures import Calibration
 from bench.harness.machine import _GET_FLAGS, _TOP_DIRECTORY, spread
 
+pytestmark = pytest.mark.long
+
 
 def flags(directory: Path) -> int:
     fd = os.open(directory, os.O_RDONLY)

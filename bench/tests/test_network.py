@@ -19,6 +19,8 @@ from bench.scale.network.__main__ import load
 from bench.scale.network.results import LIBRARY, MOOSEFS, MOUNT, Row, network_limit, table_line
 from bench.workloads.mount import is_mountable
 
+pytestmark = pytest.mark.long
+
 EQUAL, ONE_SLOW = [100] * 16, [10] + [100] * 15
 ROW = Row("library", "write", LIBRARY, clients=1, rate=10, limit=12.5, cpu=0.5, servers=16, mbit=100, commit="")
 

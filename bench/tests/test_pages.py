@@ -17,6 +17,8 @@ from bench.report import mount_section, page, s3_section
 from bench.report.markdown import HAND_WRITTEN, S3_SECTION
 from bench.workloads import everyday
 
+pytestmark = pytest.mark.long
+
 PUBLISHED = Path(__file__).parents[2] / "docs/reference/performance.md"
 MACHINE = Machine(2, "a processor", 8 << 30, "6.1.0", "ext4", "3.11.2")
 OWN = Figure("delayed", Key(everyday.UNTAR, "dfs"), "files", (2_001.0, 3_004.0, 400.0))

@@ -16,6 +16,8 @@ from bench.harness.network import Network
 from bench.harness.rounds import TINY, Measure, Site, run_group
 from dfs.testing.cluster import ClusterUnderTest
 
+pytestmark = pytest.mark.long
+
 
 class QuietWatch:
     """A fake `Watch` that records each probe in `events`. The third probe reports a slow fsync."""

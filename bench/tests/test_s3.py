@@ -11,6 +11,8 @@ from bench.demo import Failure
 from bench.harness.s3_client import S3Server, read_peers
 from bench.workloads.s3 import Contents
 
+pytestmark = pytest.mark.long
+
 CONTENTS = Contents(random.Random(0).randbytes(1000), 100)
 STORED = bytes(CONTENTS.of(3))
 PEER = '[[peer]]\nname = "Peer 1.0"\nurl = "http://127.0.0.1:1"\naccess_key = "id"\nsecret_key = "secret"\n'

@@ -15,6 +15,7 @@ from tests.support.chaos.namespaces import Namespaces, is_permitted
 from tests.support.credentials import client_with
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.guarantee("Record append is exactly-once"),
     pytest.mark.timeout(240),
     pytest.mark.skipif(not is_permitted(), reason="network partitions require root and network namespaces"),

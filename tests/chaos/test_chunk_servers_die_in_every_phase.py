@@ -19,7 +19,7 @@ from tests.support.chaos.appenders import locate
 from tests.support.chaos.deathtraps import APPEND, COPY, MOMENTS, SEAL, SMALL_WRITE, WRITE, CrashPoints
 from tests.support.credentials import CREDENTIALS, both_clients, client_with
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 SIZE = 700_000  # bytes: one chunk, too large for the small-file path
 SMALL_SIZE = 20_000
 
@@ -122,6 +122,7 @@ def test_append_is_exactly_once_with_a_server_kill_in_every_phase(stage: Stage) 
         )
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("Lost replicas are re-created")
 def test_repair_completes_after_a_server_kill_in_every_phase(stage: Stage) -> None:
     with stage.cluster.client(timeout_s=60) as client:

@@ -11,7 +11,7 @@ from dfs.client import DfsClient
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos.deathtraps import CrashPoints, launcher
 
-pytestmark = [pytest.mark.guarantee("Compaction is invisible"), pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.guarantee("Compaction is invisible"), pytest.mark.full, pytest.mark.timeout(300)]
 SETTINGS = {"garbage_grace": "0 s", "compaction": "no", "election_timeout_min": "300 ms"}
 STEPS = (
     ("after", "state surveyed"),

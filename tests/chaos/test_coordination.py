@@ -8,7 +8,11 @@ from tests.support.chaos import mounts
 from tests.support.swarm import seeds
 from tests.support.swarm.configuration import ACTORS, Configuration, Credential, Round
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(not mounts.is_permitted(), reason="requires root and FUSE")]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not mounts.is_permitted(), reason="requires root and FUSE"),
+]
 DEFAULT, DEFERRING = ("sync", "sync"), ("async", "sync")
 ROUNDS = {
     "names": [Round(protocol, "none", DEFAULT) for protocol in ("mkdir lock", "link lock", "race")],

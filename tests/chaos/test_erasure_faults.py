@@ -32,6 +32,8 @@ from tests.support.erasure.cluster import (
 from tests.support.tiers import sampled
 from tests.support.waiting import wait_for_error
 
+pytestmark = pytest.mark.long
+
 KILLS = sampled(
     itertools.product(STEPS, ("leader", "source", "target")),
     [("during EncodeParity", "source")],  # the simulation writes a parity chunk in one step
@@ -136,6 +138,7 @@ def fill_up(cluster: CodedCluster, disks: list[Path], left_size: int) -> None:
         wait_for_error(lambda: client.put(os.urandom(CHUNK_SIZE), "/refused"), NotEnoughServers)
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("Coded space returns after a delete")
 def test_space_returns_on_full_disks(tmp_path: Path, disks: list[Path]) -> None:
     settings = {"disk_reserve": f"{RESERVE} B", "garbage_grace": "2 s"}

@@ -27,7 +27,7 @@ from tests.support.erasure.layout import layout_of
 from tests.support.erasure.readers import BUCKET, Readers
 from tests.support.tiers import sampled
 
-pytestmark = pytest.mark.guarantee("Coded data survives m failures")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Coded data survives m failures")]
 MASTERS = ("m1", "m2", "m3")
 REAL = f"/{BUCKET}/real"
 CODED_SHARE = 0.7  # the last chunk of a file, or the last pack, may find no group
@@ -74,6 +74,7 @@ def readers(
         yield readers
 
 
+@pytest.mark.full
 def test_converted_files_are_read_from_the_servers_each_time(cluster: CodedCluster, readers: Readers) -> None:
     """A cache would make the other tests pass without decoding anything."""
 
@@ -143,6 +144,7 @@ def test_dfs_chaos_runs_on_a_coded_cluster(cluster: CodedCluster, readers: Reade
     assert start_count() > before, "no server was killed"
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("Every file of the newest backup can be restored")
 @pytest.mark.parametrize(
     "step", sampled(["before backup", "before TrimReplicas", "after TrimReplicas", "end"], ["end"])

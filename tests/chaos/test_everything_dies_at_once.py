@@ -23,7 +23,11 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.credentials import CREDENTIALS, both_clients, client_with, key_access
 
 ROUNDS = int(os.environ.get("DFS_ROUNDS", "3"))
-pytestmark = [pytest.mark.guarantee("Acknowledged writes are durable"), pytest.mark.timeout(120 + 30 * ROUNDS)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.guarantee("Acknowledged writes are durable"),
+    pytest.mark.timeout(120 + 30 * ROUNDS),
+]
 CALL_TIMEOUT_S = 60.0  # long enough to retry across a restart, so that no call has an unknown outcome
 
 

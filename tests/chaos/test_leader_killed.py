@@ -115,6 +115,7 @@ def test_leader_killed_in_every_phase_of_put_and_commit(watched: Watched, client
     assert [status.path for status in client.list("/")] == ["file"]
 
 
+@pytest.mark.long
 @pytest.mark.guarantee("Record append is exactly-once")
 def test_leader_killed_in_every_phase_of_append(watched: Watched, client: DfsClient) -> None:
     """A tail is opened, appended to and sealed by a rename. Each record is stored once, intact and in order."""
@@ -170,6 +171,7 @@ def retrier(watched: Watched) -> Iterator[Retrier]:
     made.close()
 
 
+@pytest.mark.long
 @pytest.mark.guarantee("Requests are applied exactly once")
 def test_leader_killed_in_every_phase_of_rename(watched: Watched, client: DfsClient, retrier: Retrier) -> None:
     """An interrupted rename is atomic, and a retry applies it exactly once."""
@@ -188,6 +190,7 @@ def test_leader_killed_in_every_phase_of_rename(watched: Watched, client: DfsCli
     watched.kill_in_every_phase(rename, "Rename")
 
 
+@pytest.mark.long
 @pytest.mark.guarantee("Requests are applied exactly once")
 def test_leader_killed_in_every_phase_of_delete(watched: Watched, client: DfsClient, retrier: Retrier) -> None:
     """After an interrupted delete the file is in place or in the trash. A retry leaves one restorable trash entry."""

@@ -27,7 +27,7 @@ from tests.support.chaos.namespaces import Namespaces, is_permitted
 from tests.support.chaos.run import run_chaos
 from tests.support.credentials import client_with, key_access
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 MASTERS, SERVERS = ("m1", "m2", "m3"), ("c1", "c2", "c3", "c4")
 CHUNK_SIZE = 64 * 1024
 LONG_TIMEOUT_S, SHORT_TIMEOUT_S = 60.0, 4.0

@@ -12,7 +12,7 @@ import pytest
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.member_cluster import Masters, roles, under_load
 
-pytestmark = pytest.mark.guarantee("Masters change without an outage")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Masters change without an outage")]
 
 
 # Runs a master that blocks at its first Raft message for as long as the file in the first argument exists.
@@ -30,7 +30,6 @@ runpy.run_module("dfs", run_name="__main__")
 """
 
 
-@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_leader_killed_in_the_middle_of_a_change_loses_nothing(tmp_path: Path) -> None:
     with (

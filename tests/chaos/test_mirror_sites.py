@@ -29,7 +29,7 @@ FINISH = Step("during", "target", "FinishPull")
 # No backup pins garbage, so a pull that depends on an unreferenced chunk fails.
 WITHOUT_BACKUPS = (("garbage_grace", "0 s"), ("backup_interval", "0 s"))
 
-pytestmark = pytest.mark.guarantee("A pulled snapshot equals its original")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A pulled snapshot equals its original")]
 
 
 @pytest.fixture(scope="class")
@@ -81,6 +81,7 @@ def measured_pull(mirror: Mirror) -> tuple[int, int]:
 
 
 # These two take dozens of pulls each. As classes they get their own workers, and masters with short logs to replay.
+@pytest.mark.full
 @pytest.mark.timeout(3600)
 class TestKilledPull:
     settings = WITHOUT_BACKUPS
@@ -92,6 +93,7 @@ class TestKilledPull:
         inject_at_every_step(fault, "source", "target")
 
 
+@pytest.mark.full
 @pytest.mark.timeout(3600)
 class TestKilledLeader:
     settings = WITHOUT_BACKUPS
@@ -104,6 +106,7 @@ class TestKilledLeader:
 class TestWithoutBackups:
     settings = WITHOUT_BACKUPS
 
+    @pytest.mark.full
     @pytest.mark.parametrize("history", range(3))
     def test_generated_history_is_mirrored(self, mirror: Mirror, history: int) -> None:
         for _ in range(4):
@@ -114,6 +117,7 @@ class TestWithoutBackups:
         assert not differences(mirror.sites.source.mounted(mirror.source) / ".snapshot/s1", snapshots / "s1")
         assert "same-size-and-mtime" in differences(snapshots / "s1", snapshots / mirror.newest)
 
+    @pytest.mark.full
     @pytest.mark.guarantee("A pull costs what changed")
     def test_only_changed_data_crosses_the_link(self, new_mirror: Mirror) -> None:
         mirror, history, size = new_mirror, new_mirror.history, 8 * CHUNK_SIZE
@@ -136,10 +140,12 @@ class TestWithoutBackups:
     def test_pull_survives_a_killed_leader(self, mirror: Mirror, step: Step) -> None:
         inject(faults.LeaderKilled(mirror, step.site), [step])
 
+    @pytest.mark.full
     def test_pull_resumes_after_the_link_is_cut(self, mirror: Mirror) -> None:
         inject(faults.LinkCutUntilTimeout(mirror), [DIFF_FILE, READ, APPLY])
         inject(faults.LinkCutBriefly(mirror), [READ, DIFF])
 
+    @pytest.mark.full
     def test_expired_base_causes_a_full_comparison(self, mirror: Mirror) -> None:
         fault = faults.BaseExpired(mirror)
         mirror.advance()
@@ -148,10 +154,12 @@ class TestWithoutBackups:
         inject(fault, [DIFF_FILE, BEGIN, DIFF, APPLY])
         inject(faults.BaseExpired(mirror, "target"), [DIFF, READ, APPLY])
 
+    @pytest.mark.full
     def test_compaction_at_both_sites_is_invisible(self, mirror: Mirror) -> None:
         inject(faults.Compaction(mirror), [READ, DIFF_FILE, APPLY])
 
 
+@pytest.mark.full
 class TestWithBackups:
     settings = ()
 

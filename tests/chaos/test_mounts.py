@@ -14,11 +14,12 @@ from tests.support.chaos.mount_checks import KILL_MOUNT, VISIBILITY
 from tests.support.chaos.run import LOAD, run_chaos, select_means
 from tests.support.chaos.sabotage import MOUNT_COMMIT
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 needs_mounts = pytest.mark.skipif(not mounts.is_permitted(), reason=f"mounts require {mounts.REQUIREMENTS}")
 LIGHT = replace(LOAD, think_s=0.2, copy_s=1.0)  # leave the CPU to the mounts
 
 
+@pytest.mark.full
 @needs_mounts
 def test_mount_guarantees_hold_under_faults(tmp_path: Path) -> None:
     plan = sequential_plan("kill-leader", "kill-all-masters") + sequential_plan("kill-server", "pause-server")
@@ -37,6 +38,7 @@ def test_mount_guarantees_hold_under_faults(tmp_path: Path) -> None:
     assert len(exercised) == 4, text
 
 
+@pytest.mark.full
 @needs_mounts
 def test_fsync_without_a_commit_is_detected(tmp_path: Path) -> None:
     for seed in range(1, 5):  # on a busy machine, a short run may have too few reads

@@ -9,7 +9,7 @@ from tests.support.partial.rows import NAMING_S, ROWS, run_row
 from tests.support.partial.site import Site, obstacle
 from tests.support.tiers import sampled
 
-pytestmark = pytest.mark.no_pauses(reason="a paused daemon would be a second fault")
+pytestmark = [pytest.mark.long, pytest.mark.no_pauses(reason="a paused daemon would be a second fault")]
 IN_CI = [("disk-hangs", "leader"), ("only-raft-port", "leader")]
 
 

@@ -17,7 +17,7 @@ from dfs.client import DfsClient
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.credentials import CREDENTIALS, client_with, key_access
 
-pytestmark = [pytest.mark.guarantee("A rolling restart fails no request"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A rolling restart fails no request"), pytest.mark.timeout(300)]
 CALL_TIMEOUT_S = 20.0  # the default for test clusters
 CONTENT = os.urandom(300_000)
 CALLS_BETWEEN = 4  # calls that every client must complete before the next daemon is stopped

@@ -12,7 +12,7 @@ from tests.support.chaos.namespaces import is_permitted
 from tests.support.chaos.run import run_chaos
 from tests.support.chaos.sabotage import SAFETIES
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(400)]
 
 PLANS = {
     "fsync_gate": sequential_plan("kill-all-masters", "kill-all-masters"),

@@ -14,7 +14,7 @@ import pytest
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.chaos.sabotage import launcher
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(400)]
 BROKEN = 1
 RUN_TIMEOUT_S = 320  # a run waits up to 180 s for the cluster to recover
 SETTINGS = {"dead_after": "8 s", "repair_after": "10 s"}  # generous timeouts for a busy machine

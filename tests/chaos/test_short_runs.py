@@ -20,7 +20,7 @@ from tests.support.chaos.faults import kinds, sequential_plan
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 from tests.support.chaos.run import LOAD, run_chaos
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 LIGHT = replace(LOAD, think_s=0.03)  # these tests are about faults, not load
 LATE_S = 60.0  # extra time for the planned faults and recovery on a busy machine
 
@@ -53,6 +53,7 @@ def test_guarantees_hold_under_process_faults(tmp_path: Path) -> None:
     assert all(done.get(f"{name} done", 0) > 5 for name in ("touch", "move", "put", "read", "append")), done
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("Coded data survives m failures")
 def test_guarantees_hold_with_erasure_coding(tmp_path: Path) -> None:
     plan = sequential_plan("kill-leader") + sequential_plan("damage-server", "kill-server")
@@ -68,6 +69,7 @@ def test_guarantees_hold_under_network_partitions(tmp_path: Path) -> None:
     check_clean(report, ("isolate-leader", "deafen-leader"), 2)
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("Acknowledged writes are durable")
 @pytest.mark.skipif(not small_disks.is_permitted(), reason="small disks need root, loop devices and ext4")
 def test_guarantees_hold_under_power_loss_and_disk_faults(tmp_path: Path) -> None:
@@ -110,6 +112,7 @@ def test_power_is_restored_while_another_mount_namespace_holds_the_disk(tmp_path
             assert (disk / "file").read_bytes() == content
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("Metadata is linearizable")
 @pytest.mark.skipif(not clocks.is_possible(), reason="clock faults require a C compiler and glibc")
 def test_guarantees_hold_under_clock_jumps(tmp_path: Path) -> None:

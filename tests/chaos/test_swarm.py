@@ -28,9 +28,10 @@ VERSIONED_SEED = 205
 WATCH_SEED = 1
 SEEDS = (4, WRITE_BACK_SEED, 126, VERSIONED_SEED)
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", SEEDS)
 def test_features_work_together(seed: int, tmp_path: Path) -> None:
     """Without root or FUSE, the seed runs without its mounts. test_coordination.py has the rounds."""

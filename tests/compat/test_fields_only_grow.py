@@ -24,6 +24,8 @@ import dfs
 from dfs.net.messages import Message, base
 from tests.compat.commands import ROOT
 
+pytestmark = pytest.mark.long
+
 LIST = ROOT / "tests" / "data" / "compat" / "fields.txt"
 PACKAGES = {  # package -> its prefix in the list
     "net": "net",

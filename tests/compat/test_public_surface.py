@@ -27,7 +27,7 @@ from tests.compat.commands import ROOT, Commands, summary
 from tests.compat.library import breaking_changes, library_surface
 from tests.compat.released_programs import check_program_works
 
-pytestmark = pytest.mark.guarantee("Existing programs keep working")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Existing programs keep working")]
 
 
 DATA = ROOT / "tests" / "data" / "compat"

@@ -34,7 +34,7 @@ from tests.compat.releases import LAST_RELEASE, RELEASES, last_release_at, sourc
 from tests.support.chaos.namespaces import Namespaces, is_permitted
 from tests.support.tiers import sampled
 
-pytestmark = [pytest.mark.guarantee("Upgrades are rolling and reversible"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Upgrades are rolling and reversible"), pytest.mark.timeout(300)]
 FIRST, PREVIOUS_LEVEL = last_release_at(1), last_release_at(LEVEL - 1)
 CLUSTER_INI = ROOT / "tests" / "data" / "compat" / "cluster-v1.ini"
 WRITER = ROOT / "tests" / "compat" / "programs" / "steady_writer.py"

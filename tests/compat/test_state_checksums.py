@@ -17,6 +17,8 @@ from tests.compat.commands import ROOT
 from tests.compat.releases import LAST_RELEASE, RELEASES, last_release_at, source_of
 from tests.support.sim.raft.state_logs import StateLog, checksum_of, random_log
 
+pytestmark = pytest.mark.long
+
 SAME_LEVEL = [commit for commit, level in RELEASES.items() if level == LEVEL]
 SEEDS = range(int(os.environ.get("SEEDS", "8")))
 PROGRAM = ROOT / "tests" / "compat" / "programs" / "replay_log.py"

@@ -10,8 +10,9 @@ import pytest
 
 from tests.compat.store import store
 
+pytestmark = pytest.mark.full
 
-@pytest.mark.full
+
 @pytest.mark.timeout(900)  # waits for a lock to expire, and for a file version to settle
 def test_archive_is_created_and_never_overwritten(tmp_path: Path) -> None:
     archive = tmp_path / "stored-new.tar.xz"

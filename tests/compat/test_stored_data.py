@@ -27,6 +27,8 @@ from tests.compat.survey import differences, sha256, survey, tree, with_defaults
 from tests.compat.third_release import check_objects_and_key, follow_new_addresses, level3_state, restored_file_count
 from tests.support.tiers import sampled
 
+pytestmark = pytest.mark.long
+
 ARCHIVES = sorted((ROOT / "tests" / "data" / "compat").glob("stored-*.tar.xz"))
 CI_ARCHIVES = [ARCHIVES[RELEASES[LAST_RELEASE] - 1]]  # CI has time only for that of the last release
 
@@ -54,7 +56,7 @@ def test_archive_of_the_last_format_was_created_by_a_release() -> None:
 
 
 @pytest.mark.guarantee("Stored data stays readable")
-@pytest.mark.parametrize("state", ["killed", "clean"])
+@pytest.mark.parametrize("state", sampled(["killed", "clean"], ["killed"]))
 @of_archives(ARCHIVES)
 def test_archived_cluster_opens_intact_and_is_writable(archive: Path, state: str, tmp_path: Path) -> None:
     cluster_ini, expected = unpack(archive, state, tmp_path)

@@ -19,6 +19,8 @@ from dfs.rules.small_data import VOLUME_CHUNK_MAX
 from dfs.testing.replicas import content, put
 from tests.support.doubles.memory_store import MemoryStore
 
+pytestmark = pytest.mark.long
+
 CAPACITY = 16 * 1024 * 1024
 WAYS = {"volumes": VOLUME_CHUNK_MAX, "files": 0}  # the largest chunk stored in a volume
 SIZES = [1, BLOCK_SIZE - 1, BLOCK_SIZE, BLOCK_SIZE + 1, 3 * BLOCK_SIZE + 17, 5 * 1024 * 1024]

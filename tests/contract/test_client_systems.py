@@ -31,7 +31,7 @@ from tests.support.frontends.client_systems import (
     wine_server,
 )
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 SYSTEMS = ["windows"] if WINDOWS_VARIABLE in os.environ else ["macos", pytest.param("linux", marks=pytest.mark.full)]
 SYSTEMS = [THIS_SYSTEM] if IS_NATIVE else SYSTEMS
 on_windows = pytest.mark.skipif(SYSTEMS != ["windows"], reason="it needs Windows; run `make windows`")

@@ -51,6 +51,8 @@ from dfs.rules.checksum import crc32c
 from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import wait_until
 
+pytestmark = pytest.mark.long
+
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
 OTHER_KEY = ClusterKey.from_secret(b"t" * 32, "demo")
 TIMEOUT_S = 60.0  # generous for every operation here, but well below the test timeout

@@ -22,6 +22,8 @@ from dfs.raft.replicated_log import ReplicatedLog
 from dfs.rules.feature_level import LEVEL_FIRST
 from tests.support.doubles.memory_log import MemoryGroup
 
+pytestmark = pytest.mark.long
+
 NAMES = ("m1", "m2", "m3")
 RETRY_TIMEOUT_S = 40.0  # timeout for a condition, allowing for a busy machine
 CALL_S = 20.0

@@ -23,6 +23,8 @@ from dfs.rules import acl
 from tests.differential.differences import seeds
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 IS_ROOT = os.geteuid() == 0
 KINDS = ["directory"] * 3 + ["file"] * 3 + ["hard link"] * 4 + ["symlink", "fifo"] + ["device"] * IS_ROOT
 

@@ -26,6 +26,8 @@ from tests.differential.fsspec_calls import ALIASES, NAMES, Call, Generator, Loc
 from tests.differential.fsspec_reference import Reference
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 CALLS = 150  # per seed
 CALLS_PER_TREE = 30  # then the trees are generated again, before they become empty or huge
 EXEMPT = {

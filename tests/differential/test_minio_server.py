@@ -20,6 +20,7 @@ from tests.support.frontends.certificate import write_certificate
 from tests.support.tiers import sampled
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.skipif(not (minio.PROGRAM and shutil.which("mc")), reason="needs minio and mc; run `make programs`"),
     pytest.mark.timeout(300),
 ]

@@ -55,6 +55,7 @@ TMPFS = Path("/dev/shm")
 SETUPS = [("sync",), ("async",), ("low-memory",), ("sync", "low-memory"), ("async", "sync")]
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.skipif(os.geteuid() != 0, reason="changing users and owners requires root"),
     pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable() or "FUSE is available"),
     pytest.mark.timeout(600),
@@ -182,6 +183,7 @@ def test_second_client_sees_what_was_unsent_at_a_fault(runner: Runner, faulty: F
     assert faulty.injected[fault] > count, "the mount never had unsent changes"
 
 
+@pytest.mark.full
 def test_trees_match_after_a_remount(cluster: ClusterUnderTest, runner: Runner) -> None:
     """With close=async, `dfs umount` must write back the last changes."""
     with contextlib.ExitStack() as stack:

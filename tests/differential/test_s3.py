@@ -18,6 +18,7 @@ from tests.support.frontends.s3 import new_credentials, running_gateway
 STEPS = 60
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.guarantee("The gateway answers like MinIO, and refuses only missing features"),
     pytest.mark.skipif(minio.PROGRAM is None, reason="minio is not on PATH (conda-forge: minio-server)"),
 ]

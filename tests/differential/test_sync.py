@@ -36,7 +36,7 @@ from dfs.sync.patterns import Rule, Rules
 from tests.differential.differences import intended, sampled_seeds
 from tests.support.in_process.cluster import MemoryCluster
 
-pytestmark = pytest.mark.skipif(shutil.which("rsync") is None, reason="rsync is not installed")
+pytestmark = [pytest.mark.long, pytest.mark.skipif(shutil.which("rsync") is None, reason="rsync is not installed")]
 
 CHUNK_SIZE = 256 * 1024
 SHARED_MEMORY = Path("/dev/shm")

@@ -10,6 +10,8 @@ import pytest
 from dfs.fsspec.clients import close_clients
 from dfs.testing.cluster import ClusterUnderTest
 
+pytestmark = pytest.mark.full
+
 ROOT = Path(__file__).parents[2]
 BEFORE_REFERENCE = "<!-- reference: generated -->"
 

@@ -18,6 +18,8 @@ from dfs.config import MIB
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.memory_use import peak_size
 
+pytestmark = pytest.mark.full
+
 PROGRAM = (sys.executable, "-P", "-m", "tests.support.memory_use")
 SMALL, LARGE = 32, 192  # file sizes in MiB
 GROWTH_MAX = 48 * MIB  # allowance for allocator variation; the large file is 160 MiB larger

@@ -21,6 +21,8 @@ from dfs.testing.cluster import wait_until
 from dfs.web import errors as web_errors
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("states", "number", "status"),

@@ -20,7 +20,7 @@ from tests.support.call_counts import calls_in, count_calls_of_daemons, counted_
 from tests.support.frontends.s3 import new_credentials, running_gateway
 from tests.support.sim.raft.single import SingleNode
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 REPETITIONS = 30
 # Timers run this code so often that no request on a busy machine misses them. Raft has a test without timers.

@@ -20,7 +20,11 @@ from dfs.net.security.auth import ClusterKey
 from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest
 
-pytestmark = [pytest.mark.guarantee("Stored data and the secret are private"), pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.guarantee("Stored data and the secret are private"),
+    pytest.mark.timeout(240),
+]
 PRIVATE = 0o077  # group and other permission bits
 
 
@@ -81,6 +85,7 @@ def content_of(path: Path) -> bytes:
         return b""
 
 
+@pytest.mark.full
 def test_secret_appears_only_in_its_own_file(cluster: ClusterUnderTest) -> None:
     secrets = secrets_of(cluster)
     assert found_in(b"x" + secrets["its text"].upper() + b"y", secrets), "control: the search finds a planted secret"

@@ -20,6 +20,8 @@ from dfs.s3.protocol.documents import timestamp
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level
 
+pytestmark = pytest.mark.long
+
 IN_1960_NS = -315_619_200_000_000_000 + 123_456_789
 TIMES_NS = (IN_1960_NS, -1_000_000, -1001, -1000, -1, 0, 1)  # -1 microsecond is TIME_NOW, and 0 ms means "now"
 

@@ -15,6 +15,8 @@ from dfs.rules.ids import id_text
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.scenarios import simulated
 
+pytestmark = pytest.mark.long
+
 
 async def follow(cluster, request):
     """Repeat a request with the short timeout of a client; return its reply and the progress that was reported."""

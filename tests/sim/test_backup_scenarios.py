@@ -17,7 +17,7 @@ from tests.support.sim.cluster.regressions import REGRESSIONS
 from tests.support.sim.cluster.scenarios import simulated, wait_for_leader
 from tests.support.sim.source_mutations import Mutations
 
-pytestmark = pytest.mark.guarantee("Every file of the newest backup can be restored")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Every file of the newest backup can be restored")]
 
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects

@@ -12,6 +12,8 @@ from tests.support.sim.cluster.history import LAYOUTS, VERSIONED_FIRST, History
 from tests.support.sim.cluster.regressions import REGRESSIONS
 from tests.support.tiers import sampled
 
+pytestmark = pytest.mark.long
+
 SEEDS = int(os.environ.get("SEEDS", len(LAYOUTS) + 5))
 CI_SEEDS = range(0, SEEDS, 1 if "SEEDS" in os.environ else 2)
 
@@ -24,7 +26,7 @@ def test_no_deletion_loses_data_and_the_cluster_heals(seed):
     assert events["replica deleted"] or events["start without disks"], "masters that start empty delete nothing"
 
 
-@pytest.mark.parametrize("number", sampled(range(SEEDS), range(SEEDS if "SEEDS" in os.environ else 2)))
+@pytest.mark.parametrize("number", sampled(range(SEEDS), range(SEEDS if "SEEDS" in os.environ else 1)))
 def test_file_versions_keep_their_bytes_and_locks(number):
     assert History(VERSIONED_FIRST + number).run().events["version ID returned"]
 

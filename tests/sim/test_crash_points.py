@@ -24,9 +24,10 @@ from tests.support.sim.crash_points.operations import OPERATIONS
 from tests.support.sim.crash_points.world import CrashPoints, CrashWorld, Fault
 from tests.support.tiers import sampled
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 AT_EVERY_STEP = (Fault.ANSWER_LOST, Fault.DIES_BEFORE)
 OTHERS_EVERY = 6  # steps, counted back from the last one
+CI_OPERATIONS = OPERATIONS.keys() - {"append", "compact", "put-large", "put-replace", "repack"}
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +38,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CrashWorld]:
 
 
 @pytest.mark.guarantee("Interrupted operations leave no partial state")
-@pytest.mark.parametrize("name", OPERATIONS)
+@pytest.mark.parametrize("name", sampled(OPERATIONS, CI_OPERATIONS))
 @pytest.mark.parametrize("is_whole", sampled([False, True], [False]), ids=["sample", "whole"])
 def test_interrupted_operation_loses_and_leaks_nothing(world: CrashWorld, name: str, is_whole: bool) -> None:
     points = CrashPoints(world, f"{name}-whole" if is_whole else name, OPERATIONS[name])
@@ -65,6 +66,7 @@ def forget_appenders(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(TailTable, "seeds", lambda _table, _inode: ())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("mutation", "name"),
     [(keep_orphans, "put-large"), (forget_outcomes, "concat"), (forget_appenders, "append-record")],

@@ -15,6 +15,8 @@ from tests.support.sim.cluster.disk import BLOCKS, Copy
 from tests.support.sim.cluster.scenarios import simulated
 from tests.support.sim.cluster.servers import SimServer
 
+pytestmark = pytest.mark.long
+
 
 def failing_copies():
     """Make every copy order fail. The mock records the server and the order of each attempt."""

@@ -17,6 +17,8 @@ from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.files import Files
 from tests.support.sim.cluster.scenarios import simulated, wait_for_leader, wait_until
 
+pytestmark = pytest.mark.long
+
 DELEGATE = b"d" * 16
 TIMEOUT_S = m.RECALL_TIMEOUT_MS / 1000
 

@@ -19,6 +19,8 @@ from tests.support.sim.deletion_model.properties import BELOW_GOAL, LAST_COPY, N
 from tests.support.sim.deletion_model.worlds import WORLDS
 from tests.support.sim.source_mutations import Detection, Mutation
 
+pytestmark = pytest.mark.long
+
 
 @cache
 def coverage_of(world: str) -> Coverage:

@@ -31,7 +31,7 @@ from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, sim
 from tests.support.sim.cluster.servers import SimServer
 from tests.support.sim.source_mutations import Mutations
 
-pytestmark = pytest.mark.guarantee("Needed replicas are never removed")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Needed replicas are never removed")]
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects
 
@@ -819,6 +819,7 @@ async def test_a_new_leader_cancels_a_deletion_that_waits_for_its_keeper(cluster
     assert not cluster.events["replica deleted"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=str)
 def test_the_fault_is_detected_when_it_is_put_back(mutation):
     mutation.check_detected()

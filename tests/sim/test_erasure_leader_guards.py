@@ -40,6 +40,8 @@ from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, res
 from tests.support.sim.cluster.servers import CAPACITY
 from tests.support.sim.source_mutations import Mutations
 
+pytestmark = pytest.mark.long
+
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects
 
@@ -647,6 +649,7 @@ async def test_a_removal_fails_if_the_server_becomes_needed_meanwhile(cluster):
         await cluster.ask(m.RemoveServer(parity.name))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=str)
 def test_the_removal_of_a_guard_is_detected(mutation):
     mutation.check_detected()

@@ -17,6 +17,8 @@ from tests.support.sim.cluster.scenarios import convert, put_cold, restart_maste
 from tests.support.sim.cluster.servers import SimServer
 from tests.support.sim.source_mutations import Mutations
 
+pytestmark = pytest.mark.long
+
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects
 

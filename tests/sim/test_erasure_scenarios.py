@@ -28,6 +28,8 @@ from tests.support.sim.cluster.scenarios import (
     wait_until_idle,
 )
 
+pytestmark = pytest.mark.long
+
 
 def weakest(cluster):
     return cluster.oracle.protection.weakest()

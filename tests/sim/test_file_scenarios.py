@@ -16,6 +16,8 @@ from tests.support.sim.cluster.regressions import REGRESSIONS
 from tests.support.sim.cluster.scenarios import restore_newest, simulated
 from tests.support.sim.source_mutations import Mutations
 
+pytestmark = pytest.mark.long
+
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects
 

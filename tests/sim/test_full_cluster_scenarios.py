@@ -13,6 +13,8 @@ from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.network import FromKey
 from tests.support.sim.cluster.scenarios import convert, simulated, wait_for_leader
 
+pytestmark = pytest.mark.long
+
 LABELS = ("lost", "overwritten", "rejected", "superseded", "uncertain-3")  # of the copies that a mount saves
 LONG_GRACE = {"garbage_grace_s": 600.0}
 

@@ -29,6 +29,8 @@ from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy
 from tests.support.sim.cluster.scenarios import convert, homes_of, put_cold, simulated
 from tests.support.sim.source_mutations import Mutations
 
+pytestmark = pytest.mark.long
+
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects
 

@@ -22,7 +22,7 @@ from tests.support.sim.cluster.scenarios import (
     wait_until,
 )
 
-pytestmark = pytest.mark.guarantee("No identifier is issued twice")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("No identifier is issued twice")]
 
 DAY_S = 86_400
 

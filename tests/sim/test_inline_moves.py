@@ -26,7 +26,7 @@ from dfs.net.parts import ReplicaReport
 from tests.support.sim.crash_points.world import CrashWorld
 from tests.support.waiting import wait_for_error
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 FILES = {"a": b"one" * 100, "b": b"two", "c": b"three" * 700}
 MOVES_MAX = 3  # to move everything; replicas from an interrupted move count once they are reported
 

@@ -20,6 +20,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import begin
 from tests.support.mount.machine import Machine
 
+pytestmark = pytest.mark.long
+
 STEPS = 100
 CHANGES = (
     "_write",

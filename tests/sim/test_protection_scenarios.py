@@ -31,7 +31,7 @@ from tests.support.sim.source_mutations import Mutations
 
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects
-pytestmark = pytest.mark.guarantee("Healthy means protected")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Healthy means protected")]
 
 
 def codes(cluster, effect=Effect.DEGRADED):

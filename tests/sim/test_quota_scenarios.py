@@ -15,7 +15,7 @@ from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.scenarios import simulated, wait_until
 from tests.support.sim.source_mutations import Mutations
 
-pytestmark = pytest.mark.guarantee("Quotas are exact")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Quotas are exact")]
 
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects

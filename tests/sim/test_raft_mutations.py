@@ -18,6 +18,8 @@ from tests.support.sim.raft.mutations import MUTATIONS, run_mutated
 from tests.support.sim.raft.plan import MEMBERS_FIRST
 from tests.support.sim.raft.simulation import run
 
+pytestmark = pytest.mark.full
+
 SEARCHED = 2000  # every mutation must be detected within this many seeds
 KILLERS = {
     "journal_not_synced": 0,

@@ -16,6 +16,8 @@ from tests.support.sim.raft.partial_failures import PARTIAL_FAILURES
 from tests.support.sim.raft.plan import MEMBERS_FIRST, Plan
 from tests.support.sim.raft.simulation import run
 
+pytestmark = pytest.mark.long
+
 SEEDS = range(10)  # test_raft_mutations.py runs 20 others, and `make sim-raft` any number
 REPLAYED = 6
 
@@ -35,6 +37,7 @@ def test_master_that_restarts_on_a_full_disk_rejoins() -> None:
     assert not run(97404).failure
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_seeds_keep_all_invariants_and_replay_exactly() -> None:
     outcomes = [run(seed) for seed in SEEDS]

@@ -24,6 +24,8 @@ from tests.support.sim.cluster.scenarios import (
     wait_until_idle,
 )
 
+pytestmark = pytest.mark.long
+
 
 def list_servers(cluster):
     """Put the chunk servers into the masters' cluster.ini."""

@@ -16,6 +16,8 @@ from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.scenarios import homes_of, simulated, unguarded
 from tests.support.sim.source_mutations import Mutations
 
+pytestmark = pytest.mark.long
+
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dfs.admin.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies
 from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.scenarios import put_cold, restart_masters, restore_newest, simulated
+
+pytestmark = pytest.mark.long
 
 
 async def check_newer_after(cluster, command):

@@ -30,7 +30,7 @@ from tests.support.sim.source_mutations import Mutations
 
 MUTATIONS = Mutations()
 detects = MUTATIONS.detects
-pytestmark = pytest.mark.guarantee("A rollback of the masters deletes nothing")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A rollback of the masters deletes nothing")]
 without_backups = simulated("abc", backup_interval_s=0)  # a backup would pin the garbage, with or without a rollback
 
 YEAR_S = 365 * 86_400

@@ -20,7 +20,7 @@ from dfs.master.state.tree import tails as memory
 from dfs.net.messages import ReplicateRecords
 from tests.support.sim.record_append import run_seed as run
 
-pytestmark = pytest.mark.guarantee("Record append is exactly-once")
+pytestmark = [pytest.mark.full, pytest.mark.guarantee("Record append is exactly-once")]
 
 
 Mutation: TypeAlias = Callable[[pytest.MonkeyPatch], None]

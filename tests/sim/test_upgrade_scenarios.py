@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dfs.net import messages as m
 from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.scenarios import simulated, wait_for_leader
+
+pytestmark = pytest.mark.long
 
 
 @simulated("abcdef", level=LEVEL_FIRST)

@@ -8,6 +8,8 @@ from dfs.rules.partial_names import partial_file_name, upload_name
 from tests.support.sim.cluster.cluster import UPLOAD_KEPT_S
 from tests.support.sim.cluster.scenarios import simulated
 
+pytestmark = pytest.mark.long
+
 
 def saved(directory, target):
     return f"{directory}/{upload_name(target)}/{partial_file_name(target)}"

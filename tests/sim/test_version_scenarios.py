@@ -17,6 +17,8 @@ from tests.support.sim.cluster.regressions import VERSION_FAULTS
 from tests.support.sim.cluster.scenarios import simulated, wait_until
 from tests.support.sim.source_mutations import Mutations
 
+pytestmark = pytest.mark.long
+
 MUTATIONS = Mutations()
 
 

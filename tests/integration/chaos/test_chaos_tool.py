@@ -19,7 +19,7 @@ import pytest
 
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 CLEAN, REFUSED = 0, 2
 SETTINGS = {"replication": "2", "dead_after": "8 s", "repair_after": "10 s"}  # longer than the outages
 
@@ -106,6 +106,7 @@ def state_of(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
+@pytest.mark.full
 def test_throw_away_run_is_clean_and_removes_its_cluster(environ: dict[str, str], tmp_path: Path) -> None:
     report = tmp_path / "report"
     kinds = [word for kind in ("kill-leader", "pause-server", "wipe-server") for word in ("--fault", kind)]
@@ -123,6 +124,7 @@ def test_throw_away_run_is_clean_and_removes_its_cluster(environ: dict[str, str]
     assert chaos(environ, CLEAN, "report", str(report)).startswith("CLEAN")
 
 
+@pytest.mark.full
 @pytest.mark.no_pauses(reason="it observes which daemons are stopped")
 def test_a_run_that_is_killed_is_undone_and_blocks_the_next_one(
     cluster: ClusterUnderTest, environ: dict[str, str]
@@ -148,6 +150,7 @@ def test_a_run_that_is_killed_is_undone_and_blocks_the_next_one(
     assert "nothing is left" in chaos(environ, CLEAN, "undo")
 
 
+@pytest.mark.full
 def test_sigterm_undoes_all_faults_and_is_inconclusive(
     cluster: ClusterUnderTest, environ: dict[str, str], tmp_path: Path
 ) -> None:
@@ -167,6 +170,7 @@ def test_sigterm_undoes_all_faults_and_is_inconclusive(
     assert json.loads((tmp_path / "report" / "report.json").read_text())["outcome"] == "inconclusive"
 
 
+@pytest.mark.full
 def test_a_plan_touches_nothing_and_names_exact_targets(cluster: ClusterUnderTest, environ: dict[str, str]) -> None:
     cluster.wait_settled()
     before = cluster.local.pids()
@@ -193,6 +197,7 @@ def test_a_run_is_refused_where_a_users_file_is_at_risk(cluster: ClusterUnderTes
     assert "no terminal to ask for confirmation" in chaos(environ, REFUSED, "run", "--fault", "kill-leader")
 
 
+@pytest.mark.full
 def test_systemd_faults_use_systemctl(cluster: ClusterUnderTest, environ: dict[str, str], tools: Path) -> None:
     cluster.wait_settled()
     options = ["--seed", "3", "--for", "100s", "--outage-max", "1s", "--systemd"]
@@ -219,6 +224,7 @@ def test_systemd_faults_use_systemctl(cluster: ClusterUnderTest, environ: dict[s
     cluster.wait_settled()
 
 
+@pytest.mark.full
 def test_failing_start_command_aborts_the_run_and_is_retried(
     cluster: ClusterUnderTest, environ: dict[str, str], tools: Path
 ) -> None:

@@ -23,7 +23,7 @@ from dfs.rules.ids import ChunkHandle
 from dfs.testing.cluster import ClusterUnderTest, copy_living, wait_until
 from dfs.testing.replicas import flip
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 MIB = 1 << 20
 DISK_SIZE = 64 * MIB
 WAIT_S = 60.0
@@ -83,6 +83,7 @@ def check_intact(path: Path) -> None:
     assert first_bad_block(data[:length], tail.checksums) is None
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("Disk failures are isolated")
 def test_full_disk_fails_no_put_and_leaves_no_partial_chunk(cluster: ClusterUnderTest) -> None:
     disk = disk_of(cluster, "c1")
@@ -136,6 +137,7 @@ def test_scrubber_finds_and_reports_corruption(cluster: ClusterUnderTest) -> Non
         assert b"".join(client.read("/scrubbed")) == data
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("A copied data directory never replaces its original")
 def test_copied_data_directory_is_refused_and_the_original_keeps_running(cluster: ClusterUnderTest) -> None:
     data = os.urandom(8 * MIB)
@@ -164,6 +166,7 @@ def test_copied_data_directory_is_refused_and_the_original_keeps_running(cluster
         assert b"".join(client.read("/copied")) == data
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("A copied data directory never replaces its original")
 @pytest.mark.parametrize("are_others_gone", [False, True])
 def test_stale_disk_copy_cannot_seal_a_tail(cluster: ClusterUnderTest, are_others_gone: bool) -> None:
@@ -202,6 +205,7 @@ def test_stale_disk_copy_cannot_seal_a_tail(cluster: ClusterUnderTest, are_other
         assert b"".join(client.read("/log")) == (b"before" if are_others_gone else b"before, after")
 
 
+@pytest.mark.full
 def test_unmounted_disk_fails_and_a_wiped_server_rejoins_empty(cluster: ClusterUnderTest) -> None:
     data = os.urandom(8 * MIB)
     disk = disk_of(cluster, "c1")
@@ -237,6 +241,7 @@ def test_unmounted_disk_fails_and_a_wiped_server_rejoins_empty(cluster: ClusterU
         assert cluster.replicas("c1"), "the server accepts new chunks"
 
 
+@pytest.mark.full
 def test_disk_is_drained_to_a_smaller_disk_and_to_another_server_despite_a_crash(tmp_path: Path) -> None:
     settings = {"disk_reserve": "1 MiB", "garbage_grace": "0 s", "replication": "1"}
     cluster = ClusterUnderTest(tmp_path, masters=1, chunk_servers=2, chunk_size=MIB, settings=settings)

@@ -15,7 +15,7 @@ from dfs.client import DfsClient
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest
 from tests.support.credentials import CREDENTIALS, both_clients, side_by_side
 
-pytestmark = [pytest.mark.guarantee("Server failures lose no data"), pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Server failures lose no data"), pytest.mark.timeout(240)]
 SIZE = 32 << 20  # for each of two clients
 
 

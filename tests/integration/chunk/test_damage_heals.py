@@ -19,7 +19,7 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.testing.replicas import StoredReplica
 from tests.support.credentials import client_with
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
 WAIT_S = 90.0
 FLIPPED, TRUNCATED, DELETED = 20, 5, 5
 SERVERS = ("c1", "c2", "c3", "c4")

@@ -17,6 +17,8 @@ from dfs.client import DfsClient
 from dfs.net.parts import NewAttributes
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 Run = Callable[..., str]
 
 

@@ -19,7 +19,7 @@ from dfs.rules.checksum import crc32c
 from dfs.testing.cluster import ClusterUnderTest
 from tests.compat.commands import Commands
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "cli.md"
 _CODE = re.compile(r"`(\w+)`")
 CHUNK = 256 << 10

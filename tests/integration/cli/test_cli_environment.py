@@ -27,7 +27,7 @@ from dfs.net.parts import NewAttributes
 from dfs.net.security.auth import ClusterKey
 from dfs.testing.cluster import ClusterUnderTest
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(240)]
 LARGE = random.Random(1).randbytes(3 << 20)
 
 

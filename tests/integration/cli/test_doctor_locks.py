@@ -16,6 +16,8 @@ from dfs.testing.cluster import ClusterUnderTest
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("setting", ["yes", "no"])
 def test_keys_without_a_limit_are_reported_but_change_no_exit_code(tmp_path, setting):

@@ -8,6 +8,7 @@ import random
 from contextlib import closing
 from functools import partialmethod
 
+import pytest
 from click.testing import CliRunner
 
 from dfs.cli.context import Cli
@@ -17,6 +18,8 @@ from dfs.mirror import pull
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.erasure.cluster import CHUNK_SIZE, CodedCluster
 from tests.support.in_process.cluster import MemoryCluster
+
+pytestmark = pytest.mark.full
 
 SETTINGS = {"dead_after": "3 s", "repair_after": "3 s", "compaction": "no", "scrub_period": "0 s"}
 

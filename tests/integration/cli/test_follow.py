@@ -17,7 +17,7 @@ from dfs.errors import DfsError
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.chaos.appenders import PATH, locate, read_journal
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 CHUNK_SIZE = 256 * 1024  # small, so that the records fill several chunks
 RECORDS, SIZE_MAX = 2000, 20_000
 WAIT_S = 120.0

@@ -16,6 +16,8 @@ from dfs.net import messages as m
 from dfs.runtime.clock import Deadline
 from tests.support.in_process.cluster import CAPACITY, MemoryCluster
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def cluster(tmp_path):

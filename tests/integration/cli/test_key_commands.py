@@ -21,6 +21,8 @@ from dfs.testing.cluster import ClusterUnderTest
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def admin(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DfsClient]:
@@ -217,7 +219,6 @@ def test_keys_need_a_finished_upgrade(tmp_path: Path) -> None:
         assert "finish-upgrade" in Dfs(client).error(*create("early"))
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_real_master_disconnects_audits_and_disables_after_import(tmp_path: Path) -> None:
     cluster = ClusterUnderTest(tmp_path, masters=1, chunk_servers=1)

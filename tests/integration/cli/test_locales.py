@@ -13,7 +13,7 @@ import pytest
 
 from dfs.testing.cluster import ClusterUnderTest
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(240)]
 NAME = "é日本€.txt"
 Environment = dict[str, str]
 

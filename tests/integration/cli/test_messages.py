@@ -10,6 +10,8 @@ from dfs.net.messages.compaction import SpaceUsage
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def client(tmp_path):

@@ -14,7 +14,7 @@ from dfs.paths import NAME_SIZE_MAX, PATH_SIZE_MAX
 from dfs.testing.cluster import ClusterUnderTest
 from tests.compat.commands import Commands
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 CHUNK = 1 << 20
 BLOCK = 64 << 10
 ODD_NAMES = [

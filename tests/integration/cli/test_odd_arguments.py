@@ -23,7 +23,7 @@ from dfs.cli.group import cli
 from dfs.cli.registry import COMMANDS, HIDDEN
 from dfs.testing.cluster import ClusterUnderTest
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 CALLS = 300  # a random sample of command lines; set SEED for another one
 DAEMONS = frozenset({"up", "down", "init", "install", "master", "chunk", "chaos", "s3", "web", "serve", "server"})
 WRITERS = frozenset({"get", "getmerge", "sync", "admin"})  # commands that write local files

@@ -24,6 +24,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level
 from tests.support.resuming import CountedTransfer, short_steps
 
+pytestmark = pytest.mark.long
+
 MIB = 1024 * 1024
 BLOCK = 64 * 1024
 TIME_NS = 1_234_567_890_123_456_789

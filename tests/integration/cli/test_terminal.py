@@ -14,6 +14,8 @@ import pytest
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.forking import ForkServer
 
+pytestmark = pytest.mark.long
+
 HOST = "storage-node-01.rack-12.frankfurt.example.com"
 DIRECTORY = "/projects/quarterly reports of the finance team"
 FILE = f"{DIRECTORY}/revenue by region.csv"

@@ -15,6 +15,8 @@ from dfs.master.metrics import findings_family
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def cluster(tmp_path):

@@ -17,6 +17,8 @@ from dfs.client import DfsClient
 from dfs.rules.formatting import utc_time
 from dfs.testing.cluster import ClusterUnderTest
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60.0
 ODD_NAME = b"/w/a b\n\xff"
 

@@ -18,6 +18,8 @@ from dfs.rules.checksum import crc32c
 from dfs.runtime.clock import Deadline
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:

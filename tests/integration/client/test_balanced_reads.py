@@ -20,6 +20,8 @@ from dfs.testing.cluster import WAIT_S
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 CHUNK = os.urandom(5 * MIB)
 DATA = CHUNK[: 4 * MIB]
 

@@ -47,6 +47,8 @@ from dfs.runtime.clock import Deadline
 from tests.support.credentials import both_credentials
 from tests.support.waiting import wait_for_error
 
+pytestmark = pytest.mark.long
+
 KEY = ClusterKey.from_secret(b"s" * 32, "test")
 ACCESS_KEY = ClusterKey.from_access_key(KEY.derive_access_key(b"k" * 16, 1))
 OTHER_KEY = ClusterKey.from_secret(b"x" * 32, "test")

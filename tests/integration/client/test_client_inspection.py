@@ -12,6 +12,8 @@ from dfs.errors import NotFound
 from dfs.net.probes import Finding
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 
 def test_verify_checks_every_replica_on_its_server(tmp_path: Path) -> None:
     with MemoryCluster(tmp_path, chunk_servers=4) as cluster, cluster.client() as client:

@@ -32,6 +32,8 @@ from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 CHUNK = 8 * 1024 * 1024
 
 

@@ -38,6 +38,8 @@ from dfs.testing.replicas import put
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 
+pytestmark = pytest.mark.long
+
 CHUNK = 256 * 1024
 SIZES = [0, 1, BLOCK_SIZE, CHUNK - 1, CHUNK, CHUNK + 1, 5 * CHUNK + 12_345]
 

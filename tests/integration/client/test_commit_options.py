@@ -15,6 +15,8 @@ from dfs.net.parts import CONTENT_XATTRS
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.fuse_mounts import MountPair
 
+pytestmark = pytest.mark.long
+
 MIB = 1024 * 1024
 DIGEST, NOTE = (CONTENT_XATTRS + "digest", b"1"), ("user.note", b"2")
 BOTH = NewAttributes(xattrs=(DIGEST, NOTE))

@@ -24,6 +24,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import Machine
 
+pytestmark = pytest.mark.long
+
 BLOCK = 4096
 
 

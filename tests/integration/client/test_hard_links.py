@@ -21,6 +21,8 @@ from dfs.testing.memory_client import MemoryClient
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:

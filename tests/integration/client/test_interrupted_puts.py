@@ -17,7 +17,7 @@ from dfs.rules.ids import ChunkHandle
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
-pytestmark = pytest.mark.guarantee("An interrupted put releases its space")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("An interrupted put releases its space")]
 
 
 CHUNK = 256 * 1024

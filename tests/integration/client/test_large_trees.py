@@ -16,6 +16,8 @@ from dfs.master.state.handlers import content_commands, tree_commands, tree_step
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 NAMES = [*(f"flat/{number:02}" for number in range(30)), "a/b/c/deep", "a/b/other", "z"]
 
 

@@ -44,6 +44,8 @@ from tests.support.credentials import both_credentials
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, info, soon, token
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 CHUNK = 512 * 1024
 LOCAL = ReadRules(local=True, hedged=False)
 HEDGED = ReadRules(local=False, hedged=True)

@@ -22,6 +22,8 @@ from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, CallId, FileLock
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:

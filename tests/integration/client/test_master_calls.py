@@ -17,6 +17,8 @@ from dfs.errors import QuotaExceeded
 from dfs.net.messages import Message
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 MIB = 1024 * 1024
 LARGE_FILES = 3  # in the local directory `tree`, in addition to ten small files
 

@@ -31,6 +31,8 @@ from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.waiting import wait_for_error
 
+pytestmark = pytest.mark.long
+
 CHUNK = 512 * 1024  # too large to be stored in a volume
 SIZE = 5 * CHUNK + 300_001
 TRANSPORTS = {  # short-circuit and hedged reads, off and on

@@ -37,6 +37,8 @@ from dfs.testing.cluster import wait_until
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 CHUNK = MIB + 512 * 1024  # one and a half 1 MiB buffers
 SIZES = [0, 1, writer.HEAD_SIZE, writer.HEAD_SIZE + 1, CHUNK, CHUNK + 1, 4 * CHUNK - 5]
 

@@ -26,6 +26,8 @@ from tests.support.chaos.namespaces import Namespaces, is_permitted
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.slow_proxy import SlowProxy
 
+pytestmark = pytest.mark.long
+
 DATA = os.urandom(3 * MIB)
 
 

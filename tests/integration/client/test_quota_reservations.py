@@ -25,7 +25,7 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.delegates import Delegate
 from tests.support.in_process.keys import User, content
 
-pytestmark = pytest.mark.guarantee("Quotas are exact")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Quotas are exact")]
 
 SIZE = 1000  # of each write
 DATA = bytes(SIZE)

@@ -17,6 +17,8 @@ from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.waiting import wait_for_error
 
+pytestmark = pytest.mark.long
+
 
 @both_credentials
 def test_chunk_server_timeout_does_not_blame_the_masters(tmp_path: Path) -> None:

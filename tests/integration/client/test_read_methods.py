@@ -13,6 +13,8 @@ from dfs.client import DfsClient
 from dfs.rules.checksum import crc32c
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.full
+
 CHUNK = 128 * 1024
 SMALL, LARGE = os.urandom(500), os.urandom(2 * CHUNK + 777)
 

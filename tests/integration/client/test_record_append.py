@@ -44,7 +44,7 @@ from tests.support.chaos.appenders import AppendChaos, ChaosPlan
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 CHUNK_SIZE = 128 * 1024
 APPENDERS = 4
 RECORDS = 400

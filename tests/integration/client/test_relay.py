@@ -27,6 +27,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.slow_proxy import SlowProxy
 from tests.support.waiting import wait_for_error
 
+pytestmark = pytest.mark.long
+
 
 class Firewall:
     """Blocks the direct connections of blocking clients to one address. The masters connect with asyncio."""

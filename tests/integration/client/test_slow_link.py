@@ -22,7 +22,7 @@ from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.slow_proxy import SlowProxy
 
-pytestmark = pytest.mark.guarantee("A transfer fails only if no byte moves")
+pytestmark = [pytest.mark.full, pytest.mark.guarantee("A transfer fails only if no byte moves")]
 
 STALL_S = 3.0  # of clients and servers
 TRANSFER_S = 5.0  # of a single message

@@ -31,6 +31,8 @@ from dfs.rules.checksum import BLOCK_SIZE
 from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 CHUNK = 256 * 1024
 Run = Callable[..., Result]
 

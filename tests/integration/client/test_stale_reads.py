@@ -12,7 +12,7 @@ import pytest
 from dfs.errors import InvalidArgument, NoQuorum, NotFound
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 CONTENT = bytes(range(256)) * 1000
 
 

@@ -35,6 +35,8 @@ from dfs.runtime.clock import Deadline
 from tests.support.credentials import key_access
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 
+pytestmark = pytest.mark.long
+
 TIMEOUT_S = 0.5
 ENDLESS_S = 86_400.0
 WAIT_S = 60.0  # for all calls of a test, on a busy machine

@@ -19,6 +19,8 @@ from tests.support.in_process.commands import cluster_at_level
 from tests.support.mount.machine import Machine
 from tests.support.watching import WAIT_S, LocalCopy, copying
 
+pytestmark = pytest.mark.long
+
 NEVER = 3600.0
 
 

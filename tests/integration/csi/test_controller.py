@@ -29,6 +29,8 @@ from dfs.net.key_file import KeyFile
 from tests.support.csi.client import MIB, TIMEOUT_S, Provisioner, call, capability, code_of, pairs
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 _roots = (f"/volumes/{number}" for number in itertools.count())
 CLAIM = {"csi.storage.k8s.io/pvc/namespace": "shop", "csi.storage.k8s.io/pvc/name": "orders"}
 
@@ -290,6 +292,7 @@ OPERATIONS = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_a_call_that_was_killed_after_any_change_completes_when_repeated(
     operation, csi, controller, client, root, monkeypatch, copies_in_steps

@@ -18,7 +18,7 @@ from tests.support.csi.driver import ROOT, WAIT_S, running_driver
 from tests.support.mount.fuse_mounts import why_not_mountable
 
 REASON = "bind mounts need root" if os.geteuid() else why_not_mountable()
-pytestmark = pytest.mark.skipif(bool(REASON), reason=REASON)
+pytestmark = [pytest.mark.long, pytest.mark.skipif(bool(REASON), reason=REASON)]
 FULL = pytest.mark.full
 
 

@@ -29,7 +29,7 @@ def why_not_mappable():
 
 
 REASON = why_not_mappable()
-pytestmark = pytest.mark.skipif(bool(REASON), reason=REASON)
+pytestmark = [pytest.mark.long, pytest.mark.skipif(bool(REASON), reason=REASON)]
 TRUSTED = ("trusted.given", b"value")
 
 

@@ -13,6 +13,8 @@ from dfs.client import DfsWriter
 from dfs.fsspec.clients import close_clients
 from dfs.testing.cluster import ClusterUnderTest
 
+pytestmark = pytest.mark.full
+
 JOBS = (  # functions of tests/support/frontends/data_programs.py
     "pandas_parquet",
     "pandas_csv",

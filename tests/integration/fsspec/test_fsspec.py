@@ -29,6 +29,8 @@ from dfs.fsspec.clients import close_clients
 from dfs.fsspec.files import WrittenFile
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def options(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:

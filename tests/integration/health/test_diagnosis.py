@@ -19,7 +19,7 @@ from dfs.config import load_config
 from dfs.rules.ids import id_text
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 SIZES = [150_000] * 11 + [2_500_000]  # chunks that share a file on disk, and three with their own files
 CHUNKS = 14
 OLD = b"old" * 2000  # too large to be stored inline

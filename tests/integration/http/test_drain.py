@@ -9,9 +9,13 @@ import signal
 import subprocess
 from contextlib import closing
 
+import pytest
+
 from dfs.admin.local.cluster import dfs_command
 from dfs.admin.serve.directory import opened
 from dfs.testing.cluster import WAIT_S, wait_until
+
+pytestmark = pytest.mark.long
 
 
 def test_open_and_new_connections_are_served_after_sigterm(tmp_path):

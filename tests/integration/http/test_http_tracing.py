@@ -15,6 +15,8 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.frontends.s3 import new_credentials, running_gateway
 from tests.support.frontends.web import Visitor, running_dashboard
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 30
 PROXY = "--trusted-proxy", "127.0.0.1"
 CLIENT = "192.0.2.1"

@@ -23,6 +23,8 @@ from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InvalidArgument,
 from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
+pytestmark = pytest.mark.long
+
 SLEEPER = [sys.executable, "-c", "import time; print('awake', flush=True); time.sleep(600)"]
 SIGTERM_IGNORING_SLEEPER = [
     sys.executable,

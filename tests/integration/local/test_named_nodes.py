@@ -12,6 +12,8 @@ from dfs.admin.local.ports import free_ports
 from dfs.config import load_config
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture
 def cluster(tmp_path):

@@ -10,7 +10,7 @@ from dfs.admin.local.cluster import LocalCluster
 from dfs.errors import DeadlineExceeded, DfsError
 from dfs.testing.cluster import ClusterUnderTest
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 WAIT_S = 8.0
 # Runs a master that executes DELAY before each piece of its checkpoint (a line of Python; `count` is its number).

@@ -6,6 +6,8 @@ from tests.support.manual.pages import PAGES
 from tests.support.manual.shell import Unavailable, run_page
 from tests.support.tiers import sampled
 
+pytestmark = pytest.mark.long
+
 NEEDS_OTHER_MACHINES = {"kubernetes", "kubernetes-volumes"}  # `make kubernetes` tests these procedures
 
 

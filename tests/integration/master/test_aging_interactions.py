@@ -25,6 +25,8 @@ from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.cluster import CAPACITY
 from tests.support.in_process.compaction import after_copy
 
+pytestmark = pytest.mark.long
+
 GRACE_S = 600
 OLD_LOCATE = m.Locate("/f", takes_inline=True, knows_holes=True)  # as the format 2 client sends it
 

@@ -18,7 +18,11 @@ from dfs.errors import DfsError
 from dfs.net.messages import BackupFile
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
-pytestmark = [pytest.mark.guarantee("Every file of the newest backup can be restored"), pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.guarantee("Every file of the newest backup can be restored"),
+    pytest.mark.timeout(300),
+]
 
 FAST = {"garbage_grace": "0 s", "heartbeat_interval": "200 ms", "dead_after": "3 s"}
 
@@ -50,6 +54,7 @@ def read(client: DfsClient, path: str) -> bytes:
     return b"".join(client.read(path))
 
 
+@pytest.mark.full
 def test_dfs_up_points_to_the_restore_which_brings_back_the_files(tmp_path: Path) -> None:
     settings = {**FAST, "backup_interval": "1 s", "replication": "1"}
     with ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, settings=settings) as cluster:
@@ -80,7 +85,6 @@ def test_dfs_up_points_to_the_restore_which_brings_back_the_files(tmp_path: Path
             wait_until(lambda: newest not in copies(cluster).get("c1", [newest]), 60, "a new backup replaces it")
 
 
-@pytest.mark.long
 def test_every_file_of_the_last_backup_survives_the_loss_of_all_masters_under_load(tmp_path: Path) -> None:
     rng, stop = random.Random(27), threading.Event()
     with (

@@ -32,6 +32,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.compaction import after_copy
 from tests.support.waiting import wait_for_error
 
+pytestmark = pytest.mark.full
+
 KIB = 1024
 CHUNK = 256 * KIB
 

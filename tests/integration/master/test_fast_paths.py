@@ -48,6 +48,8 @@ from dfs.runtime.clock import Deadline
 from dfs.testing.replicas import flip, path_of, put
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, info, loopback_servers, soon, token
 
+pytestmark = pytest.mark.long
+
 Answer = Callable[[Channel, Received], None]  # sends a reply or closes the connection
 PONG = m.Pong("m", "master", "1")
 

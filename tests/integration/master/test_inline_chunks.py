@@ -23,6 +23,8 @@ from dfs.rules.ids import ServerId
 from tests.support.in_process.chunk_counts import held, stored_count
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 SMALL, LARGE = b"small" * 100, bytes(range(256)) * 40
 
 

@@ -12,7 +12,7 @@ from dfs.master import cluster_clock
 from dfs.runtime.clock import SYSTEM_CLOCK
 from tests.support.in_process.cluster import MemoryCluster
 
-pytestmark = pytest.mark.guarantee("One wrong clock is harmless")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("One wrong clock is harmless")]
 
 
 class SteppedClock:

@@ -26,6 +26,8 @@ from dfs.rules.feature_level import LEVEL
 from dfs.runtime.clock import Deadline
 from tests.support.in_process.masters import MasterTrio
 
+pytestmark = pytest.mark.long
+
 
 class Ports:
     """Three masters, each listening on a free loopback port."""

@@ -19,7 +19,7 @@ from dfs.testing.cluster import ClusterUnderTest
 from tests.support.credentials import both_clients, key_access, side_by_side
 from tests.support.timeouts import SHORT_ELECTIONS
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 PIECE_SIZE = 4 << 20
 PIECES = 32
 

@@ -18,7 +18,7 @@ from dfs.net.parts import MasterStatus
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.timeouts import SHORT_ELECTIONS
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(240)]
 CONTENT = bytes(range(256)) * 1000
 WAIT_S = 60.0
 

@@ -17,7 +17,7 @@ from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.member_cluster import Masters, content_of, roles, under_load
 from tests.support.timeouts import PATIENT_ELECTIONS
 
-pytestmark = pytest.mark.guarantee("Masters change without an outage")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("Masters change without an outage")]
 
 
 def key_holder(key_file: Path) -> DfsClient:
@@ -27,7 +27,7 @@ def key_holder(key_file: Path) -> DfsClient:
         return DfsClient.connect(key_file=key_file)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_all_masters_are_replaced_and_resized_under_load_without_a_failed_call(tmp_path: Path) -> None:
     settings = {"replication": "2", **PATIENT_ELECTIONS}  # the single master is joined by others

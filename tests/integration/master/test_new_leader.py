@@ -15,7 +15,7 @@ from dfs.net.security.auth import make_secret
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.waiting import wait_for_master
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(120)]
 
 
 @pytest.mark.parametrize("masters", [1, 3])

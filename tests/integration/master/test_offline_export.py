@@ -11,7 +11,7 @@ import pytest
 from dfs.master.backup.offline_exports import REQUEST_FILE
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 
 def records(export: bytes) -> list[bytes]:

@@ -21,6 +21,8 @@ from dfs.system.files import Sync, publish_file
 from dfs.testing.cluster import wait_until
 from tests.support.in_process.chunk_server import KEY, loopback_servers
 
+pytestmark = pytest.mark.long
+
 Probe = Callable[[str, float], str]
 PASSED_SIZE_MAX = 9000  # bytes in a jumbo frame
 

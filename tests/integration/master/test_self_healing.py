@@ -23,7 +23,7 @@ from dfs.client import DfsClient
 from dfs.net.messages import GetClusterStatusReply
 from dfs.testing.cluster import ClusterUnderTest, copy_living, wait_until
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
 KIB = 1024
 WAIT_S = 60.0
 QUICK = {
@@ -134,6 +134,7 @@ def test_a_copied_data_directory_is_refused_with_the_reason(harness: Harness) ->
     harness.check_bytes()
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("Disk usage is balanced")
 def test_balancing_never_exceeds_balance_rate(tmp_path: Path) -> None:
     """Compares the bytes moved with what the rate allows for the elapsed time, so a slow machine cannot fail it."""

@@ -24,7 +24,7 @@ from dfs.rules.feature_level import LEVEL_INTERVALS
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.in_process.cluster import MemoryCluster
 
-pytestmark = pytest.mark.guarantee("A schedule takes one snapshot per period")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A schedule takes one snapshot per period")]
 
 
 HOUR_MS = 3_600_000
@@ -278,7 +278,6 @@ def test_lateness_depends_on_the_period(period, minutes):
     assert [one.level for observation in seen for one in check_schedules(observation)] == [Level.OK, Level.WARN]
 
 
-@pytest.mark.long
 def test_real_leader_runs_a_schedule_and_doctor_reports_it(tmp_path):
     with ClusterUnderTest(tmp_path, masters=1, chunk_servers=1) as cluster, cluster.client() as client:
         client.snapshots.set_schedule("/", weekly=2)

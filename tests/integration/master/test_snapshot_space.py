@@ -25,6 +25,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs
 from tests.support.in_process.single_master import SERVERS, Master
 
+pytestmark = pytest.mark.long
+
 KIB = 1024
 SECOND_SERVER = ServerId(b"d" * 16)
 DIRECTORIES = ("/", "/a", "/a/b", "/c")

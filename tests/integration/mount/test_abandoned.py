@@ -16,6 +16,8 @@ from tests.support.mount.failed_close import close_without_reply, fail_the_rest,
 from tests.support.mount.machine import refuse
 from tests.support.mount.requests import setattr_
 
+pytestmark = pytest.mark.long
+
 _names = (f"file-{number}" for number in count())
 
 

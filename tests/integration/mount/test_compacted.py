@@ -14,6 +14,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import Machine
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("steps", ["compact append", "append compact", "compact append compact", "compact overwrite"])
 def test_a_delayed_truncation_removes_bytes_that_compaction_has_moved(

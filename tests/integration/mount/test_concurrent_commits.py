@@ -12,6 +12,8 @@ from dfs.master.state.content.extent_tree import PAGE_MAX
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, NewExtent
 
+pytestmark = pytest.mark.long
+
 _paths = (f"/file-{number}" for number in count())
 HOLE = (NewExtent(HOLE_NUMBER, 0, 2),)
 COMMIT = m.CommitFile(NO_CALL, "", (), HOLE, 0, overwrite=True)

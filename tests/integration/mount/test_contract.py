@@ -13,7 +13,7 @@ from tests.support.mount.counting import NEVER_S
 from tests.support.mount.histories import OFFSETS, Call, History
 from tests.support.tiers import sampled
 
-pytestmark = pytest.mark.guarantee("A mount keeps its write contract")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A mount keeps its write contract")]
 each_seed = pytest.mark.parametrize("seed", sampled(seeds(90), seeds(10)))
 
 

@@ -29,6 +29,8 @@ from dfs.testing.cluster import wait_until
 from tests.support.mount.daemon import Server
 from tests.support.mount.machine import HEADER, Machine
 
+pytestmark = pytest.mark.long
+
 PART = k.WRITE_SIZE_MAX
 
 

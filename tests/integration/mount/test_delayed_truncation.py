@@ -25,6 +25,8 @@ from tests.support.mount.daemon import begin
 from tests.support.mount.machine import Machine, node_on, refuse
 from tests.support.mount.requests import setattr_
 
+pytestmark = pytest.mark.full
+
 _names = (f"file-{number}" for number in count())
 
 

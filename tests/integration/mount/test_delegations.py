@@ -34,6 +34,8 @@ from tests.support.mount.client import TappedMountClient
 from tests.support.mount.machine import HEADER, Machine
 from tests.support.mount.requests import setattr_
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 30
 _requests = itertools.count(2, 2)
 

@@ -36,6 +36,7 @@ def test_an_ordinary_session_works(pair: MountPair) -> None:
     assert pair.shell(script) == "one\ntwo\nthree\ntwo\nthr\n0\n"
 
 
+@pytest.mark.long
 def test_moving_a_file_from_the_mount_onto_itself_keeps_it(pair: MountPair) -> None:
     (pair.first / "only").write_text("copy")
     with pytest.raises(AssertionError, match="'/only' are the same file, accessed through a mount"):
@@ -45,6 +46,7 @@ def test_moving_a_file_from_the_mount_onto_itself_keeps_it(pair: MountPair) -> N
     assert pair.shell("ls; cat moved; rm moved") == "moved\ncopy"
 
 
+@pytest.mark.long
 def test_open_sees_all_data_of_a_remote_close(pair: MountPair) -> None:
     pair.shell(
         f"touch {pair.second}/shared; until [ -e shared ]; do sleep 0.1; done"
@@ -63,6 +65,7 @@ for number in range(40):
     pair.shell("rm shared")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "call", ["copy_file_range(source, target, 1 << 20)", "sendfile(target, source, None, 1 << 20)"]
 )
@@ -85,6 +88,7 @@ for size in range(1, 41):
     pair.shell("rm grown copy")
 
 
+@pytest.mark.long
 def test_appends_from_two_mounts_are_all_preserved(pair: MountPair) -> None:
     line = 'for i in $(seq 40); do echo "$0 $i" >> {}/log; done'
     commands = [["bash", "-ec", line.format(folder), name] for folder in (pair.first, pair.second) for name in "ab"]
@@ -94,6 +98,7 @@ def test_appends_from_two_mounts_are_all_preserved(pair: MountPair) -> None:
     assert len(found) == len(set(found)) == 160
 
 
+@pytest.mark.long
 @pytest.mark.guarantee("Open files outlive their names")
 def test_an_open_file_outlives_its_name(pair: MountPair) -> None:
     script = """
@@ -107,6 +112,7 @@ def test_an_open_file_outlives_its_name(pair: MountPair) -> None:
     assert pair.shell(script) == "one\ntwo\ntwo\nlate\nmoved\n1\n26\n"
 
 
+@pytest.mark.long
 def test_only_one_process_can_create_a_lock_file(pair: MountPair) -> None:
     program = f"""
 import os, threading
@@ -127,6 +133,7 @@ for _ in range(20):
     assert pair.run(sys.executable, "-c", program) == ""
 
 
+@pytest.mark.long
 def test_close_reports_an_exceeded_quota(pair: MountPair) -> None:
     pair.shell("mkdir small")
     with pair.cluster.client() as client:
@@ -144,6 +151,7 @@ except OSError as error:
     assert pair.shell("stat -f -c %b small; rm -r small") == "24\n"
 
 
+@pytest.mark.long
 def test_snapshots_are_readable_and_immutable(pair: MountPair) -> None:
     pair.shell("mkdir kept; echo old > kept/f")
     with pair.cluster.client() as client:
@@ -161,11 +169,13 @@ def test_snapshots_are_readable_and_immutable(pair: MountPair) -> None:
     pair.shell("rm -r kept")
 
 
+@pytest.mark.long
 def test_mounts_are_listed(pair: MountPair) -> None:
     listed = json.loads(pair.dfs("mount", "--json"))
     assert {"folder": str(pair.first), "source": "memory:/"} in listed
 
 
+@pytest.mark.long
 def test_programs_continue_when_the_daemon_is_killed(pair: MountPair) -> None:
     place = pair.first.parent / "successors"
     pair.mount(place)
@@ -190,6 +200,7 @@ def test_programs_continue_when_the_daemon_is_killed(pair: MountPair) -> None:
     pair.dfs("umount", str(place))
 
 
+@pytest.mark.long
 def test_restart_hands_a_mount_over_to_the_installed_version(pair: MountPair) -> None:
     place = pair.first.parent / "upgraded"
     pair.mount(place)
@@ -203,6 +214,7 @@ def test_restart_hands_a_mount_over_to_the_installed_version(pair: MountPair) ->
     pair.dfs("umount", str(place))
 
 
+@pytest.mark.long
 def test_a_dead_mount_can_be_mounted_again(pair: MountPair) -> None:
     place = pair.first.parent / "killed"
     pair.mount(place)
@@ -217,6 +229,7 @@ def test_a_dead_mount_can_be_mounted_again(pair: MountPair) -> None:
     assert place not in [found.mount_point for found in mounts()]
 
 
+@pytest.mark.long
 def test_a_foreground_mount_reports_readiness_and_exits_cleanly_on_a_signal(pair: MountPair) -> None:
     place = pair.first.parent / "foreground"
     command = [sys.executable, "-P", "-m", "dfs", "mount", "--foreground", "-o", f"log={place}.log", str(place)]
@@ -231,6 +244,7 @@ def test_a_foreground_mount_reports_readiness_and_exits_cleanly_on_a_signal(pair
     assert mounting.returncode == 0
 
 
+@pytest.mark.long
 def test_a_waiting_mount_works_as_soon_as_the_cluster_responds(pair: MountPair) -> None:
     place = pair.first.parent / "patient"
     options = f"wait,timeout=1s,log={place}.log"

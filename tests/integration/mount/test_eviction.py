@@ -20,6 +20,8 @@ from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.fuse_mounts import TIMEOUT_S, require_permission, why_not_mountable
 
+pytestmark = pytest.mark.long
+
 LIMIT = 100
 PROGRAM = """
 import os, subprocess, sys

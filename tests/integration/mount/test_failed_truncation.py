@@ -23,6 +23,8 @@ from tests.support.mount.failed_close import (
 from tests.support.mount.machine import refuse
 from tests.support.mount.requests import setattr_
 
+pytestmark = pytest.mark.full
+
 
 @pytest.mark.parametrize(
     ("how", "size"), [*(("path", size) for size in (0, 2, 5, 7, 9, 20)), ("handle", 2), ("open", 0)]

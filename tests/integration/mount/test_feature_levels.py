@@ -23,6 +23,8 @@ from tests.support.mount.machine import MANUAL_FEED, Machine
 from tests.support.mount.remote_changes import entries, replace
 from tests.support.mount.requests import errno_of, read, resolve
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(params=[2, LEVEL], ids=["by path", "by inode"])
 def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[MemoryCluster]:

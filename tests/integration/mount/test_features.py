@@ -15,6 +15,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server, copy
 from tests.support.mount.machine import Machine
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:

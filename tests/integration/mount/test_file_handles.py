@@ -19,6 +19,8 @@ from tests.support.mount.daemon import Server
 from tests.support.mount.fuse_mounts import mounted_pair
 from tests.support.mount.machine import Machine
 
+pytestmark = pytest.mark.long
+
 PROGRAM = """
 import ctypes, errno, os, sys
 libc = ctypes.CDLL(None, use_errno=True)

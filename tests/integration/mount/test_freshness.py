@@ -17,6 +17,8 @@ from dfs.testing.cluster import wait_until
 from tests.support.mount.daemon import Server
 from tests.support.mount.machine import MANUAL_FEED, Machine
 
+pytestmark = pytest.mark.long
+
 
 def size_of(machine, node):
     return int.from_bytes(machine.ask(k.GetAttributes(0, 0), node)[24:32], "little")

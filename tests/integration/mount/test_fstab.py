@@ -30,6 +30,7 @@ PRELUDE = """
 """
 
 pytestmark = [
+    pytest.mark.full,
     pytest.mark.skipif(os.geteuid() != 0, reason="a mount namespace requires root"),
     pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable() or "FUSE is available"),
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}"),

@@ -17,7 +17,7 @@ from dfs.net import messages as m
 from dfs.testing.cluster import wait_until
 from tests.support.mount.machine import CHUNK, HEADER, MANUAL_FEED, Machine
 
-pytestmark = pytest.mark.guarantee("A hard mount waits")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A hard mount waits")]
 ATTEMPTS = 3  # that fail in one outage
 LARGE = os.urandom(CHUNK + 1000)
 NAMES = (f"job{number}" for number in itertools.count())

@@ -13,6 +13,7 @@ from tests.support.mount.fuse_mounts import servers, why_not_mountable
 from tests.support.mount.hard_mounts import WRITE, logged, running_site, start
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.guarantee("A hard mount waits"),
     pytest.mark.skipif(bool(why_not_mountable()), reason="needs FUSE"),
 ]

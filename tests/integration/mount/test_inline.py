@@ -19,6 +19,8 @@ from tests.support.in_process.chunk_counts import held, stored_count
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.machine import Machine
 
+pytestmark = pytest.mark.long
+
 LIMIT = m.INLINE_FILE_SIZE_MAX
 
 

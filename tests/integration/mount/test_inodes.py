@@ -25,6 +25,8 @@ from tests.support.mount.machine import MANUAL_FEED, Machine
 from tests.support.mount.remote_changes import entries, replace
 from tests.support.mount.requests import errno_of, names, read, resolve, stat
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:

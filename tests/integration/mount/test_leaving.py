@@ -21,7 +21,7 @@ from dfs.testing.cluster import wait_until
 from tests.support.mount.fuse_mounts import servers, why_not_mountable
 from tests.support.mount.hard_mounts import WRITE, logged, running_site, start
 
-pytestmark = pytest.mark.skipif(bool(why_not_mountable()), reason="needs FUSE")
+pytestmark = [pytest.mark.long, pytest.mark.skipif(bool(why_not_mountable()), reason="needs FUSE")]
 CATCH = "import os, signal, sys; signal.signal(signal.{}, lambda *_: None); {}(sys.argv[1])"
 SAVE = """
 import pathlib, sys

@@ -16,7 +16,7 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server, begin
 from tests.support.mount.fuse_mounts import mounted_pair
 
-pytestmark = pytest.mark.guarantee("A listing on a mount is complete")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A listing on a mount is complete")]
 
 
 NAMES = [f"{number:02}" for number in range(30)]

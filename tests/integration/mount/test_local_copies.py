@@ -17,6 +17,8 @@ from dfs.net.parts import NewAttributes
 from dfs.testing.cluster import wait_until
 from tests.support.mount.machine import refuse
 
+pytestmark = pytest.mark.long
+
 
 def copies(home):
     return list(home.glob(".local/state/dfs/unsent/copies/*"))

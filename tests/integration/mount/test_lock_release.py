@@ -19,6 +19,8 @@ from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server, begin
 
+pytestmark = pytest.mark.long
+
 PROCESS, OPEN_FILE, OTHER = 7, 8, 9  # lock owners
 
 

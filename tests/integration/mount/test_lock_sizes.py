@@ -17,6 +17,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.machine import HEADER, Machine
 from tests.support.mount.requests import read, setattr_, stat
 
+pytestmark = pytest.mark.long
+
 THREAD = 77
 LOCKED = b"".join(k.reply(8))
 OLD = b"8 bytes."

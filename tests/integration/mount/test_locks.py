@@ -11,7 +11,10 @@ import pytest
 
 from tests.support.mount.fuse_mounts import TIMEOUT_S, MountPair, end_server, python, why_not_mountable
 
-pytestmark = pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable() or "it can be mounted")
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable() or "it can be mounted"),
+]
 
 COUNT = """
 import fcntl, os

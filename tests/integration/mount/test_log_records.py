@@ -20,6 +20,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server
 from tests.support.mount.machine import Machine
 
+pytestmark = pytest.mark.long
+
 CHUNK_SIZE = 64 * 1024
 
 

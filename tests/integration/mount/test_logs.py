@@ -17,6 +17,8 @@ from dfs.testing.cluster import wait_until
 from tests.support.mount.machine import Machine
 from tests.support.mount.requests import names
 
+pytestmark = pytest.mark.long
+
 
 def test_a_reader_sees_remote_appends_to_the_tail(here: Machine, there: Machine) -> None:
     node = here.put("followed", b"")

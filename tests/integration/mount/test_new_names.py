@@ -23,6 +23,7 @@ from tests.support.mount.fuse_mounts import cut, require_permission, why_not_mou
 from tests.support.tiers import sampled
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.guarantee("Metadata is linearizable"),
     pytest.mark.skipif(bool(why_not_mountable()), reason="needs FUSE"),
     pytest.mark.skipif(os.geteuid() != 0, reason="the files of other interfaces belong to root"),

@@ -18,6 +18,8 @@ from dfs.net.parts import PORTABLE_XATTR, NewAttributes
 from tests.support.mount.daemon import begin
 from tests.support.mount.machine import CHUNK
 
+pytestmark = pytest.mark.long
+
 DATA = b"0123456789" * (CHUNK // 4)  # committed in several steps
 HEADERS = (("content-type", "text/csv"),)
 STORED = Metadata(len(DATA), hashlib.md5(DATA, usedforsecurity=False).digest(), HEADERS)

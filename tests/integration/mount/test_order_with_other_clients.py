@@ -22,6 +22,8 @@ from tests.support.mount.daemon import Killed, begin, copy
 from tests.support.mount.machine import Machine, node_on, refuse
 from tests.support.mount.requests import setattr_
 
+pytestmark = pytest.mark.full
+
 _names = (f"file-{number}" for number in count())
 VALUES = {"mode": [0o600, 0o644, 0o666], "uid": [0, 11, 21], "gid": [0, 12, 22]}
 FLAGS = {"mode": k.SET_MODE, "uid": k.SET_UID, "gid": k.SET_GID}

@@ -32,6 +32,8 @@ from tests.support.mount.daemon import Server
 from tests.support.mount.machine import CHUNK, HEADER, Machine, mtime_us_in
 from tests.support.mount.requests import acl_of, setattr_
 
+pytestmark = pytest.mark.long
+
 NOBODY = HEADER._replace(uid=65534, gid=65534)
 OLD = b"old content\n"
 NAMES = (f"file-{number}" for number in itertools.count())

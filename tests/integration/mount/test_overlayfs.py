@@ -19,6 +19,8 @@ from dfs.rules.feature_level import LEVEL_WHITEOUTS
 from tests.support.in_process.commands import cluster_at_level
 from tests.support.mount.fuse_mounts import MountPair, mounted_pair
 
+pytestmark = pytest.mark.full
+
 LOWER = """
     mkdir -p lower/{deleted,opaque,replaced,kept/sub,redirected} merged
     for f in appended chmod linked renamed target unlinked {deleted,opaque,replaced,kept/sub,redirected}/file; do

@@ -15,6 +15,8 @@ from dfs.net.parts import NewAttributes, PackedFile
 from tests.support.in_process.keys import EXTENTS, content
 from tests.support.mount.daemon import begin
 
+pytestmark = pytest.mark.long
+
 
 def start_pack(server, *, arrives):
     """Commit the open file as a daemon of format 3 does, up to the point at which it waits for the reply."""

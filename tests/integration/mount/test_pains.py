@@ -17,6 +17,8 @@ from dfs.config import DEFAULT_CONFIG
 from tests.support.memory_use import peak_size
 from tests.support.mount.fuse_mounts import TIMEOUT_S, MountPair, mounted_pair
 
+pytestmark = pytest.mark.long
+
 CALL_TIMEOUT_S = 6  # of the mount whose chunk servers are stopped
 MEMORY_MIB = 2  # the dirty data limit of one mount
 
@@ -27,6 +29,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MountPair]:
         yield found
 
 
+@pytest.mark.full
 def test_stopping_the_cluster_reports_its_mounts(pair: MountPair) -> None:
     config = pair.first.parent / "its own" / "cluster.ini"
     config.parent.mkdir()
@@ -39,6 +42,7 @@ def test_stopping_the_cluster_reports_its_mounts(pair: MountPair) -> None:
     assert "mounted" not in pair.dfs("--config", str(config), "down")
 
 
+@pytest.mark.full
 def test_remote_namespace_changes_become_visible(pair: MountPair) -> None:
     script = """
         first=$PWD; second=$0; mkdir names; seq 20 | sed s,^,names/, | xargs touch
@@ -93,6 +97,7 @@ os.close(fd)
     pair.dfs("umount", str(place))
 
 
+@pytest.mark.full
 def test_dirty_data_stays_within_the_memory_limit(pair: MountPair) -> None:
     place = pair.first.parent / "small"
     place.mkdir()
@@ -111,6 +116,7 @@ for file in files:
     pair.dfs("umount", str(place))
 
 
+@pytest.mark.full
 def test_df_and_stat_report_space_and_owners(pair: MountPair) -> None:
     pair.shell("mkdir limited")
     with pair.cluster.client() as client:

@@ -27,6 +27,8 @@ from tests.support.mount.machine import MANUAL_FEED, Machine
 from tests.support.mount.remote_changes import entries, replace
 from tests.support.mount.requests import errno_of, names, read, resolve, stat
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MemoryCluster]:

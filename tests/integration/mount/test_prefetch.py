@@ -17,6 +17,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import CHUNK, Machine
 
+pytestmark = pytest.mark.long
+
 FILES = {f"f{number:02}": random.Random(number).randbytes(5000 + number) for number in range(12)}
 
 

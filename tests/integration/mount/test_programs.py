@@ -16,6 +16,8 @@ import pytest
 from tests.support.mount.fuse_mounts import MountPair, mounted_pair
 from tests.support.tiers import sampled
 
+pytestmark = pytest.mark.long
+
 LONG_S = 3600.0
 
 GIT = """

@@ -20,6 +20,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.machine import HEADER, Machine
 from tests.support.mount.requests import names
 
+pytestmark = pytest.mark.long
+
 
 def test_a_read_succeeds_during_a_rename_or_unlink(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     look, handles = here.client.open_range, {}

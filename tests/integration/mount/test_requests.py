@@ -34,6 +34,8 @@ from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import HEADER, MANUAL_FEED, Machine
 from tests.support.mount.requests import names
 
+pytestmark = pytest.mark.long
+
 NOCTO = {"has_close_to_open": False}
 
 

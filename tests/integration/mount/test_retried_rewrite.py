@@ -11,6 +11,8 @@ from tests.support.mount.daemon import Server
 from tests.support.mount.failed_close import fail_the_rest, open_without_room
 from tests.support.mount.machine import refuse
 
+pytestmark = pytest.mark.long
+
 CHANGES = {  # of "first", while "rest" waits: the call, the final content, and whether the rest is superseded
     "before": (lambda other, path: other.write_at(path, 4, b"T"), b"firsTrest", False),
     "after": (lambda other, path: other.write_at(path, 9, b"!"), b"firstrest!", False),

@@ -26,6 +26,8 @@ from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import Machine
 from tests.support.mount.requests import acl_of, setattr_, stat
 
+pytestmark = pytest.mark.long
+
 GAP = 70_000  # too large for ranges to be merged
 SET = {"SetAttributes": 1}
 VALIDITY_SIZE = 16  # bytes of a GETATTR reply that precede the attributes

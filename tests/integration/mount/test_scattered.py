@@ -17,6 +17,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Killed, Server, begin, copy
 from tests.support.mount.machine import Machine
 
+pytestmark = pytest.mark.full
+
 KIB, MIB = 1024, 1024 * 1024
 FAR = 70_000  # a stride whose gaps are not filled
 

@@ -17,6 +17,8 @@ from dfs.mount.handlers import open_files
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.machine import HEADER, MANUAL_FEED, Machine
 
+pytestmark = pytest.mark.long
+
 KTHREADD = 2
 
 

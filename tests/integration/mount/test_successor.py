@@ -28,6 +28,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Killed, Server, begin, copy
 from tests.support.mount.requests import setattr_
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def first(cluster: MemoryCluster) -> Iterator[Server]:

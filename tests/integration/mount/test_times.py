@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.mount.fuse_mounts import MountPair, mounted_pair
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MountPair]:

@@ -11,6 +11,8 @@ from dfs.mount.fuse import protocol as k
 from tests.support.mount.failed_close import lose_replies, refuse_large_writes, truncate
 from tests.support.mount.machine import refuse
 
+pytestmark = pytest.mark.full
+
 FLAGS = {"empty": os.O_TRUNC, "rewrite": os.O_TRUNC, "synced rewrite": os.O_TRUNC, "write": 0, "append": os.O_APPEND}
 COMMITS = ("none", "refused", "refused and closed", "request lost", "reply lost", "reply lost and closed")
 CHANGES = ("none", "records", "append", "long put", "short put", "truncation")

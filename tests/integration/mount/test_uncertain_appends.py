@@ -12,6 +12,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server
 from tests.support.mount.requests import errno_of
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def cluster(tmp_path):

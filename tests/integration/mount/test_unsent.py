@@ -77,6 +77,7 @@ def test_a_failed_commit_is_stored_once_after_the_unmount(pair, client, point, e
     assert client.read_file(f"/{point.name}/f")[1] == b"old more data\n"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("outcome", ["stored", "refused"])
 def test_dfs_umount_waits_for_the_changes_of_an_earlier_mount_or_warns(pair, client, point, outcome):
     supervisor = unmount_with_a_failed_commit(pair, client, point)
@@ -108,6 +109,7 @@ def test_a_saved_write_does_not_overwrite_a_later_version(pair, client, point, o
     assert str(copy) in next(point.with_suffix(".state").glob("dfs/unsent/*/not-applied.log")).read_text()
 
 
+@pytest.mark.full
 @pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
 @pytest.mark.parametrize("close", ["sync", "async"])
 def test_rsync_does_not_take_a_failed_copy_for_a_stored_one(pair, client, point, tmp_path, close):
@@ -126,6 +128,7 @@ def test_rsync_does_not_take_a_failed_copy_for_a_stored_one(pair, client, point,
     pair.dfs("umount", str(point))
 
 
+@pytest.mark.full
 def test_the_failed_write_of_an_append_only_key_is_superseded(pair, client, point, tmp_path):
     client.make_directory(root := f"/{point.name}")
     client.quotas.set(root, stored_size=100)
@@ -145,6 +148,7 @@ def stop(supervisor):
     assert supervisor.wait_exited(TIMEOUT_S)
 
 
+@pytest.mark.full
 def test_saved_changes_that_may_have_been_stored_are_not_applied_again(pair, client, point):
     stop(unmount_with_a_failed_commit(pair, client, point))
     (saved(point)[0].parent / OUTDATED).touch()
@@ -159,6 +163,7 @@ def test_saved_changes_that_may_have_been_stored_are_not_applied_again(pair, cli
     assert any(entry.path.startswith(f"/{point.name}/f.lost-") for entry in client.list_trash())
 
 
+@pytest.mark.full
 def test_saved_changes_are_not_sent_to_another_cluster_of_the_same_name(pair, client, point, monkeypatch):
     stop(unmount_with_a_failed_commit(pair, client, point))
     client.quotas.clear(f"/{point.name}")
@@ -171,6 +176,7 @@ def test_saved_changes_are_not_sent_to_another_cluster_of_the_same_name(pair, cl
     wait_until(lambda: not saved(point), TIMEOUT_S, "the saved changes are sent")
 
 
+@pytest.mark.full
 def test_a_mount_that_is_stopped_while_a_program_writes_keeps_every_closed_file(pair, client, point):
     client.make_directory(f"/{point.name}")
     mount(pair, point, "close=async")
@@ -189,6 +195,7 @@ print(number)
     assert {str(n) for n in range(count)} <= {one.path for one in client.list(f"/{point.name}") if one.size == 4}
 
 
+@pytest.mark.full
 def test_removing_the_saved_changes_gives_them_up(pair, client, point):
     supervisor = unmount_with_a_failed_commit(pair, client, point)
     (directory,) = point.with_suffix(".state").glob("dfs/unsent/*")
@@ -202,6 +209,7 @@ def test_removing_the_saved_changes_gives_them_up(pair, client, point):
     assert "mount_bytes_lost" in point.with_suffix(".log").read_text()
 
 
+@pytest.mark.full
 def test_a_mount_of_release_0_4_is_upgraded_with_its_deferred_changes(
     pair, client, point, tmp_path, tmp_path_factory, monkeypatch
 ):
@@ -222,6 +230,7 @@ def test_a_mount_of_release_0_4_is_upgraded_with_its_deferred_changes(
     assert found == {str(n) if n > 1 else "one": b"%d\nmore\n" % n for n in range(1, 21)}
 
 
+@pytest.mark.full
 def test_a_notification_after_the_unmount_is_ignored(tmp_path):
     with os.fdopen(device.mount(tmp_path, "ended"), "wb", buffering=0) as connection:
         notification = k.invalidate_inode(k.ROOT, with_pages=False)
@@ -231,6 +240,7 @@ def test_a_notification_after_the_unmount_is_ignored(tmp_path):
         notify(connection.fileno(), notification)
 
 
+@pytest.mark.full
 def test_a_copy_without_room_fails_the_unmount_and_is_stored_after_it(pair, client, point, monkeypatch):
     monkeypatch.setitem(pair.environ, "XDG_STATE_HOME", os.devnull)
     directory = f"/{point.name}"

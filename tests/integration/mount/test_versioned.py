@@ -11,6 +11,8 @@ from dfs.net.stamps import LockMode, version_path
 from tests.support.mount.fuse_mounts import mounted_pair
 from tests.support.tiers import sampled
 
+pytestmark = pytest.mark.long
+
 TIMEOUT_S = 900.0
 SAVES = {  # each changes the file f from the text $old to $new
     "redirect": "echo $new > f",

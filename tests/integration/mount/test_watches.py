@@ -17,6 +17,8 @@ from tests.support.mount.counting import CountedMachine
 from tests.support.mount.daemon import copy
 from tests.support.mount.machine import Machine
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):

@@ -36,6 +36,8 @@ from tests.support.in_process.commands import Dfs, cluster_at_level
 from tests.support.mount.daemon import Server
 from tests.support.mount.requests import errno_of, resolve, setattr_
 
+pytestmark = pytest.mark.long
+
 NEVER = 3600.0
 APPEND = os.O_WRONLY | os.O_APPEND
 ACL_ENTRIES = (1, 7, -1), (2, 6, 9), (4, 5, -1), (16, 7, -1), (32, 0, -1)

@@ -13,6 +13,8 @@ from dfs.net import messages as m
 from dfs.rules.feature_level import LEVEL_EDITS
 from tests.support.mount.failed_close import lose_replies, truncate
 
+pytestmark = pytest.mark.long
+
 EDITS = ("known", "level 4", "dropped")
 COMMITS = ("running", "request lost", "reply lost")
 ENDS = ("fsync", "handover", "failed close", "failed close and handover")
@@ -100,6 +102,7 @@ def stored(failed):
     return other.read_file(failed.path)[1], copies
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("edits", "commit", "change", "end"),
     [

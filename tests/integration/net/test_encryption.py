@@ -27,7 +27,7 @@ from tests.support.recording_relay import RecordingRelay
 pytestmark = [
     pytest.mark.guarantee("Enabling TLS and rotating the secret need no downtime"),
     pytest.mark.timeout(400),
-    pytest.mark.long,
+    pytest.mark.full,
 ]
 
 WAIT_S = 120.0

@@ -21,7 +21,7 @@ from dfs.rules.addresses import split_address
 from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest
 
-pytestmark = [pytest.mark.guarantee("All peers are authenticated"), pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("All peers are authenticated"), pytest.mark.timeout(240)]
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,10 @@ from tests.support.chaos.namespaces import Namespaces, is_permitted
 MACHINES = ("1", "2", "3", "4")
 WAIT_S = 100.0
 
-pytestmark = pytest.mark.skipif(not is_permitted(), reason="network namespaces need root and iproute2")
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(not is_permitted(), reason="network namespaces need root and iproute2"),
+]
 
 
 @pytest.fixture

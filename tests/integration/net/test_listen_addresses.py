@@ -13,6 +13,8 @@ from dfs.rules.addresses import split_address
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.recording_relay import RecordingRelay
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture
 def cluster(tmp_path):

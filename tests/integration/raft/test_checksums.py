@@ -18,6 +18,8 @@ from dfs.rules.feature_level import LEVEL
 from tests.support.sim.raft.restored import StateGroup, run_states
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 
 async def start(group: StateGroup) -> None:
     await group.start()

@@ -15,6 +15,8 @@ from dfs.raft.storage.journal import Journal
 from tests.support.sim.raft.group import RaftGroup, run_group
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.full
+
 
 def test_new_cluster_needs_all_masters_once_and_then_a_quorum() -> None:
     async def scenario(group: RaftGroup) -> None:

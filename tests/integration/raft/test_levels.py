@@ -11,6 +11,8 @@ from dfs.rules.feature_level import LEVEL
 from tests.support.sim.raft.group import CommandList, RaftGroup, run_group
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 
 class Raised(CommandList):
     """A state machine whose feature level is raised by the command `raise`."""

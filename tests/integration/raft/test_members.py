@@ -15,6 +15,8 @@ from dfs.errors import ConfigError
 from tests.support.sim.raft.group import RaftGroup, run_group
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.full
+
 
 async def begin(group: RaftGroup, *names: str) -> None:
     await group.start(*names)

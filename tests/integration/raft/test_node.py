@@ -36,6 +36,8 @@ from dfs.raft.wire import ReadRound
 from tests.support.sim.raft.group import CommandList, RaftGroup, run_group
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 OTHER_KEY = ClusterKey.from_secret(b"another secret with enough bytes", "test")
 
 

@@ -12,6 +12,8 @@ from dfs.raft.storage.origin import FILE
 from tests.support.sim.raft.restored import StateGroup, run_states, state_with
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.full
+
 MONDAY, TUESDAY = ("export monday", state_with("/a")), ("export tuesday", state_with("/a", "/b"))
 
 

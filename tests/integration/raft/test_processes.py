@@ -21,6 +21,8 @@ import pytest
 from dfs.admin.local.ports import free_ports
 from tests.support.doubles.synced_disk import lose_power
 
+pytestmark = pytest.mark.full
+
 ROOT = Path(__file__).resolve().parents[3]
 PROGRAM = ROOT / "bench" / "scale" / "raft_process.py"
 WAIT_S = 60.0

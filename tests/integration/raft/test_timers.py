@@ -12,6 +12,8 @@ from dfs.raft.storage.journal import Journal
 from tests.support.sim.raft.group import RaftGroup, run_group
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 
 def test_single_master_writes_a_checkpoint_while_its_disk_is_busy(
     monkeypatch: pytest.MonkeyPatch,

@@ -12,7 +12,7 @@ from dfs.master.raft_state import MasterState
 from dfs.raft.storage.checkpoint import open_checkpoint, write_checkpoint
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 
 def verify(cluster: ClusterUnderTest) -> tuple[int, dict[str, str]]:

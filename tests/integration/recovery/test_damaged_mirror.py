@@ -5,10 +5,14 @@ from __future__ import annotations
 import os
 from unittest import mock
 
+import pytest
+
 from dfs.mirror import PullEvents, pull
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.mirror import fail_fast
+
+pytestmark = pytest.mark.long
 
 
 def test_a_new_snapshot_with_known_damage_is_repaired(tmp_path):

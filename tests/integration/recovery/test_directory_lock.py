@@ -20,7 +20,7 @@ from dfs.raft.storage.offline import keep_stopped, require_stopped
 from dfs.system.files import opened_fd
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.disks import mountable_disk
 from tests.support.frontends.serve import running_serve
 
-pytestmark = pytest.mark.guarantee("A missing disk is not a first start")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A missing disk is not a first start")]
 
 
 def run(cluster, *arguments):

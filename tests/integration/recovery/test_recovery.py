@@ -61,6 +61,7 @@ def cluster(tmp_path):
         yield cluster
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("A newer copy stays restorable")
 def test_a_restore_of_the_older_copy_is_refused_then_questioned_then_undone(cluster, tmp_path):
     m1, m2, m3 = cluster.config.masters
@@ -125,6 +126,7 @@ def test_an_older_survivor_loses_to_the_backup_and_old_conditions_fail(cluster, 
             client.put(b"x", "/lost", overwrite=True, version=lost.version)
 
 
+@pytest.mark.full
 def test_an_export_from_before_erasure_coding_loses_to_the_backup_with_the_parity(tmp_path):
     """Both copies have the same files, but only the backup can decode the chunk of a lost server."""
     content, export = Random(1).randbytes(4 * CHUNK_SIZE), tmp_path / "older"

@@ -21,7 +21,7 @@ from tests.support.restore.methods import METHODS, SETTINGS, tool_commands
 from tests.support.restore.samples import PART, complete, fill, observe
 from tests.support.restore.sites import create_serve_directory, memory_site, served_site
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 # The samples that each term of the table stands for.
 TERMS = {

@@ -27,6 +27,8 @@ from dfs.testing.cluster import wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.machine import MANUAL_FEED, Machine, mtime_us_in
 
+pytestmark = pytest.mark.long
+
 OLD = b"at the copy\n"
 APPEND = os.O_WRONLY | os.O_APPEND
 

@@ -25,7 +25,7 @@ from tests.support.frontends.s3 import Gateway, error_code
 
 PROGRAMS = ("minio", "mc", "rclone", "jq", "curl")
 pytestmark = [
-    pytest.mark.long,
+    pytest.mark.full,
     pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {', '.join(PROGRAMS)}"),
 ]
 

@@ -17,6 +17,8 @@ from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.frontends.s3 import new_credentials, running_gateway
 from tests.support.mount.fuse_mounts import MountPair, cut, require_permission, why_not_mountable
 
+pytestmark = pytest.mark.full
+
 NOT_ASCII = "städte"
 KEYS = ("cv.html", "empty", "folder/", "folder/parts", "long", "edited", "grown", "tagged", NOT_ASCII)
 EDITED = ("edited", "grown")

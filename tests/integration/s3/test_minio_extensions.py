@@ -16,7 +16,10 @@ from dfs.s3.protocol.minio_extensions import EXTENSIONS
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.frontends.s3 import REGION, new_credentials, running_gateway
 
-pytestmark = pytest.mark.guarantee("The gateway answers like MinIO, and refuses only missing features")
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.guarantee("The gateway answers like MinIO, and refuses only missing features"),
+]
 
 REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "s3.md"
 SNOWBALL = "x-amz-meta-snowball-auto-extract"

@@ -26,6 +26,8 @@ from dfs.s3.uploads import expire_uploads
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 
+pytestmark = pytest.mark.long
+
 MIB = 1024 * 1024
 DATA = random.Random(0).randbytes(12 * MIB)
 _numbers = itertools.count()

@@ -32,7 +32,7 @@ from tests.support.frontends.http_server import ask, serving
 from tests.support.frontends.s3 import ISOLATED, REGION, error_code, new_credentials, running_gateway
 from tests.support.frontends.web import chromium
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
 WAIT_S = 60
 GUIDE = Path(__file__).parents[3] / "docs/guide/s3-web.md"

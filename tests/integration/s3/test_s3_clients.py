@@ -50,6 +50,7 @@ from dfs.web.bucket_presets import describe_policy
 from tests.support.frontends.certificate import write_certificate
 from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 from tests.support.mount.fuse_mounts import cut, require_permission, why_not_mountable
+from tests.support.tiers import sampled
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -169,6 +170,7 @@ def needs(program):
     return pytest.mark.skipif(shutil.which(program) is None, reason=f"{program} is not installed")
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("S3 requests survive a leader election")
 @needs("aws")
 def test_aws_cli_survives_the_death_of_the_leader(cluster, client, gateway, run, tmp_path):
@@ -186,6 +188,7 @@ def test_aws_cli_survives_the_death_of_the_leader(cluster, client, gateway, run,
     assert not client.exists("/s3/aws")
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("S3 requests survive a leader election")
 @needs("rclone")
 def test_rclone_survives_the_death_of_the_leader(cluster, client, gateway, run, tmp_path):
@@ -211,6 +214,7 @@ def test_rclone_survives_the_death_of_the_leader(cluster, client, gateway, run, 
     assert not client.exists("/s3/rclone")
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("S3 requests survive a leader election")
 @needs("restic")
 def test_restic_survives_the_death_of_the_leader(cluster, client, gateway, run, tmp_path):
@@ -231,6 +235,7 @@ def test_restic_survives_the_death_of_the_leader(cluster, client, gateway, run, 
     assert local_tree(tmp_path / "back/source") == digests(FILES)
 
 
+@pytest.mark.full
 @needs("s5cmd")
 def test_s5cmd_moves_the_right_objects_and_is_never_told_to_slow_down(client, gateway, run, tmp_path):
     def s5cmd(*arguments):
@@ -256,6 +261,7 @@ def mc(gateway, credentials, run):
     return functools.partial(run, "mc", "--config-dir", "mc", MC_HOST_dfs=alias)
 
 
+@pytest.mark.full
 def test_mc_mirrors_a_tree_with_its_attributes(client, mc, tmp_path):
     (tmp_path / "source/a-b").chmod(0o640)
     mc("mb", "dfs/mc-first", "dfs/mc-second")
@@ -266,6 +272,7 @@ def test_mc_mirrors_a_tree_with_its_attributes(client, mc, tmp_path):
     assert (tmp_path / "back/a-b").stat().st_mode & 0o777 == 0o640
 
 
+@pytest.mark.full
 def test_mc_finds_objects_by_tag_and_by_metadata(s3, mc):
     s3.create_bucket(Bucket="mc-find")
     s3.put_object(Bucket="mc-find", Key="marked", Tagging="keep=a%20b", Metadata={"my-colour": "red"})
@@ -279,6 +286,7 @@ def test_mc_finds_objects_by_tag_and_by_metadata(s3, mc):
         assert mc("find", "dfs/mc-find", option, pattern).split() == [f"dfs/mc-find/{key}"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("prefix", ["", "public/"])
 def test_mc_grants_and_revokes_anonymous_downloads(gateway, s3, mc, prefix):
     bucket, keys = f"mc-anonymous-{len(prefix)}", ("public/a", "other")
@@ -305,6 +313,7 @@ def test_mc_grants_and_revokes_anonymous_downloads(gateway, s3, mc, prefix):
     check("private", [])
 
 
+@pytest.mark.full
 def test_mc_admin_shows_a_refusal_even_if_a_bucket_is_named_minio(s3, mc):
     s3.create_bucket(Bucket="minio")
     assert "dfs key create" in mc("admin", "user", "add", "dfs", "app", "a-made-up-secret", exit_code=1)
@@ -314,6 +323,7 @@ def test_mc_admin_shows_a_refusal_even_if_a_bucket_is_named_minio(s3, mc):
     s3.delete_bucket(Bucket="minio")  # the test of the minio library uses this name
 
 
+@pytest.mark.full
 def test_mc_adds_edits_and_removes_lifecycle_rules(s3, mc):
     def rules():
         return {rule["ID"]: rule for rule in json.loads(mc("ilm", "rule", "export", "dfs/mc-ilm"))["Rules"]}
@@ -335,6 +345,7 @@ def test_mc_adds_edits_and_removes_lifecycle_rules(s3, mc):
     assert error_code(s3.get_bucket_lifecycle_configuration, Bucket="mc-ilm") == "NoSuchLifecycleConfiguration"
 
 
+@pytest.mark.full
 def test_mc_sets_lists_and_removes_tags(s3, mc):
     def tags(target):
         return json.loads(mc("tag", "list", "--json", target)).get("tagset")
@@ -350,6 +361,7 @@ def test_mc_sets_lists_and_removes_tags(s3, mc):
     assert error_code(s3.get_bucket_tagging, Bucket="mc-tag") == "NoSuchTagSet"
 
 
+@pytest.mark.full
 def test_mc_mirror_preserves_tags_that_anonymous_clients_cannot_read(gateway, credentials, s3, mc):
     for bucket in ("mc-tagged", "mc-tagged-copy"):
         s3.create_bucket(Bucket=bucket)
@@ -366,10 +378,12 @@ def test_mc_mirror_preserves_tags_that_anonymous_clients_cannot_read(gateway, cr
         assert (response.status, response.getheader("x-amz-tagging")) == (200, None)
 
 
+@pytest.mark.full
 def test_mc_finds_the_gateway_ready(mc):
     assert "is ready" in mc("ready", "dfs")
 
 
+@pytest.mark.full
 @needs("node")
 @pytest.mark.skipif(not NODE_MODULES.is_dir(), reason="the AWS SDK for JavaScript is not installed")
 def test_the_javascript_sdk_uploads_by_every_method(client, s3, run, tmp_path):
@@ -379,6 +393,7 @@ def test_the_javascript_sdk_uploads_by_every_method(client, s3, run, tmp_path):
     assert local_tree(tmp_path / "back") == cluster_tree(client, "/s3/javascript") == expected
 
 
+@pytest.mark.full
 @needs("javac")
 def test_the_http_client_of_java_replaces_objects_although_it_offers_an_upgrade(
     client, gateway, credentials, run, tmp_path
@@ -397,7 +412,7 @@ def test_the_http_client_of_java_replaces_objects_although_it_offers_an_upgrade(
 
 
 @pytest.mark.guarantee("S3 requests survive a leader election")
-@pytest.mark.parametrize("library", ["boto3", "minio", "s3fs", "pyarrow", "polars", "duckdb"])
+@pytest.mark.parametrize("library", sampled(["boto3", "minio", "s3fs", "pyarrow", "polars", "duckdb"], ["boto3"]))
 def test_a_library_survives_the_death_of_the_leader(cluster, client, s3, run, tmp_path, library):
     for module in (library, "duckdb_extension_httpfs") if library == "duckdb" else (library,):
         if importlib.util.find_spec(module) is None:
@@ -413,6 +428,7 @@ def test_a_library_survives_the_death_of_the_leader(cluster, client, s3, run, tm
         assert stored == digests(FILES)
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("An ETag ends with its content")
 def test_background_compaction_keeps_the_etag(client, s3):
     """Runs before the mount test: deleted files keep their chunks until the lease of that mount has expired."""
@@ -446,6 +462,7 @@ def mounted(cluster, base):
         cut(base)
 
 
+@pytest.mark.full
 @pytest.mark.guarantee("An ETag ends with its content")
 @pytest.mark.skipif(bool(why_not_mountable()), reason=why_not_mountable())
 def test_an_object_edited_in_a_mount_has_new_bytes_and_a_new_etag(cluster, client, s3, run, tmp_path):
@@ -470,6 +487,7 @@ def test_an_object_edited_in_a_mount_has_new_bytes_and_a_new_etag(cluster, clien
             assert (got["Body"].read(), got["ETag"] != old) == (content, True), script
 
 
+@pytest.mark.full
 def test_https(cluster, credentials, tmp_path):
     certificate, private_key = write_certificate(tmp_path)
     options = "--root", "/s3", "--certificate", str(certificate), "--private-key", str(private_key)

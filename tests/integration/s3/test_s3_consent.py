@@ -11,6 +11,8 @@ from dfs.testing.cluster import ClusterUnderTest
 from tests.support.frontends.s3 import new_credentials, running_gateway
 from tests.support.in_process.commands import Dfs
 
+pytestmark = pytest.mark.long
+
 REMEDY = "versions set /backups --allow-compliance 30d"
 
 

@@ -22,6 +22,8 @@ from dfs.net.stamps import HISTORY, entry_name, version_path
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 
+pytestmark = pytest.mark.long
+
 UNTIL = datetime.now(UTC).replace(microsecond=0) + timedelta(days=2)
 GOVERNED = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": UNTIL}
 BYPASS = {"BypassGovernanceRetention": True}

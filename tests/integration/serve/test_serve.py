@@ -22,6 +22,8 @@ from tests.support.frontends.s3 import error_code
 from tests.support.frontends.serve import CHOSEN, FREE_PORTS, running_serve
 from tests.support.frontends.web import Visitor
 
+pytestmark = pytest.mark.long
+
 DATA = random.Random(1).randbytes(3 * 2**20)
 
 
@@ -121,6 +123,7 @@ def small_disk(tmp_path):
     subprocess.run(["umount", "--lazy", disk], check=True)
 
 
+@pytest.mark.full
 def test_deleted_objects_give_way_and_a_full_disk_still_serves_reads_and_deletes(small_disk):
     with (
         running_serve(small_disk, "--bucket", "data") as serve,

@@ -22,6 +22,8 @@ from tests.support.frontends.certificate import write_certificate
 from tests.support.frontends.s3 import error_code
 from tests.support.frontends.serve import CHOSEN, running_serve
 
+pytestmark = pytest.mark.full
+
 GUIDE = Path(__file__).parents[3] / "docs/admin/one-machine.md"
 OBJECTS = {f"{size}-bytes": random.Random(size).randbytes(size) for size in (10, 100_000, 3_000_000)}
 

@@ -16,6 +16,8 @@ from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.slow_proxy import SlowProxy
 from tests.support.tiers import sampled
 
+pytestmark = pytest.mark.long
+
 MIB = 1024 * 1024
 SIZE = 48 * MIB
 RATE = 48 * MIB

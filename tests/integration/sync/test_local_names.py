@@ -24,7 +24,7 @@ from dfs.system import file_names
 from tests.support.doubles.foreign_disk import APFS, FAT, LOWER_CASE, foreign_disk, ntfs_disk
 from tests.support.in_process.cluster import MemoryCluster
 
-pytestmark = pytest.mark.guarantee("A download never merges entries")
+pytestmark = [pytest.mark.full, pytest.mark.guarantee("A download never merges entries")]
 
 NAMES = st.sampled_from(["a", "A", "ab", "Ab", "aB", "\u00e9", "e\u0301", "C:x", "LongerName", "LONGER~1"])
 TREES = st.dictionaries(NAMES, st.none() | st.dictionaries(NAMES, st.none(), min_size=1, max_size=3), min_size=1)

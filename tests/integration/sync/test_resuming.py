@@ -32,6 +32,8 @@ from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs
 from tests.support.resuming import CountedTransfer, interrupt, short_steps
 
+pytestmark = pytest.mark.long
+
 MIB = 1024 * 1024
 CHUNK = 4 * MIB
 DATA = os.urandom(10 * MIB + 12_345)

@@ -22,6 +22,8 @@ from dfs.sync.plan import Action, Entry, PlanOptions, Step, Type
 from dfs.sync.upload import Upload
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 CHUNK = 256 * 1024
 PART = 2 * CHUNK
 DATA = os.urandom(4 * PART + 12_345)

@@ -18,7 +18,7 @@ from dfs.errors import ConnectionFailed
 from dfs.system.file_handle import file_handle
 from tests.support.in_process.cluster import MemoryCluster
 
-pytestmark = pytest.mark.guarantee("A local backup survives another cluster")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A local backup survives another cluster")]
 JOB = "-aHAX --delete dfs:/ backup"
 PHOTOS = {f"data/album/photo{number}": b"photo" for number in range(3)}
 

@@ -25,6 +25,8 @@ from dfs.sync.download import BULK_FILES_MIN
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.progress import recorded_progress
 
+pytestmark = pytest.mark.long
+
 Sync = Callable[..., Result]
 
 as_user = pytest.mark.skipif(os.geteuid() == 0, reason="permissions do not restrict root")

@@ -25,6 +25,8 @@ from dfs.sync.patterns import Rules
 from tests.support.credentials import client_with_key
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 HEADERS = (("content-type", "text/csv"),)
 STORED = Metadata(4, hashlib.md5(b"data", usedforsecurity=False).digest(), HEADERS)
 VALUE = portable.encode(portable.Portable(4, STORED.etag_text(), headers=dict(HEADERS)))

@@ -12,6 +12,8 @@ import pytest
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.forking import ForkServer, real_starts
 
+pytestmark = pytest.mark.long
+
 DFS = [sys.executable, "-P", "-m", "dfs"]
 PROBE = """
 import atexit, json, os, resource, signal, sys

@@ -6,8 +6,12 @@ import json
 import os
 from pathlib import Path
 
+import pytest
+
 from dfs.rules.feature_level import LEVEL
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest
+
+pytestmark = pytest.mark.long
 
 
 def test_settled_cluster_knows_its_level_and_has_repaired_a_loss(tmp_path: Path) -> None:

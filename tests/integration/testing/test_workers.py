@@ -11,6 +11,8 @@ import pytest
 from tests import conftest
 from tests.support.isolation import can_isolate
 
+pytestmark = pytest.mark.long
+
 
 def test_worker_has_its_own_ports_and_mounts(worker_id):
     if worker_id == "master" or not can_isolate():

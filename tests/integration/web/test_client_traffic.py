@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from dfs.client.rpc.connections import ReadRules
 from dfs.net.parts import ClientTraffic
 from dfs.testing.cluster import ClusterUnderTest, wait_until
+
+pytestmark = pytest.mark.long
 
 KIB = 1024
 DATA = random.Random(0).randbytes(2048 * KIB)

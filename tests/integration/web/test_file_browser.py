@@ -13,6 +13,8 @@ from dfs.web.files import PAGE_SIZE
 from dfs.web.previews import IMAGE_SIZE_MAX, TEXT_SIZE_MAX
 from tests.support.frontends.web import Page, Visitor, running_dashboard
 
+pytestmark = pytest.mark.full
+
 MARKUP = "<img src=x onerror=document.title=1> `a` $& #?%2F"
 GIF = base64.b64decode("R0lGODlhAQABAIAAAAAAAP///yH5BAEAAAAALAAAAAABAAEAAAIBRAA7")  # one pixel
 SCRIPT = "<script>localStorage.setItem('ran', 1)</script>"

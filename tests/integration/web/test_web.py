@@ -28,6 +28,8 @@ from dfs.web.origins import Origins, public_origin
 from dfs.web.sessions import SESSION_LIFETIME_S, SESSIONS_PER_KEY_MAX, Sessions
 from tests.support.frontends.web import Visitor, new_code, running_dashboard
 
+pytestmark = pytest.mark.long
+
 DATA = random.Random(0).randbytes(5 * 1024 * 1024 + 7)
 READS = ("session", "cluster", "history", "space", "stat", "list", "file", "trash")
 _numbers = itertools.count()

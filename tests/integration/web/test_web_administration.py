@@ -12,7 +12,7 @@ from dfs.testing.cluster import wait_until
 from dfs.web import administration
 from tests.support.frontends.web import WAIT_S, Visitor
 
-pytestmark = pytest.mark.timeout(300)  # the first test also starts the browser
+pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]  # the first test also starts the browser
 
 MARKUP = "<img src=x onerror=document.title=1> &+%#?"
 

@@ -12,10 +12,13 @@ from dfs.web.files import PAGE_SIZE
 from tests.support.doubles.mirrors import make_mirror
 from tests.support.frontends.web import new_code
 
+pytestmark = pytest.mark.long
+
 DATA = random.Random(0).randbytes(6 * 1024 * 1024)
 VIEWS = ("overview", "servers", "durability", "space", "history", "files", "trash")
 
 
+@pytest.mark.full
 def test_views_agree_with_status_after_a_chunk_server_is_killed(cluster, page):
     def status():
         return json.loads(cluster.run_cli("status", "--json").stdout)
@@ -48,6 +51,7 @@ def test_views_agree_with_status_after_a_chunk_server_is_killed(cluster, page):
     wait_until(lambda: not page.texts("#chunks-3-2"), WAIT_S, "the page shows no under-replicated chunks")
 
 
+@pytest.mark.full
 def test_stale_mirror_is_shown_with_escaped_names(client, page, home):
     make_mirror(client, home, age_s=86_400, source="main:/<b>\u202e")
     try:
@@ -59,6 +63,7 @@ def test_stale_mirror_is_shown_with_escaped_names(client, page, home):
         client.snapshots.remove(home, "s1")
 
 
+@pytest.mark.full
 def test_page_reports_that_all_masters_are_down_and_recovers(cluster, page):
     page.browser.execute_script("window.isSamePage = true")
     cluster.kill("m1")
@@ -112,6 +117,7 @@ def test_file_names_are_text_and_the_trash_restores(client, page):
     assert client.exists(f"/{name}/{name}")
 
 
+@pytest.mark.full
 def test_every_view_fits_a_phone(page):
     metrics = {"width": 400, "height": 800, "deviceScaleFactor": 1, "mobile": False}
     page.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
@@ -134,6 +140,7 @@ def test_user_logs_in_with_a_key_file_until_it_is_revoked(client, page, tmp_path
     page.shows("#login .notice", "revoked")
 
 
+@pytest.mark.full
 def test_directory_of_100000_entries_is_paged(client, page):
     client.put_many({f"/many/{number:06}": b"" for number in range(100_000)}, parents=True)
 
@@ -160,6 +167,7 @@ def test_directory_of_100000_entries_is_paged(client, page):
     wait_until(lambda: page.texts("#files .entry")[:2] == ["099999", "099998"], WAIT_S, "the order is reversed")
 
 
+@pytest.mark.full
 def test_operator_logs_in_with_a_link_that_leaves_the_address_bar(cluster, page):
     page.press("Log out")
     page.shows("#login")

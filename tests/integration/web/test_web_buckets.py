@@ -12,6 +12,8 @@ from dfs.web.bucket_presets import policy_content
 from tests.support.frontends.s3 import new_credentials, running_gateway
 from tests.support.frontends.web import Visitor
 
+pytestmark = pytest.mark.full
+
 MARKUP = "<b>x</b> `a`"
 _numbers = itertools.count()
 

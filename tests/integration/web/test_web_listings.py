@@ -18,6 +18,8 @@ from dfs.web.sessions import Sessions
 from tests.support.frontends.archives import readers_that_accept
 from tests.support.frontends.web import Visitor
 
+pytestmark = pytest.mark.long
+
 COMPLETE = pytest.mark.guarantee("An archive is complete or unreadable")
 
 

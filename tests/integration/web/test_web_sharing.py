@@ -27,6 +27,8 @@ from dfs.web.shares import SHARE_LIFETIME_MAX_S
 from tests.support.frontends.archives import extract, readers_that_accept
 from tests.support.frontends.web import Visitor, running_dashboard
 
+pytestmark = pytest.mark.full
+
 DATA = random.Random(0).randbytes(5 * 1024 * 1024 + 7)
 MTIME_S = 1_700_000_001  # odd, so a DOS time cannot hold it
 NO_EXTRA_ACCESS = pytest.mark.guarantee("The dashboard grants no extra access")

@@ -21,6 +21,7 @@ MODES = (
 )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["file", "directory"])
 def test_mode_expressions_match_chmod(kind: str, tmp_path: Path) -> None:
     path = tmp_path / kind

@@ -41,6 +41,8 @@ from dfs.sync.transfer import Transfer
 from dfs.sync.workers import Stopped, Workers
 from dfs.testing.memory_client import MemoryClient
 
+pytestmark = pytest.mark.long
+
 Run = Callable[..., Result]
 ROOT = Path(__file__).parents[3]
 

@@ -28,6 +28,8 @@ from dfs.cli.manual.search import load_documents, search
 from dfs.cli.manual.topics import LISTINGS, PAGE_KEY, TASK_PARTS, Topic, all_keywords, all_topics, anchor
 from dfs.cli.registry import COMMANDS, HIDDEN
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[3]
 TOPICS = all_topics()
 

@@ -10,6 +10,8 @@ from dfs.http import capacity, direct
 from dfs.testing.cluster import wait_until
 from tests.support.frontends.http_server import PATTERN, PIECE_COUNT, WAIT_S, ask, serving
 
+pytestmark = pytest.mark.long
+
 WHOLE = f"/pieces/{PIECE_COUNT}"
 
 

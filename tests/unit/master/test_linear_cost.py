@@ -18,6 +18,8 @@ from dfs.rules.ids import ChunkHandle
 from tests.support.in_process import master_workloads
 from tests.support.in_process.master_workloads import WORKS, Filled
 
+pytestmark = pytest.mark.long
+
 FEW, MANY = 300, 2_400
 RATIO_MAX = 1.25  # eight times as many files; anything quadratic would be near 8
 

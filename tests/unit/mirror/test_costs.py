@@ -15,7 +15,7 @@ from dfs.mirror.transfer import Transfer
 from dfs.net import messages as m
 from tests.support.in_process.mirror import Killed
 
-pytestmark = pytest.mark.guarantee("A pull costs what changed")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A pull costs what changed")]
 KIB = 1024
 
 

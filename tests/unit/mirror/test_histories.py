@@ -32,6 +32,8 @@ from tests.support.in_process.mirror import (
 )
 from tests.support.tiers import sampled
 
+pytestmark = pytest.mark.full
+
 SEEDS = sampled(seeds(4), seeds(1))
 
 
@@ -80,7 +82,6 @@ def test_each_pull_equals_its_source(sites, seed, monkeypatch, caplog):
     assert not [record for record in caplog.records if record.name.startswith("dfs.mirror")]  # no fallback hid a bug
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_pull_and_a_failover_have_the_versions_of_the_source(sites, seed, monkeypatch, caplog):
     rng, source, target, root = Random(seed), sites.source, sites.target, sites.root
@@ -109,7 +110,6 @@ def test_each_pull_and_a_failover_have_the_versions_of_the_source(sites, seed, m
     assert not [record for record in caplog.records if record.name.startswith("dfs.mirror")]
 
 
-@pytest.mark.long
 def test_clusters_at_level_4_are_mirrored_without_the_later_fields(tmp_path_factory, monkeypatch, caplog):
     monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", 4)
     with (
@@ -125,7 +125,6 @@ def test_clusters_at_level_4_are_mirrored_without_the_later_fields(tmp_path_fact
         other.masters[0].state.check_invariants()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_outages_rollbacks_and_damage_lose_nothing(sites, seed, monkeypatch, caplog):
     rng, source, target, root = Random(seed), sites.source, sites.target, sites.root
@@ -147,7 +146,6 @@ def test_outages_rollbacks_and_damage_lose_nothing(sites, seed, monkeypatch, cap
     assert not [it for it in caplog.records if it.name.startswith("dfs.mirror")]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_pull_succeeds_with_damage_that_a_verification_has_found(sites, seed, monkeypatch):
     rng, source, root = Random(seed), sites.source, sites.root

@@ -27,7 +27,7 @@ from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.rules.protection import UNKNOWN_LAYOUT
 from tests.support.in_process.mirror import Killed, picture, refused_files
 
-pytestmark = pytest.mark.guarantee("One bad entry stops nothing else")
+pytestmark = [pytest.mark.full, pytest.mark.guarantee("One bad entry stops nothing else")]
 KIB = 1024
 
 

@@ -14,6 +14,8 @@ from dfs.net import messages as m
 from dfs.net.parts import SnapshotStatus
 from tests.support.in_process.mirror import Killed, Sites, picture, start_cluster
 
+pytestmark = pytest.mark.long
+
 KIB = 1024
 LAST = Retention(last=1)
 KEEPS = pytest.mark.guarantee("A mirror keeps what its source has lost")

@@ -22,6 +22,8 @@ from dfs.net.parts import SnapshotStatus
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.mirror import Killed, Sites, picture
 
+pytestmark = pytest.mark.long
+
 EXACT = pytest.mark.guarantee("A pulled snapshot equals its original")
 SAVES = pytest.mark.guarantee("A pull loses no local change")
 CONFINED = pytest.mark.guarantee("A source cannot destroy its mirror's history")

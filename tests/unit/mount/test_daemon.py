@@ -22,6 +22,8 @@ from dfs.mount.device import Mount, detach, unmount
 from dfs.mount.options import MountOptions
 from dfs.testing.cluster import wait_until
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60.0
 
 

@@ -17,6 +17,8 @@ from dfs.mount.daemon import Task
 from dfs.mount.options import MountOptions
 from dfs.mount.supervisor import TRIAL, Held, python
 
+pytestmark = pytest.mark.long
+
 KERNEL = [int(number) for number in re.findall(r"\d+", platform.release())[:2]]
 HOLDER = """
 import os, signal, sys

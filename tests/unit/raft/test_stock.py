@@ -20,6 +20,7 @@ from pysyncobj.transport import Transport
 
 REGULAR, NO_OP = b"\x00", b"\x01"
 pytestmark = [  # the library leaves files open
+    pytest.mark.long,
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
 ]

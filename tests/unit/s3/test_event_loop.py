@@ -27,6 +27,8 @@ from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.frontends.s3 import REGION, new_credentials
 from tests.support.in_process.cluster import MemoryCluster
 
+pytestmark = pytest.mark.long
+
 SMALL = b"0123456789"
 ORIGIN = "https://example.test"
 

@@ -27,7 +27,7 @@ def report(path, *cases):
 def test_reports_replace_only_the_durations_that_they_contain(tmp_path):
     record, owner = tmp_path / "record", "tests.chaos.test_leader_killed"
     record.write_text(f"9 60 0 {KILLED}\n")
-    older = report(tmp_path / "older.xml", (owner, 7, "quick"), ("tests.unit.test_checksum", 0.3, "quick"))
+    older = report(tmp_path / "older.xml", (owner, 7, "quick"), ("tests.unit.rules.test_checksum", 0.3, "quick"))
     newer = report(tmp_path / "newer.xml", (owner, 1.4, "quick"), (f"{owner}.TestB", 1.4, "quick"))
     update_record([older, newer], record)
     assert read_record(record) == {KILLED: row(2.8, 60, 0), CHECKSUM: row(0.3, 0, 0)}
@@ -61,21 +61,25 @@ def test_unrecorded_and_slow_modules_run_first(monkeypatch, tier, order):
 
 
 @pytest.mark.parametrize(
-    ("module", "expected"),
+    ("source", "expected"),
     [
-        (CHECKSUM, {"quick"}),
-        ("tests/chaos/test_masters_lost.py", {"long"}),
-        (KILLED, {"quick", "long"}),  # QUICK names one test
-        ("tests/unit/cli/test_attributes.py", {"quick", "long"}),  # LONG names one test
-        ("tests/unit/chunk/replication/test_salvage.py", {"quick", "long"}),  # one test is marked
+        ("pytestmark = pytest.mark.timeout(9)", {"quick"}),
+        ("@pytest.mark.long", {"quick", "long"}),
+        ("@both_credentials", {"quick", "long"}),
+        ("pytestmark = pytest.mark.timeout(9)\n@pytest.mark.full", {"quick", "full"}),
+        ("pytestmark = pytest.mark.long", {"long"}),
+        ("pytestmark = [needs_helm, pytest.mark.long]\nSEEDS = sampled(range(9), [0])", {"long", "full"}),
+        ("pytestmark = [\n    needs_helm,\n    pytest.mark.full,\n]\n@both_credentials", {"full"}),
     ],
 )
-def test_run_collects_only_modules_with_its_tests(module, expected):
-    assert tiers.possible_tiers(module) == expected
+def test_run_collects_only_modules_with_its_tests(tmp_path, source, expected):
+    module = tmp_path / "test_module.py"
+    module.write_text(f"import pytest\n{source}\n")
+    assert tiers.possible_tiers(str(module)) == expected
 
 
 def test_slowest_mark_decides_the_tier():
-    assert [tiers.tier_of(CHECKSUM, marks) for marks in (["timeout"], ["long"], ["full", "long"])] == [*tiers.TIERS]
+    assert [tiers.tier_of(marks) for marks in (["timeout"], ["long"], ["full", "long"])] == [*tiers.TIERS]
 
 
 def test_cases_outside_the_sample_are_in_the_full_tier():

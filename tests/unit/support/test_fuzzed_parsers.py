@@ -8,6 +8,8 @@ from dfs.raft.storage.records import Kind, encode_head, encode_record
 from tests.support.fuzz.mutator import damaged
 from tests.support.fuzz.targets import TARGETS, check
 
+pytestmark = pytest.mark.long
+
 COUNT = 400  # inputs per parser; about two seconds in total
 
 

@@ -15,6 +15,8 @@ from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support import pauses
 from tests.support.pauses import Stop, pause
 
+pytestmark = pytest.mark.long
+
 IDLE = [sys.executable, "-c", "import sys; sys.stdin.read()"]
 FOREVER_S = 600.0
 # Starts a daemon through a parent that exits, and prints the names of its own daemons.

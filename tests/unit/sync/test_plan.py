@@ -26,6 +26,8 @@ from dfs.sync.plan import DIRECTORY, Action, Entry, PlanOptions, Type, plan_dire
 from dfs.sync.upload import Upload
 from dfs.testing.memory_client import START_MS, MemoryClient
 
+pytestmark = pytest.mark.long
+
 Tree = dict[str, Any]  # maps a name to file content or a subtree
 
 NAMES = st.sampled_from(["a", "b", "a b", "a-b", "é", "line\nbreak", ".x"])

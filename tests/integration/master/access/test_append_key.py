@@ -15,6 +15,8 @@ from dfs.master.state.handlers import tree_commands, tree_steps
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def admin(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DfsClient]:

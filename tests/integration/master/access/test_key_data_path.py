@@ -24,6 +24,8 @@ from tests.support.credentials import client_with_key
 from tests.support.in_process.cluster import MemoryChunkServer, MemoryCluster
 from tests.support.waiting import wait_for_error
 
+pytestmark = pytest.mark.long
+
 CHUNK_SIZE = 8 * BLOCK_SIZE
 
 

@@ -35,6 +35,8 @@ from dfs.runtime.clock import Deadline
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.waiting import wait_for_error
 
+pytestmark = pytest.mark.long
+
 CHUNK_SIZE = 48 * BLOCK_SIZE
 DATA = os.urandom(CHUNK_SIZE)
 FILES = {"/team/a": slice(1000, 900_000), "/team/b": slice(1_100_000, 1_500_001), "/team/c": slice(1_500_100, -7)}

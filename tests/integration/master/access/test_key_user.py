@@ -22,7 +22,7 @@ from dfs.net.key_file import KeyFile
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.mount.fuse_mounts import GUARD_S, TIMEOUT_S, cut, require_permission, why_not_mountable
 
-pytestmark = [pytest.mark.guarantee("A key file is all that a user needs"), pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.guarantee("A key file is all that a user needs"), pytest.mark.full, pytest.mark.timeout(300)]
 ALL_RIGHTS = "read,list,append,write"
 
 

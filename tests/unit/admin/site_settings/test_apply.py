@@ -19,6 +19,8 @@ from dfs.s3.credentials import Choice, bind
 from tests.support.frontends.expiry import expire_at
 from tests.support.in_process.site import LIFECYCLE, Site, new_site, public_policy
 
+pytestmark = pytest.mark.long
+
 APPLY = "dfs admin settings apply ../../site.json --key-dir keys"
 ALL = f"{APPLY} --yes --allow-public"
 ODD = paths.decode_name(b'/caf\xc3\xa9 \xe9"\n\x1b[2J\xef\xbb\xbf')

@@ -15,6 +15,8 @@ from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import LoopbackChunkServer, token
 from tests.support.in_process.groups import LoopbackGroup, call, store_member
 
+pytestmark = pytest.mark.long
+
 
 def fetch(group: LoopbackGroup, rights: Rights = Rights.WRITE) -> m.Message:
     order = replace(group.order(0), group=None)

@@ -25,6 +25,8 @@ from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, info, soon, token
 from tests.support.in_process.groups import LoopbackGroup, call, store_member
 
+pytestmark = pytest.mark.long
+
 ALICE = Caller(b"a" * 16, 1)
 ALICE_KEY = ClusterKey.from_access_key(KEY.derive_access_key(ALICE.key_id, ALICE.generation))
 

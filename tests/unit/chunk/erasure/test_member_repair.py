@@ -19,6 +19,8 @@ from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.chunk_server import KEY, LoopbackChunkServer, soon
 from tests.support.in_process.groups import LoopbackGroup, store_member
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("code", "lengths"),

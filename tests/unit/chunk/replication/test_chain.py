@@ -60,6 +60,8 @@ from tests.support.in_process.chunk_server import (
     token,
 )
 
+pytestmark = pytest.mark.long
+
 PIECE = 1024 * 1024
 SIZES = [1, BLOCK_SIZE - 1, BLOCK_SIZE, BLOCK_SIZE + 1, 5 * PIECE + 12_345]
 

@@ -70,6 +70,7 @@ def test_acknowledged_chunks_survive_a_power_failure(
     assert found
 
 
+@pytest.mark.long
 def test_drain_loses_nothing_if_the_power_fails_at_any_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(identity, "file_handle", lambda _: b"")  # `lose_power` replaces the lock files
     monkeypatch.setattr("dfs.chunk.tails.log.JOURNAL_START", 1 << 14)  # `Disk` reads the holes in files

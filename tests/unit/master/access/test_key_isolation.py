@@ -25,7 +25,7 @@ from dfs.rules import acl
 from dfs.rules.ids import SessionId
 from tests.support.in_process.keys import EXTENTS, User, World, content
 
-pytestmark = pytest.mark.guarantee("A key is confined to its directory")
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A key is confined to its directory")]
 
 
 HOLDER, OTHER_SESSION = b"h" * 16, SessionId(b"o" * 16)
@@ -153,7 +153,7 @@ def comparable(reply: m.Message) -> object:
     return msgspec.structs.replace(reply, as_of_us=0) if isinstance(reply, m.FindFilesReply) else reply
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12))])
+@pytest.mark.parametrize("seed", range(12))
 def test_key_cannot_tell_clusters_apart_that_differ_only_outside(seed: int) -> None:
     rng, codes = random.Random(seed), set()
     with World() as first, World() as second:

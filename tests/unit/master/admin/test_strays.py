@@ -29,6 +29,8 @@ from dfs.runtime.clock import Deadline
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.commands import Dfs
 
+pytestmark = pytest.mark.long
+
 
 def exported(cluster: BackupCluster) -> MasterState:
     return load_export(export_lines(cluster.leader.state.dump(), cluster="c", log_index=1), "the export")

@@ -376,7 +376,7 @@ class Crash:
         self.step = -1
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_leader_crash_at_every_step_of_a_backup_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     crash, outcomes = Crash(monkeypatch), set()
     with BackupCluster(tmp_path, backup_interval_s=100.0, garbage_grace_s=0.0, backup_count=1) as cluster:

@@ -19,6 +19,8 @@ from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.commands import Dfs
 from tests.support.in_process.single_master import Master
 
+pytestmark = pytest.mark.long
+
 GRACE_S = 600
 
 

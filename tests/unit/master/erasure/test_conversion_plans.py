@@ -242,6 +242,7 @@ def test_unsuitable_chunks_stay_replicated():
     assert world.plan().usage == {"/cold": m.ErasureUsage(32 * MIB, small_size=KIB, excluded_size=264 * MIB)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("per_pass", "written_max"), [(400, 0.6), (3, 3)])
 def test_files_of_mixed_sizes_take_at_most_1_55_times_their_size(per_pass, written_max):
     world = World()

@@ -21,6 +21,8 @@ from dfs.net.parts import HOLE_NUMBER, NewChunk, NewExtent, PackedFile
 from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.single_master import SERVERS, Master
 
+pytestmark = pytest.mark.long
+
 KIB, MIB = 1024, 1024 * 1024
 
 

@@ -345,6 +345,7 @@ def _mix(rng: Random, count: int) -> None:
     raise AssertionError("incremental work never finished")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(6))
 def test_mixed_commands_give_same_state_after_reload(
     seed: int, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest

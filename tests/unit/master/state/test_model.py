@@ -39,6 +39,8 @@ from tests.support.models.state_commands import (
     without_sessions,
 )
 
+pytestmark = pytest.mark.long
+
 LEAVE = ChunkMap.drop_inline_data
 
 

@@ -38,6 +38,8 @@ from dfs.testing.replicas import (
     volumes_of,
 )
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 30.0
 
 

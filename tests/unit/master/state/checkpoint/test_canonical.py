@@ -30,6 +30,7 @@ def reloaded(state: MasterState) -> MasterState:
     return other
 
 
+@pytest.mark.long
 @pytest.mark.guarantee("Masters hold the same state")
 @pytest.mark.parametrize("seed", seeds(4))
 def test_checksum_does_not_depend_on_loaded_checkpoints(seed: int, request: pytest.FixtureRequest) -> None:
@@ -69,6 +70,7 @@ def snapshot_command(rng: Random, call: CallId) -> m.Message:
     )
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(4))
 def test_checksum_does_not_depend_on_loaded_block_boundaries(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A load repacks the blocks of entries that directories share with their snapshots."""

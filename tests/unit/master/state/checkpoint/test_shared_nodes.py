@@ -91,6 +91,7 @@ def listing(state, path):
     return entries
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("suffix", ["", "/file"], ids=["files", "subdirectories"])
 def test_snapshots_cost_what_changed(suffix):
     masters = Masters()

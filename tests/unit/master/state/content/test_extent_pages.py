@@ -42,6 +42,7 @@ def unchecked(monkeypatch, level=3):
     return master
 
 
+@pytest.mark.long
 @pytest.mark.guarantee("Small reads and writes do not slow down with fragmentation")
 @pytest.mark.usefixtures("tiny_pages")
 @pytest.mark.parametrize("seed", range(6))

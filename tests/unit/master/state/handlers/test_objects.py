@@ -86,6 +86,7 @@ def expected(keys, prefix, delimiter, after):
     return sorted((entry for entry in found if entry[0] > after), key=lambda entry: entry[0].encode())
 
 
+@pytest.mark.long
 @pytest.mark.guarantee("Listings are in key order")
 @settings(max_examples=150, deadline=None)
 @given(st.lists(KEYS, max_size=25), st.data())

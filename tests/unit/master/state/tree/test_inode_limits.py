@@ -24,6 +24,8 @@ from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST
 from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.single_master import SERVERS, Master
 
+pytestmark = pytest.mark.long
+
 TAIL = ChunkHandle(b"t" * 16)
 
 

@@ -26,6 +26,8 @@ from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES
 from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.single_master import SERVERS, Master
 
+pytestmark = pytest.mark.long
+
 
 def test_index_matches_a_dict(monkeypatch):
     monkeypatch.setattr(inodes, "BLOCK_SIZE_MAX", 60)

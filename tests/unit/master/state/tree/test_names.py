@@ -128,6 +128,7 @@ def test_level_1_does_not_check_moved_paths() -> None:
     assert not tree.is_refused(m.Rename, "/a", f"{DEEP}/a")
 
 
+@pytest.mark.long
 @pytest.mark.guarantee("No operation creates an unusable path")
 def test_move_is_refused_exactly_when_a_path_would_exceed_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Check random moves under small limits against a full walk, and against a freshly loaded state."""
