@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import Any
 
 from bench.harness.machine import noise_checked
-from dfs.master.files.file_versions import FileVersions
+from dfs.master.files.retained_extents import FileVersions
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, RaiseLevel
 from dfs.net import messages as m

@@ -17,7 +17,7 @@ from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import located_in
 from dfs.client.read.open_file import DfsFile
-from dfs.client.read.versions import opening_request
+from dfs.client.read.revisions import opening_request
 from dfs.client.write.upload import NO_CALL
 from dfs.client.writer import DfsWriter
 from dfs.errors import (

@@ -48,9 +48,9 @@ from dfs.master.state.handlers.write_back import write_back
 from dfs.master.state.invariants import check_invariants
 from dfs.master.state.legacy.level1_errors import stored_text
 from dfs.master.state.operations.declarations import Command, Handler, select
+from dfs.master.state.operations.directory_ctimes import start_directories
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.operations.version_effects import activate_former_mirrors, keeping_versions
-from dfs.master.state.operations.versions import start_directories
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries.confinement import Subtree
 from dfs.master.state.tree.key_trash import EarlyExpiry

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Mapping
 from dfs.errors import DfsError
 from dfs.master.access.control import AccessControl
 from dfs.master.dispatcher import Dispatcher
-from dfs.master.files.versioned_replies import serve_with_versions
+from dfs.master.files.ctime_replies import serve_with_versions
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m

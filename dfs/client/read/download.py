@@ -32,7 +32,7 @@ from dfs.client.read.local_replicas import PIECE_SIZE as MEMORY_PIECE_SIZE
 from dfs.client.read.local_replicas import pieces_in_memory
 from dfs.client.read.open_file import DfsFile
 from dfs.client.read.requests import BlockReading, InPieces, IntoMemory, inline_content, sums_match
-from dfs.client.read.versions import WHOLE_FILE, FileVersion, Locator
+from dfs.client.read.revisions import WHOLE_FILE, FileVersion, Locator
 from dfs.client.rpc.connections import ChannelPool
 from dfs.errors import DfsError
 from dfs.net import messages as m

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dfs.config import ClusterConfig
 from dfs.errors import SERVERS_FULL, InvalidArgument, NotEnoughServers, Unsupported
-from dfs.master.files.file_versions import FileVersions
+from dfs.master.files.retained_extents import FileVersions
 from dfs.master.files.sampling import ChainSampler, candidate_of, fast_enough
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.placement import REPLICAS_MIN_AUTOMATIC, Candidate, plan_chains, replicas_needed

@@ -14,12 +14,12 @@ from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import is_changed
 from dfs.mount.data.appenders import LogFile
-from dfs.mount.data.base_version import BaseVersion
+from dfs.mount.data.base_revision import BaseVersion
 from dfs.mount.data.layers import Layers
 from dfs.mount.data.services import Services
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.remote.fencing import Scope, changing
-from dfs.mount.remote.lost_versions import lost_error
+from dfs.mount.remote.lost_revisions import lost_error
 from dfs.mount.status import NO_VERSION, LastRecord, Version, version_of
 from dfs.net.parts import TIME_NOW, FileStatus, NewAttributes
 from dfs.runtime.log import get_logger

@@ -41,7 +41,7 @@ from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, is_changed, outcome_of
 from dfs.mount.changes.truncation import Layout, layout_after
 from dfs.mount.data.append_sender import AppendSender
-from dfs.mount.data.base_version import BaseVersion
+from dfs.mount.data.base_revision import BaseVersion
 from dfs.mount.data.layers import NOTHING_NEW, Layers, merged
 from dfs.mount.data.reader import Reader
 from dfs.mount.data.services import Services
@@ -51,7 +51,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.committer import Committed
 from dfs.mount.remote.drafts import drafting
 from dfs.mount.remote.fencing import Scope, changing
-from dfs.mount.remote.lost_versions import lost_error
+from dfs.mount.remote.lost_revisions import lost_error
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes

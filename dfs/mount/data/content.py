@@ -43,7 +43,7 @@ from dfs.mount.handover.state import APPENDED, Orphan, RecoveredFile
 from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
-from dfs.mount.remote.lost_versions import is_distant
+from dfs.mount.remote.lost_revisions import is_distant
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
 from dfs.net.attributes import CAPABILITY, SET_IDS
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes

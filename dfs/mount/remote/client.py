@@ -24,7 +24,7 @@ from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.write.upload import NO_CALL
-from dfs.mount.cache.versions import DirectoryVersions
+from dfs.mount.cache.directory_ctimes import DirectoryVersions
 from dfs.mount.changes.commit_plan import changed_spans
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.truncation import Layout, layout_of
@@ -32,12 +32,12 @@ from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.state import Orphan
 from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.committer import Committer
+from dfs.mount.remote.ctime_requests import VersionRequests
 from dfs.mount.remote.delegation_calls import DelegationCalls, FencingObserver, FencingToken
 from dfs.mount.remote.drafts import DraftSecret
 from dfs.mount.remote.fencing import current_change
 from dfs.mount.remote.full_cluster import FullCluster
 from dfs.mount.remote.outages import OutageWaits, Resends
-from dfs.mount.remote.versions import VersionRequests
 from dfs.mount.status import GONE, growing
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m

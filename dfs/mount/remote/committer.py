@@ -33,7 +33,7 @@ from dfs.mount.changes.truncation_steps import LateTruncation, Steps, Truncated
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.legacy.path_adapter import PathAdapter
-from dfs.mount.remote.lost_versions import is_lost, is_number_lost, lost_error
+from dfs.mount.remote.lost_revisions import is_lost, is_number_lost, lost_error
 from dfs.mount.remote.truncation import commit_truncation
 from dfs.mount.status import GONE, NOT_STORED, version_of, with_mtime
 from dfs.mount.write_back.router import Router

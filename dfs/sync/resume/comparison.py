@@ -12,7 +12,7 @@ from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import Located, patience_s
 from dfs.client.read.digests import digest_servers, request_digests
 from dfs.client.read.download import is_hole
-from dfs.client.read.versions import FileVersion
+from dfs.client.read.revisions import FileVersion
 from dfs.errors import DfsError, Retry
 from dfs.net import messages as m
 from dfs.runtime.log import get_logger

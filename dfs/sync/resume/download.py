@@ -21,7 +21,7 @@ from dfs.client.core import Core
 from dfs.client.local_files import NewFile, SharedFd, check_absent, is_special, local_error, settle
 from dfs.client.namespace import core_of
 from dfs.client.read.download import has_holes
-from dfs.client.read.versions import FileVersion
+from dfs.client.read.revisions import FileVersion
 from dfs.client.write.pace import step_end_s
 from dfs.errors import LocalFileError
 from dfs.net.parts import FileStatus

@@ -11,7 +11,7 @@ import pytest
 from dfs.client.legacy import merging
 from dfs.client.parallel import Cancellation
 from dfs.errors import Conflict
-from dfs.master.files import file_versions
+from dfs.master.files import retained_extents as file_versions
 from dfs.master.state.commands import ForgetGarbage
 from dfs.master.state.file_extents import extents_in
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents, SurveyedHolder

@@ -23,7 +23,7 @@ from dfs.chunk.tails.open_tail import OpenTail
 from dfs.client.read import local_replicas as local_reads
 from dfs.client.read import requests as read_requests
 from dfs.errors import DfsError
-from dfs.master.files.file_versions import FileVersions
+from dfs.master.files.retained_extents import FileVersions
 from dfs.master.proposals import ReadIndexQueue
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService

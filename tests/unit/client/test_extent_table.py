@@ -12,7 +12,7 @@ from dfs.client.legacy.merging import MERGE_SIZE_MAX, densest_run
 from dfs.client.plan import Located, located_in
 from dfs.client.read import extent_table
 from dfs.client.read.extent_table import ExtentTable
-from dfs.client.read.versions import FileVersion
+from dfs.client.read.revisions import FileVersion
 from dfs.errors import Conflict, ProtocolError
 from dfs.net.messages import LocateReply
 from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo

@@ -60,7 +60,7 @@ def weight(packed: bytes) -> int:
 def layout_version(packed: bytes) -> int:
     """Return the ID that a list got when compaction last changed its extents but not the file's version, or 0.
 
-    Clients that page by extent index see it as the file's version (dfs.master.files.file_versions).
+    Clients that page by extent index see it as the file's version (dfs.master.files.retained_extents).
     """
     return int(PAGED.unpack(packed)[2]) if is_paged(packed) else 0
 

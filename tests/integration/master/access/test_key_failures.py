@@ -23,7 +23,7 @@ from dfs.client.write import upload
 from dfs.errors import AuthenticationFailed, NotFound, Overloaded, TokenInvalid
 from dfs.master.access import control as access_control
 from dfs.master.access import grants as key_grants
-from dfs.master.files import file_versions
+from dfs.master.files import retained_extents as file_versions
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel

@@ -9,7 +9,7 @@ from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
 from dfs.mount.data.layers import Layers
 from dfs.mount.data.services import Services
 from dfs.mount.remote.fencing import Scope
-from dfs.mount.remote.lost_versions import lost_error
+from dfs.mount.remote.lost_revisions import lost_error
 from dfs.mount.status import Version, version_of
 from dfs.net.parts import Kind
 from dfs.runtime.log import get_logger
