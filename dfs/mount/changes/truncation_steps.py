@@ -1,6 +1,6 @@
 """A late truncation: a delayed truncation to size 0 of a file that another client has changed since.
 
-`dfs.mount.remote.truncation` commits it, or `dfs.mount.legacy.late_truncation` before feature level 5.
+`by_edits` commits it, or `by_extents` before feature level 5.
 """
 
 from __future__ import annotations
@@ -9,17 +9,18 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
-from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
+from dfs.mount.truncation.history import History
 from dfs.net.parts import FileStatus
 
 
 class LateTruncation(NamedTuple):
-    """`parts` are the data to commit with the truncation. `is_complete`: they are all of `changes`."""
+    """`parts` are the data to commit with the truncation. `is_complete`: they are all of `ranges`."""
 
     path: str
     chunk_size: int
-    changes: Changes
+    ranges: DirtyRanges
+    history: History
     parts: list[Part]
     is_complete: bool
 

@@ -36,7 +36,7 @@ from dfs.errors import (
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.access import may_join_commit, without_set_ids
-from dfs.mount.changes.changes import NO_HISTORY, Changes, History
+from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, is_changed, outcome_of
 from dfs.mount.changes.truncation import Layout, layout_after
@@ -53,6 +53,7 @@ from dfs.mount.remote.drafts import drafting
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_revisions import lost_error
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
+from dfs.mount.truncation.history import NO_HISTORY, History
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
 from dfs.runtime.log import get_logger

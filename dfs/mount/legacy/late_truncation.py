@@ -26,7 +26,7 @@ class TruncationByExtents:
 
     def __init__(self, core: Core, late: LateTruncation, steps: Steps) -> None:
         self._core, self._late, self._steps = core, late, steps
-        history = late.changes.history
+        history = late.history
         self._old = history.emptied if history.truncated is None else None  # the bytes that are still to be removed
 
     def commit(self, now: FileStatus) -> Truncated:

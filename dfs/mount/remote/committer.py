@@ -285,7 +285,7 @@ class Committer:
             store_in_trash=self.store_in_trash,
             unrecorded=self._unrecorded,
         )
-        late = LateTruncation(target.path, target.chunk_size, wanted, parts, is_complete)
+        late = LateTruncation(target.path, target.chunk_size, wanted.ranges, wanted.history, parts, is_complete)
         return commit_truncation(self._core, late, steps, Truncated(done.status, replayed=replayed))
 
     def _replace(

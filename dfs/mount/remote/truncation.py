@@ -30,7 +30,7 @@ def commit_truncation(core: Core, late: LateTruncation, steps: Steps, earlier: T
     if earlier.replayed:  # the truncation has preceded them, and its repeat would take them for another client's data
         strategy.save_overwritten(earlier.replayed)
         return earlier
-    if (truncated := late.changes.history.truncated) is not None and truncated.extents:
+    if (truncated := late.history.truncated) is not None and truncated.extents:
         return strategy.repeat(truncated)
     return strategy.commit(now)
 
@@ -39,7 +39,7 @@ class TruncationByEdits(TruncationByExtents):
     """Lets the masters merge the truncation with the file's edits, and compares extents only if they cannot."""
 
     def commit(self, now: FileStatus) -> Truncated:
-        history = self._late.changes.history
+        history = self._late.history
         emptied_version = history.emptied.status.version if history.emptied else history.empty_version
         try:
             return Truncated(self._steps.merge(now, emptied_version), self._late.is_complete)
@@ -51,7 +51,7 @@ class TruncationByEdits(TruncationByExtents):
         except errors.Conflict as error:
             if "too_late" not in error.details:
                 raise
-            may_keep_old = history.may_keep_old and not self._late.changes.ranges.size
+            may_keep_old = history.may_keep_old and not self._late.ranges.size
             if self._old is None:
                 self.save_overwritten()  # the file may have been appended to
             elif not (may_keep_old or has_only_grown(self._core, self._late.path, self._old)):
@@ -61,7 +61,7 @@ class TruncationByEdits(TruncationByExtents):
     def save_overwritten(self, committed: Sequence[Range] = ()) -> None:
         """Store the bytes that the remaining writes replace in the trash, at their offsets, unless all are zeros."""
         file, old = self._core.download.open(self._late.path), DirtyRanges(0)
-        parts = (part for part in uncommitted(self._late.changes.ranges, committed) if not part.is_zero)
+        parts = (part for part in uncommitted(self._late.ranges, committed) if not part.is_zero)
         spans = [(part.offset, part.length) for part in parts if part.offset < file.status.size]
         for (offset, _), data in zip(spans, file.read_ranges(spans), strict=True):
             if data.count(0) < len(data):
