@@ -36,10 +36,8 @@ from dfs.errors import (
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.access import may_join_commit, without_set_ids
-from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, is_changed, outcome_of
-from dfs.mount.changes.truncation import Layout, layout_after
 from dfs.mount.data.append_sender import AppendSender
 from dfs.mount.data.base_revision import BaseVersion
 from dfs.mount.data.layers import NOTHING_NEW, Layers, merged
@@ -47,6 +45,7 @@ from dfs.mount.data.reader import Reader
 from dfs.mount.data.services import Services
 from dfs.mount.handover.state import FileState
 from dfs.mount.legacy.packs import Member, Pack
+from dfs.mount.remote.changes import Changes
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.committer import Committed
 from dfs.mount.remote.drafts import drafting
@@ -54,6 +53,7 @@ from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_revisions import lost_error
 from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
 from dfs.mount.truncation.history import NO_HISTORY, History
+from dfs.mount.truncation.layout import Layout, layout_after
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
 from dfs.runtime.log import get_logger

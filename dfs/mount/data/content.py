@@ -33,7 +33,6 @@ from dfs.mount.cache.freshness import NEVER, is_end_current
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.access import exposes_nothing, is_redundant, may_join_commit, sets_access
 from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.append_buffer import ANY_THREAD
 from dfs.mount.data.commit import Commit, Savepoint, State, send_attributes
 from dfs.mount.data.layers import Layers
@@ -45,6 +44,7 @@ from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
 from dfs.mount.remote.lost_revisions import is_distant
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
+from dfs.mount.truncation.layout import Layout
 from dfs.net.attributes import CAPABILITY, SET_IDS
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
 from dfs.runtime.log import get_logger

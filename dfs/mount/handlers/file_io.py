@@ -10,7 +10,6 @@ from typing import Final
 
 from dfs import errors
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.content import Content
 from dfs.mount.data.layers import NOTHING_NEW
 from dfs.mount.data.page_cache import note_direct_write
@@ -22,6 +21,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.drafts import drafting
 from dfs.mount.remote.fencing import session_of
 from dfs.mount.status import version_of, with_mtime
+from dfs.mount.truncation.layout import Layout
 from dfs.net.parts import FileStatus
 
 READS_MAX: Final = 5  # attempts to read the end of a file that keeps growing

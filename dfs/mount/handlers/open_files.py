@@ -21,7 +21,6 @@ from dfs.client.read.open_file import DfsFile
 from dfs.mount.cache.freshness import NEVER, may_keep_pages, may_open_at
 from dfs.mount.cache.kernel_size import RACE_S
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.changes.truncation import Layout
 from dfs.mount.data.abandoned import AbandonedFiles
 from dfs.mount.data.appenders import Appenders
 from dfs.mount.data.commit import send_attributes
@@ -50,6 +49,7 @@ from dfs.mount.remote.client import MountClient, status_of
 from dfs.mount.remote.drafts import Draft
 from dfs.mount.remote.fencing import Scope, session_of
 from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of
+from dfs.mount.truncation.layout import Layout
 from dfs.net.parts import DEVICE_XATTR, PORTABLE_XATTR, FileStatus, NewAttributes
 
 COMMITTERS: Final = 4  # threads for background commits

@@ -18,10 +18,10 @@ import msgspec
 from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.changes.dirty_ranges import RUN_OVERHEAD, DirtyRanges
-from dfs.mount.changes.truncation import Layout
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.calls import COMMIT, CallJournal
 from dfs.mount.handover.records import Record, Records, make_memory
+from dfs.mount.truncation.layout import Layout
 from dfs.net.lock_ranges import Lock, LockKey
 from dfs.net.messages import Delegation
 from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes

@@ -27,7 +27,6 @@ from dfs.client.write.upload import NO_CALL
 from dfs.mount.cache.directory_ctimes import DirectoryVersions
 from dfs.mount.changes.commit_plan import changed_spans
 from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.changes.truncation import Layout, layout_of
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.state import Orphan
 from dfs.mount.legacy.path_adapter import PathAdapter
@@ -39,6 +38,7 @@ from dfs.mount.remote.fencing import current_change
 from dfs.mount.remote.full_cluster import FullCluster
 from dfs.mount.remote.outages import OutageWaits, Resends
 from dfs.mount.status import GONE, growing
+from dfs.mount.truncation.layout import Layout, layout_of
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect

@@ -14,7 +14,6 @@ from dfs.client.core import Core
 from dfs.client.parallel import Cancellation
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
-from dfs.mount.changes.changes import Changes
 from dfs.mount.changes.commit_plan import (
     CONFLICTS_MAX,
     Rules,
@@ -29,13 +28,14 @@ from dfs.mount.changes.commit_plan import (
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, outcome_of
 from dfs.mount.changes.shared_chunks import store_parts
-from dfs.mount.changes.truncation_steps import LateTruncation, Steps, Truncated
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.legacy.path_adapter import PathAdapter
+from dfs.mount.remote.changes import Changes
 from dfs.mount.remote.lost_revisions import is_lost, is_number_lost, lost_error
-from dfs.mount.remote.truncation import commit_truncation
 from dfs.mount.status import GONE, NOT_STORED, version_of, with_mtime
+from dfs.mount.truncation.by_edits import commit_truncation
+from dfs.mount.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
 from dfs.net.parts import (

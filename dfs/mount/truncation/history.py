@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from dfs.mount.changes.truncation import Layout
+from dfs.mount.truncation.layout import Layout
 
 
 class History(NamedTuple):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dfs.mount.changes.truncation import Extent, Layout
-from dfs.mount.legacy.extent_comparison import Erase, Replace, resolve
+from dfs.mount.truncation.extent_comparison import Erase, Replace, resolve
+from dfs.mount.truncation.layout import Extent, Layout
 from dfs.net.parts import FileStatus, Kind
 
 A, B, NEW, HOLE = Extent(b"a", 0, 10), Extent(b"b", 5, 10), Extent(b"n", 0, 10), Extent(b"", 0, 10)

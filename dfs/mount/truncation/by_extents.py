@@ -13,9 +13,9 @@ from dfs.client.core import Core
 from dfs.client.write.upload import NO_CALL
 from dfs.mount.changes.commit_plan import CONFLICTS_MAX
 from dfs.mount.changes.dirty_ranges import Part, Range
-from dfs.mount.changes.truncation import Extent, Layout, layout_of
-from dfs.mount.changes.truncation_steps import LateTruncation, Steps, Truncated
-from dfs.mount.legacy.extent_comparison import Erase, Replace, resolve, resolve_again
+from dfs.mount.truncation.extent_comparison import Erase, Replace, resolve, resolve_again
+from dfs.mount.truncation.layout import Extent, Layout, layout_of
+from dfs.mount.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewExtent
 from dfs.rules.feature_level import LEVEL_COMPACTION

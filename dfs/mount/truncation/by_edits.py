@@ -14,8 +14,8 @@ from dfs import errors
 from dfs.client.core import Core
 from dfs.mount.changes.commit_plan import uncommitted
 from dfs.mount.changes.dirty_ranges import DirtyRanges, Range
-from dfs.mount.changes.truncation_steps import LateTruncation, Steps, Truncated
-from dfs.mount.legacy.late_truncation import TruncationByExtents, has_only_grown
+from dfs.mount.truncation.by_extents import TruncationByExtents, has_only_grown
+from dfs.mount.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.net.parts import FileStatus
 from dfs.rules.feature_level import LEVEL_EDITS
 from dfs.runtime.log import get_logger

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from dfs.mount.changes.dirty_ranges import Range
-from dfs.mount.changes.truncation import Extent, Layout
+from dfs.mount.truncation.layout import Extent, Layout
 
 
 class Replace(NamedTuple):
