@@ -87,7 +87,7 @@ def s3_command(
     """
     from dfs.admin.health_collector import check_keys_are_usable
     from dfs.net.parts import Kind
-    from dfs.s3 import credentials, daemon
+    from dfs.s3 import credentials, daemon, key_binding
     from dfs.s3.context import Settings
     from dfs.s3.protocol.cors import parse_origins
     from dfs.s3.protocol.host_names import parse_domain
@@ -115,7 +115,7 @@ def s3_command(
         logs_requests=not no_request_log,
         domains=domains,
         cors_origins=origins,
-        credentials=credentials.bind(client, directory, choices) if choices else (),
+        credentials=key_binding.bind(client, directory, choices) if choices else (),
     )
     record_root(client, directory)
 

@@ -94,7 +94,8 @@ def serve_command(
     from dfs.admin.serve.directory import opened
     from dfs.cli.cluster.local import chown_root
     from dfs.client.settings import ENVIRONMENT_KEY
-    from dfs.s3.credentials import read_choices, refusals
+    from dfs.s3.credentials import read_choices
+    from dfs.s3.key_binding import refusals
 
     if not directory:
         raise ConfigError("DIR is empty; name the directory that holds the data")

@@ -27,7 +27,8 @@ from dfs.net.key_file import KeyFile
 from dfs.net.messages import KeyRecord
 from dfs.net.security.keyring import DerivedKeys, KeyRing
 from dfs.runtime.clock import SYSTEM_CLOCK, Clock
-from dfs.s3.credentials import Choice, find_key
+from dfs.s3.credentials import Choice
+from dfs.s3.key_binding import find_key
 from dfs.web.errors import WebError, busy, login_required
 
 SESSION_LIFETIME_S: Final = 12 * 3600

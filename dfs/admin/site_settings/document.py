@@ -66,7 +66,7 @@ from dfs.net import messages as m
 from dfs.net.attributes import ID_MAX
 from dfs.net.security.access_key import check_key_name
 from dfs.rules.erasure import Code
-from dfs.s3.credentials import is_own_key
+from dfs.s3.key_binding import is_own_key
 
 FORMAT: Final = 2  # adds `versioning` and the govern right; a file without them has format 1, which release 0.5 reads
 FILE_SIZE_MAX: Final = 64 * 2**20  # bytes; 10,000 keys take 2 MiB

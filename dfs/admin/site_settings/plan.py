@@ -36,7 +36,7 @@ from dfs.rules.feature_level import LEVEL_VERSIONS
 from dfs.rules.formatting import count_text, shell_quote, size_text, utc_time
 from dfs.rules.protection import UNKNOWN_LAYOUT, Layout, why_unplaceable
 from dfs.s3.bucket_settings import OWNER_RIGHTS, Setting
-from dfs.s3.credentials import REVOKED_SUFFIX
+from dfs.s3.key_binding import REVOKED_SUFFIX
 from dfs.s3.protocol import lifecycle
 from dfs.s3.protocol.bucket_policy import parse_policy
 from dfs.s3.protocol.errors import S3Error

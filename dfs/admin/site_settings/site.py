@@ -42,7 +42,7 @@ from dfs.net.key_file import KeyFile
 from dfs.net.parts import FileStatus, Kind
 from dfs.rules.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_VERSIONS
 from dfs.s3.bucket_settings import BucketSettings, Setting, bucket_status, settings_of
-from dfs.s3.credentials import is_own_key
+from dfs.s3.key_binding import is_own_key
 from dfs.s3.setting_survey import record_root, root_entries
 
 TOMBSTONE_EXPIRY_MS: Final = 60_000  # limits the use of a tombstone if the command ends before it is revoked

@@ -17,7 +17,8 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.errors import AccessDenied, ConfigError
 from dfs.http.messages import Request
 from dfs.net.security.secret_file import make_secret
-from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE, Choice, bind, read_choices
+from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE, Choice, read_choices
+from dfs.s3.key_binding import bind
 from dfs.testing.clock import FakeClock
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.web.dashboard import Dashboard

@@ -13,7 +13,8 @@ from dfs.http.messages import WouldBlock
 from dfs.net.messages import KeyRights, KeyState
 from dfs.s3 import accounts
 from dfs.s3.accounts import Accounts
-from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE, Choice, bind, parse_credentials, read_choices
+from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE, Choice, parse_credentials, read_choices
+from dfs.s3.key_binding import bind
 from dfs.s3.protocol.errors import S3Error
 from tests.support.in_process.cluster import MemoryCluster
 

@@ -15,7 +15,8 @@ from dfs.client import DfsClient
 from dfs.errors import ConnectionFailed, LimitExceeded
 from dfs.net.messages import MirrorStatus
 from dfs.s3 import setting_survey
-from dfs.s3.credentials import Choice, bind
+from dfs.s3.credentials import Choice
+from dfs.s3.key_binding import bind
 from tests.support.frontends.expiry import expire_at
 from tests.support.in_process.site import LIFECYCLE, Site, new_site, public_policy
 
