@@ -27,7 +27,7 @@ def install(directory: str) -> None:
     place = Path(directory)
     mock.patch.multiple(data_mounts, MOUNT_TABLE=place / MOUNT_TABLE, _MACHINE_ID=place / MACHINE_ID).start()
     if boot_id := os.environ.get(BOOT_ID_VARIABLE):
-        mock.patch("dfs.chunk.daemon.boot_id", return_value=boot_id).start()
+        mock.patch("dfs.chunk.assembly.boot_id", return_value=boot_id).start()
     for task in (SweepDriver, TrashTask):
         _hold(task, place / SWEEPS_HELD)
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from dfs.admin.local.ports import free_ports
-from dfs.chunk import daemon, start_reports
+from dfs.chunk import assembly, daemon, start_reports
 from dfs.chunk.daemon import run, serve
 from dfs.chunk.storage import disk_watch
 from dfs.chunk.storage.disk import Disk
@@ -121,7 +121,7 @@ def test_server_restarts_to_use_a_late_mounted_disk(
         return DiskMonitor(disks, on_return=on_return)
 
     restarts = list[int]()
-    monkeypatch.setattr(daemon, "DiskMonitor", mount)
+    monkeypatch.setattr(assembly, "DiskMonitor", mount)
     monkeypatch.setattr(daemon, "restart_in_place", lambda: restarts.append(1))
     run(config, "c1")
     assert restarts == [1]
