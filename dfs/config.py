@@ -20,11 +20,11 @@ import os.path
 import queue
 import re
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import combinations
 from pathlib import Path
-from typing import Final, Literal, TypeVar, get_args
+from typing import Final, Literal, NoReturn, TypeVar, get_args
 
 from dfs.errors import ConfigError
 from dfs.paths import configured_path, to_local
@@ -60,11 +60,10 @@ _QUANTITY = re.compile(r"(\d{1,15}(?:\.\d{1,6})?)\s*([A-Za-z]*)", re.ASCII)
 _SIZE_UNITS = {"B": 1, "KiB": KIB, "MiB": MIB, "GiB": GIB, "TiB": 1024 * GIB}
 _DURATION_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-_ANY_ADDRESS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - bound only if configured
+ANY_ADDRESS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - bound only if configured
 _QUOTES: Final = {'"': '"', "'": "'", "“": "”", "„": "“", "‘": "’"}
 _WIDE_SPACES: Final = dict.fromkeys(map(ord, "\xa0\u2007\u2009\u202f"), " ")  # pasted from web pages, before units
 BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-_ENCODINGS: Final = ((codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"))
 _INVALID_PATHS: Final = {  # values that are valid paths but are almost certainly mistakes
     "a URI": r"://",
     "a variable": r"^[$%]|\$[{(]",
@@ -248,7 +247,7 @@ def _named(source: Path, kind: str, nodes: tuple[NodeT, ...], name: str) -> Node
             return node
     known = [node.name for node in nodes]
     listed = ", ".join(known[:20]) + (" …" if len(known) > 20 else "") if known else "none"
-    hint = _did_you_mean(name, known)
+    hint = did_you_mean(name, known)
     raise ConfigError(f"{source}: there is no section [{kind}:{name}]; known names: {listed}{hint}")
 
 
@@ -308,7 +307,7 @@ def way_to_start(addresses: Iterable[str], unit: str = "dfs-master@NAME") -> str
     return "`dfs up`" if is_one_machine(addresses) else f"`systemctl start {unit}`"
 
 
-def _node_name(text: str) -> str:
+def node_name(text: str) -> str:
     if not NAME.fullmatch(text):
         raise ConfigError(f"{text!r} is not a valid name; use 1 to 64 letters, digits, dots, dashes and underscores")
     return text
@@ -350,8 +349,8 @@ def _positive_duration(text: str) -> float:
     return seconds
 
 
-_CLUSTER_VALUES: dict[str, tuple[str, Callable[[str], object]]] = {  # key in the file -> (field, parser)
-    "name": ("name", _node_name),
+CLUSTER_VALUES: dict[str, tuple[str, Callable[[str], object]]] = {  # key in the file -> (field, parser)
+    "name": ("name", node_name),
     "replication": ("replication", _count(1, REPLICATION_MAX)),
     "replicas_min": ("replicas_min", _count(0, REPLICATION_MAX)),
     "chunk_size": ("chunk_size", _chunk_size),
@@ -458,7 +457,7 @@ def load_config(path: Path | str) -> ClusterConfig:
 
 def decode_text(data: bytes) -> str:
     """Decode a UTF-8 or UTF-16 file and normalize its line endings; raise `ConfigError` for other encodings."""
-    encoding = next((name for mark, name in _ENCODINGS if data.startswith(mark)), "utf-8-sig")
+    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
@@ -487,15 +486,13 @@ def parse_config(text: str, source: Path) -> ClusterConfig:
         source=source,
         masters=tuple(reader.master(section) for section in masters),
         chunk_servers=tuple(reader.chunk_server(section) for section in chunk_servers),
-        **values,  # type: ignore[arg-type] # each parser of _CLUSTER_VALUES returns the type of its field
+        **values,  # type: ignore[arg-type] # each parser of CLUSTER_VALUES returns the type of its field
     )
-    if config.encrypt and config.old_clients:
-        raise ConfigError(
-            f"{source}: [cluster] encrypt = yes refuses the clients that old_clients = yes allows; remove one"
-        )
-    _check_times(config)
-    _check_nodes(config)
-    return _with_warnings(config, reader)
+    check_cluster(config)
+    check_nodes(config)
+    unknown = "is not known and is ignored; it is misspelt or belongs to a newer release"
+    found = [*(f"{what} {unknown}" for what in reader.unknown), *reader.odd, *risks(config)]
+    return replace(config, misread_folders=tuple(reader.misread), warnings=tuple(f"{source}: {it}" for it in found))
 
 
 def _syntax(error: configparser.Error, text: str) -> str:
@@ -529,13 +526,13 @@ class _Reader:
         for section in self._parser.sections():
             kind, colon, name = section.partition(":")
             if kind not in found or bool(colon) == (kind == "cluster"):
-                hint = _did_you_mean(kind, found)
+                hint = did_you_mean(kind, found)
                 allowed = "allowed: [cluster], [master:NAME], [chunk:NAME]"
                 if kind in found or hint or not colon:
                     raise ConfigError(f"{self._source}: unknown section [{section}]; {allowed}{hint}")
                 self.unknown.append(f"the section [{section}]")
                 continue
-            self._parse(section, "name", name if colon else kind, _node_name)
+            self._parse(section, "name", name if colon else kind, node_name)
             found[kind].append(section)
         for kind, shown, low, high in (
             ("cluster", "[cluster]", 1, 1),
@@ -549,9 +546,9 @@ class _Reader:
         return found["cluster"][0], found["master"], found["chunk"]
 
     def cluster(self, section: str) -> dict[str, object]:
-        self._check_keys(section, (*_CLUSTER_VALUES, *_CLUSTER_PATHS))
+        self._check_keys(section, (*CLUSTER_VALUES, *_CLUSTER_PATHS))
         values: dict[str, object] = {}
-        for key, (field, parse) in _CLUSTER_VALUES.items():
+        for key, (field, parse) in CLUSTER_VALUES.items():
             if key == "name" or self._parser.has_option(section, key):
                 values[field] = self._get(section, key, parse)
                 if key != "name" and (match := _THOUSANDS.match(self._parser.get(section, key))):
@@ -581,16 +578,15 @@ class _Reader:
             name=section.partition(":")[2],
             address=self._get(section, "address", self._address),
             data_dirs=self._get(section, "data_dirs", self._paths),
-            rack=self._get(section, "rack", _node_name, RACK_UNSET),
+            rack=self._get(section, "rack", node_name, RACK_UNSET),
             metrics_address=self._get(section, "metrics_address", self._listen_address, ""),
             listen_address=self._get(section, "listen_address", self._listen_address, ""),
         )
 
-    def _check_keys(self, section: str, allowed: Iterable[str]) -> None:
-        known = list(allowed)
+    def _check_keys(self, section: str, known: Collection[str]) -> None:
         for key in self._parser.options(section):
             if key not in known:
-                if hint := _did_you_mean(key, known):
+                if hint := did_you_mean(key, known):
                     raise ConfigError(f"{self._source}: [{section}] unknown key {key!r}{hint}")
                 self.unknown.append(f"[{section}] {key}")
 
@@ -614,11 +610,11 @@ class _Reader:
         host, port = split_address(text)
         if host == "*":
             raise ConfigError(f"{text!r} is not an address; write 0.0.0.0:{port} for IPv4, or [::]:{port} for IPv6")
-        return text if host in _ANY_ADDRESS else self._address(text)
+        return text if host in ANY_ADDRESS else self._address(text)
 
     def _address(self, text: str) -> str:
         host, _ = split_address(text)
-        if host in _ANY_ADDRESS or host == "*":
+        if host in ANY_ADDRESS or host == "*":
             raise ConfigError(
                 f"{text!r} is a wildcard address; write the address to which other nodes connect, and set"
                 " listen_address or raft_listen_address to listen on all addresses"
@@ -695,7 +691,7 @@ def _first_match(text: str, patterns: Mapping[str, str]) -> str:
     return next((what for what, pattern in patterns.items() if re.search(pattern, text)), "")
 
 
-def _did_you_mean(word: str, known: Iterable[str]) -> str:
+def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return a "did you mean" hint if `word` looks like a typo of a known word, otherwise ""."""
     import difflib  # noqa: PLC0415 - every command loads this module, and only an error needs that one
 
@@ -707,54 +703,41 @@ def _did_you_mean(word: str, known: Iterable[str]) -> str:
 # --- constraints ----------------------------------------------------------------------------------
 
 
-def _check_times(config: ClusterConfig) -> None:
+def check_cluster(config: ClusterConfig) -> None:
     """Raise `ConfigError` for values that are valid individually but inconsistent with each other."""
-    rules = (
-        (config.replicas_min <= config.replication, "replicas_min", "must not be more than replication"),
-        (
-            config.dead_after_s >= 2 * config.heartbeat_interval_s,
-            "dead_after",
-            "must be at least twice heartbeat_interval, or one late heartbeat marks a server as dead",
-        ),
-        (config.repair_after_s >= config.dead_after_s, "repair_after", "must not be less than dead_after"),
-        (
-            config.election_timeout_min_s >= ELECTION_TIMEOUT_MIN_S,
-            "election_timeout_min",
-            f"must be at least {ELECTION_TIMEOUT_MIN_S * 1000:g} ms",
-        ),
-        (
-            config.election_timeout_max_s > config.election_timeout_min_s,
-            "election_timeout_max",
-            "must be more than election_timeout_min: equal timeouts make split votes repeat",
-        ),
-        (
-            config.client_timeout_s > config.election_timeout_max_s,
-            "client_timeout",
-            "must be more than election_timeout_max, or no call survives a change of leader",
-        ),
-        (
-            config.session_expiry_s > max(config.client_timeout_s, SESSION_EXPIRY_MIN_S),
-            "session_expiry",
-            f"must be more than client_timeout and {SESSION_EXPIRY_MIN_S:g} s, or a retry could be applied twice",
-        ),
-        (
-            config.orphan_grace_s >= config.token_lifetime_s,
-            "orphan_grace",
-            "must not be less than token_lifetime, or chunks could be removed while they are written",
-        ),
-    )
-    for holds, key, problem in rules:
-        if not holds:
-            raise ConfigError(f"{config.source}: [cluster] {key} {problem}")
+
+    def refuse(key: str, problem: str) -> NoReturn:
+        raise ConfigError(f"{config.source}: [cluster] {key} {problem}")
+
+    if config.encrypt and config.old_clients:
+        refuse("encrypt", "= yes refuses the clients that old_clients = yes allows; remove one")
+    if config.replicas_min > config.replication:
+        refuse("replicas_min", "must not be more than replication")
+    if config.dead_after_s < 2 * config.heartbeat_interval_s:
+        refuse("dead_after", "must be at least twice heartbeat_interval, or one late heartbeat marks a server as dead")
+    if config.repair_after_s < config.dead_after_s:
+        refuse("repair_after", "must not be less than dead_after")
+    if config.election_timeout_min_s < ELECTION_TIMEOUT_MIN_S:
+        refuse("election_timeout_min", f"must be at least {ELECTION_TIMEOUT_MIN_S * 1000:g} ms")
+    if config.election_timeout_max_s <= config.election_timeout_min_s:
+        refuse("election_timeout_max", "must be more than election_timeout_min: equal timeouts make split votes repeat")
+    if config.client_timeout_s <= config.election_timeout_max_s:
+        refuse("client_timeout", "must be more than election_timeout_max, or no call survives a change of leader")
+    if config.session_expiry_s <= max(config.client_timeout_s, SESSION_EXPIRY_MIN_S):
+        least = f"client_timeout and {SESSION_EXPIRY_MIN_S:g} s"
+        refuse("session_expiry", f"must be more than {least}, or a retry could be applied twice")
+    if config.orphan_grace_s < config.token_lifetime_s:
+        risk = "chunks could be removed while they are written"
+        refuse("orphan_grace", f"must not be less than token_lifetime, or {risk}")
 
 
-def _check_nodes(config: ClusterConfig) -> None:
-    """Raise `ConfigError` if two nodes use the same name, address or directory."""
-    names: dict[str, str] = {}
-    addresses: dict[tuple[str, int], str] = {}
-    directories: dict[tuple[str, Path], str] = {}
+def check_nodes(config: ClusterConfig) -> None:
+    """Raise `ConfigError` if two nodes use the same name, address or directory, or if there are too few."""
+    names: dict[Hashable, str] = {}
+    addresses: dict[Hashable, str] = {}
+    directories: dict[Hashable, str] = {}
 
-    def claim(taken: dict[T, str], thing: T, section: str, key: str, shown: object) -> None:
+    def claim(taken: dict[Hashable, str], thing: Hashable, section: str, key: str, shown: object) -> None:
         if thing in taken:
             raise ConfigError(f"{config.source}: [{section}] {key}: {shown} is already taken by {taken[thing]}")
         taken[thing] = f"[{section}] {key}"
@@ -765,10 +748,10 @@ def _check_nodes(config: ClusterConfig) -> None:
     def claim_ports(node: MasterConfig | ChunkServerConfig, section: str) -> None:
         """Nodes on different machines may bind equal addresses, so compare only those of one node."""
         bound = {key: _endpoint(address) for key, address in bind_addresses(node).items()}
-        if node.metrics_address and bound["metrics_address"][0] not in _ANY_ADDRESS:
+        if node.metrics_address and bound["metrics_address"][0] not in ANY_ADDRESS:
             claim_address(node.metrics_address, section, "metrics_address")
         for (first, (host, port)), (key, (other, same)) in combinations(bound.items(), 2):
-            if port == same and (host == other or {host, other} & _ANY_ADDRESS):
+            if port == same and (host == other or {host, other} & ANY_ADDRESS):
                 raise ConfigError(f"{config.source}: [{section}] {key}: port {port} is already taken by {first}")
 
     for master in config.masters:
@@ -785,6 +768,11 @@ def _check_nodes(config: ClusterConfig) -> None:
         claim_ports(server, section)
         for directory in server.data_dirs:  # different hosts may use the same path
             claim(directories, (_endpoint(server.address)[0], directory), section, "data_dirs", directory)
+    if 0 < (servers := len(config.chunk_servers)) < config.replicas_min:
+        raise ConfigError(
+            f"{config.source}: [cluster] replicas_min = {config.replicas_min} can never be reached with"
+            f" {count_text(servers, '[chunk:…] section')}; lower it or add chunk servers"
+        )
 
 
 def _endpoint(address: str) -> tuple[str, int]:
@@ -793,31 +781,20 @@ def _endpoint(address: str) -> tuple[str, int]:
     return ("127.0.0.1" if host in ("localhost", "::1") else host), port
 
 
-def _with_warnings(config: ClusterConfig, reader: _Reader) -> ClusterConfig:
+def risks(config: ClusterConfig) -> Iterator[str]:
+    """Yield a warning for each setting that is valid but risky."""
     masters, servers = len(config.masters), len(config.chunk_servers)
-    if 0 < servers < config.replicas_min:
-        raise ConfigError(
-            f"{config.source}: [cluster] replicas_min = {config.replicas_min} can never be reached with"
-            f" {count_text(servers, '[chunk:…] section')}; lower it or add chunk servers"
-        )
-    unknown = "is not known and is ignored; it is misspelt or belongs to a newer release"
-    found = [*(f"{what} {unknown}" for what in reader.unknown), *reader.odd]
     if masters % 2 == 0:
-        found.append(f"{masters} masters survive no more failures than {masters - 1}; use an odd number")
+        yield f"{masters} masters survive no more failures than {masters - 1}; use an odd number"
     if servers < config.replication:
-        found.append(
+        yield (
             f"replication = {config.replication}, but only {count_text(servers, 'chunk server')}:"
             " every file stays under-replicated"
         )
     if config.replicas_min == 1 < min(servers, config.replication):
-        found.append(
+        yield (
             "replicas_min = 1: while servers are down, a file may be stored on only one machine and be lost with it;"
             " remove the line to require two replicas"
         )
     if not config.fsync:
-        found.append(FSYNC_WARNING)
-    if not found:
-        return config
-    return replace(
-        config, misread_folders=tuple(reader.misread), warnings=tuple(f"{config.source}: {text}" for text in found)
-    )
+        yield FSYNC_WARNING
