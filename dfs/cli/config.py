@@ -13,7 +13,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.client.rpc.cluster_search import KEY_FILE_VARIABLE, system_config
 from dfs.client.settings import Settings
-from dfs.config import BOOLEANS, NAME
+from dfs.config.values import BOOLEANS, NAME
 from dfs.errors import ConfigError
 from dfs.rules.addresses import split_address
 

@@ -19,7 +19,8 @@ from typing import Final, TypeVar
 from urllib.parse import quote, unquote
 
 from dfs import paths
-from dfs.config import MASTERS_MAX, NAME, decode_text
+from dfs.config import MASTERS_MAX, decode_text
+from dfs.config.values import NAME
 from dfs.errors import AlreadyExists, ConfigError, DfsError
 from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, KEY_SECRET_SIZE, SECRET_NUMBER_MAX, AccessKey
 from dfs.net.security.secret_file import why_exposed

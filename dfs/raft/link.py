@@ -32,7 +32,7 @@ from collections.abc import Mapping
 from itertools import chain
 from typing import TYPE_CHECKING, Protocol, cast
 
-from dfs.config import NAME
+from dfs.config.values import NAME
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError, FrameTooLarge, ProtocolError, VersionMismatch
 from dfs.net.security.handshake import TLS_FIRST_BYTE
 from dfs.net.sockets import tls_handshake_error

@@ -46,6 +46,11 @@ def is_loopback(host: str) -> bool:
     return host in ("localhost", "::1") or host.startswith("127.")
 
 
+def way_to_start(addresses: Iterable[str], unit: str = "dfs-master@NAME") -> str:
+    """Return the command to suggest for starting these nodes: `dfs up` on one machine, otherwise systemctl."""
+    return "`dfs up`" if is_one_machine(addresses) else f"`systemctl start {unit}`"
+
+
 def is_one_machine(addresses: Iterable[str]) -> bool:
     hosts = {host_of(address) for address in addresses}
     return len(hosts) == 1 or all(map(is_loopback, hosts))

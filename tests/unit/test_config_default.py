@@ -19,4 +19,4 @@ def test_wheel_contains_the_repositorys_cluster_ini(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", program, tmp_path], cwd=ROOT, check=True, capture_output=True)
     (wheel,) = tmp_path.glob("*.whl")
     with zipfile.ZipFile(wheel) as built:
-        assert built.read("dfs/config_default.ini") == default
+        assert built.read("dfs/config/config_default.ini") == default

@@ -8,7 +8,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from dfs.config import MASTERS_MAX, NAME, parse_config
+from dfs.config import MASTERS_MAX, parse_config
+from dfs.config.values import NAME
 from dfs.errors import InvalidArgument
 from dfs.rules.addresses import is_loopback
 from dfs.rules.formatting import count_text

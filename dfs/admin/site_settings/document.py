@@ -60,7 +60,8 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.client.api.keys import parse_rights
-from dfs.config import DURATION_MAX_S, decode_text
+from dfs.config import decode_text
+from dfs.config.values import DURATION_MAX_S
 from dfs.errors import InvalidArgument
 from dfs.net import messages as m
 from dfs.net.attributes import ID_MAX

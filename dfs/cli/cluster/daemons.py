@@ -13,7 +13,8 @@ import click
 
 from dfs.cli.context import Cli
 from dfs.cli.group import command, pass_cli
-from dfs.config import NAME, ChunkServerConfig, ClusterConfig, MasterConfig
+from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig
+from dfs.config.values import NAME
 from dfs.errors import ConfigError
 from dfs.runtime.log import FILE_VARIABLE
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller
-from dfs.config import DURATION_MAX_S
+from dfs.config.values import DURATION_MAX_S
 from dfs.errors import InvalidArgument, Unsupported
 from dfs.net import messages as m
 from dfs.rules.erasure import AFTER_DEFAULT_S, Code

@@ -33,7 +33,6 @@ from dfs.client.rpc.handshake_queue import HandshakeQueue
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send, chain
 from dfs.client.rpc.master_addresses import MasterAddresses
 from dfs.client.rpc.outage import Outage, is_network_failure
-from dfs.config import way_to_start
 from dfs.errors import (
     IDLE_CLOSED,
     IN_PROGRESS,
@@ -55,6 +54,7 @@ from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.members import hinted_masters
 from dfs.net.parts import CallId
+from dfs.rules.addresses import way_to_start
 from dfs.rules.feature_level import LEVEL_ATTRIBUTES
 from dfs.rules.ids import ID_SIZE, SessionId, new_session_id
 from dfs.runtime.clock import Deadline, StallTimeout, boot_s, random_fraction, running_s

@@ -7,7 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dfs.config import FSYNC_WARNING, ClusterConfig
+from dfs.config import ClusterConfig
+from dfs.config.constraints import FSYNC_WARNING
 from dfs.errors import DfsError
 from dfs.health.checks.masters import check_master_space
 from dfs.health.checks.nodes import PLAINTEXT_RISK

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from dfs.config import way_to_start
 from dfs.health.checks.nodes import unreported_log_reason
 from dfs.health.checks.state import RECOVER_HINT
 from dfs.health.codes import Code
@@ -13,6 +12,7 @@ from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
 from dfs.net.members import differences
 from dfs.net.parts import MasterStatus
+from dfs.rules.addresses import way_to_start
 from dfs.rules.formatting import count_text, size_text
 
 LAG_MAX: Final = 10_000  # log entries by which a follower may lag

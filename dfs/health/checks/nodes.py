@@ -7,14 +7,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from dfs import __version__
-from dfs.config import way_to_start
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded, VersionMismatch
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
 from dfs.net.probes import NodeAnswer
 from dfs.net.sockets import NameUnknown, NoRoute
-from dfs.rules.addresses import host_of, is_loopback, is_one_machine
+from dfs.rules.addresses import host_of, is_loopback, is_one_machine, way_to_start
 from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
 from dfs.rules.formatting import count_text, names_text, shell_quote
 

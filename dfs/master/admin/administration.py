@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from dfs.config import DiskRate
+from dfs.config.settings import DiskRate
 from dfs.errors import Conflict, InvalidArgument, NotFound, Overloaded
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.component import Component

@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 from typing import Final, Literal
 
-from dfs.config import NAME, load_config
+from dfs.config import load_config
+from dfs.config.values import NAME
 from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument, NotLeader, Unsupported
 from dfs.master.component import Component
 from dfs.master.connections import Connections
