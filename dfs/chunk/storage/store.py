@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import Protocol
 
 from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica, path_exists
 from dfs.chunk.storage.disk import Disk, measure_space, read_open_footer
@@ -103,14 +104,14 @@ class FileStore:
         self._choice: DiskChoice[Disk] = DiskChoice()
         self._choice_lock = threading.Lock()
         self._open: DescriptorCache[OpenReplica] = DescriptorCache(fd_cache_max)
-        self._disks = tuple(
+        self.data_disks = tuple(  # including the failed ones
             Disk(found, reserve=disk_reserve, probe=probe, clock=clock, on_failed=self._drop_disk, may_sleep=disk_sleep)
             for found in claimed
         )
-        for disk in self._disks:
+        for disk in self.data_disks:
             disk.damaged.on_change = self._report_damage
         self.volume_chunk_max = volume_chunk_max
-        self._volumes = {disk: VolumeSet(disk, fsync=fsync, volume_size=volume_size) for disk in self._disks}
+        self._volumes = {disk: VolumeSet(disk, fsync=fsync, volume_size=volume_size) for disk in self.data_disks}
         self.compactor = Compactor(tuple(self._volumes.values()), self.quarantine)
         for found in claimed:
             if found.failure:
@@ -121,18 +122,17 @@ class FileStore:
             self.close()
             raise
 
-    # --- start ------------------------------------------------------------------------------------------
-
     def _load(self, progress: StoreProgress) -> None:
-        working = [disk for disk in self._disks if not disk.has_failed]
+        working = [disk for disk in self.data_disks if not disk.has_failed]
         parts = progress.begin(len(working))
         with ThreadPoolExecutor(max(1, len(working)), thread_name_prefix="scan") as pool:
             files = list(pool.map(self._load_files, working, parts))
             records = list(pool.map(self._load_volumes, working, parts))  # a file takes precedence over a record
         for disk, part, *duplicates in zip(working, parts, files, records, strict=True):
             self._remove_duplicates(disk, part, *duplicates)
-        if all(disk.has_failed for disk in self._disks):
-            raise DiskFailed("no data directory is usable: " + "; ".join(disk.report().reason for disk in self._disks))
+        if all(disk.has_failed for disk in self.data_disks):
+            reasons = "; ".join(disk.report().reason for disk in self.data_disks)
+            raise DiskFailed(f"no data directory is usable: {reasons}")
         for disk in working:
             self.save_index(disk)
             disk.record_use()  # its first probes follow
@@ -194,8 +194,6 @@ class FileStore:
             disk.chunk_count += 1
             return True
 
-    # --- reading ----------------------------------------------------------------------------------------
-
     def open(self, handle: ChunkHandle) -> OpenReplica | OpenRecord:
         if (kept := self._open.get(handle)) is not None:
             if (entry := self._index.get(handle)) is not None:
@@ -219,7 +217,7 @@ class FileStore:
                 continue
             opened.is_shared = True  # local clients must not keep its descriptor beyond the repair
             return opened
-        raise self._corrupt(handle, f"the replica of chunk {id_text(handle)} is damaged: {reason}")
+        raise self.corruption_error(handle, f"the replica of chunk {id_text(handle)} is damaged: {reason}")
 
     def _open_indexed(self, handle: ChunkHandle) -> OpenReplica | OpenRecord:
         while True:
@@ -248,14 +246,14 @@ class FileStore:
             ) from None
         except ChunkCorrupt as error:
             self.quarantine(handle, error.message, lambda found: found is entry)
-            raise self._corrupt(handle, error.message) from None
+            raise self.corruption_error(handle, error.message) from None
         except OSError as error:
             raise disk.handle_error(error, f"reading {path}") from None
         if (opened.footer.length, opened.footer.crc) != (replica.length, replica.crc):
             opened.__exit__()
             reason = f"the file of replica {id_text(handle)} was replaced by a different file"
             self.quarantine(handle, reason, lambda found: found is entry)
-            raise self._corrupt(handle, reason)
+            raise self.corruption_error(handle, reason)
         return opened
 
     def _open_file(self, path: Path, entry: Entry) -> OpenReplica:
@@ -279,7 +277,7 @@ class FileStore:
             raise ChunkNotFound(f"chunk server {id_text(self.server_id)} has no replica of chunk {id_text(handle)}")
         return entry
 
-    def _corrupt(self, handle: ChunkHandle, text: str) -> ChunkCorrupt:
+    def corruption_error(self, handle: ChunkHandle, text: str) -> ChunkCorrupt:
         return ChunkCorrupt(text, handle=id_text(handle), server=id_text(self.server_id))
 
     def replica(self, handle: ChunkHandle) -> Replica | None:
@@ -288,7 +286,7 @@ class FileStore:
         return entry[0] if entry and handle not in self._stranded else None
 
     def damaged_files(self, handle: ChunkHandle) -> list[Path]:
-        return [path for disk in self._disks if not disk.has_failed for path in disk.damaged.paths(handle)]
+        return [path for disk in self.data_disks if not disk.has_failed for path in disk.damaged.paths(handle)]
 
     def _is_damaged(self, handle: ChunkHandle) -> bool:
         return handle in self._stranded or bool(self.damaged_files(handle))
@@ -301,8 +299,6 @@ class FileStore:
             held = list(self._index.keys() - self._stranded if self._stranded else self._index)
         held.sort()
         return held
-
-    # --- writing ----------------------------------------------------------------------------------------
 
     def create(self, handle: ChunkHandle, *, uses_reserve: bool = False) -> FileReplicaWriter:
         with self._choice_lock:  # so that the next choice counts this writer
@@ -341,13 +337,13 @@ class FileStore:
             disk.writers += 1
 
     def adopt(self, path: Path, footer: Footer, *, is_full: bool = False) -> bool:
-        homes = [disk for disk in self._disks if path.parent.parent == disk.path]
+        homes = [disk for disk in self.data_disks if path.parent.parent == disk.path]
         if not homes or (footer.length <= self.volume_chunk_max and not is_full):
             return False
         handle, disk = footer.handle, homes[0]
         self._begin_writing(handle, disk)
         try:
-            self._adopt_file(disk, path, footer)
+            adopt_file(disk, path, footer, fsync=self.fsync)
             with contextlib.suppress(OSError):
                 disk.index.add(handle, disk.chunk_path(handle).lstat(), footer.crc)
             self.add(Replica(handle, footer.length, footer.crc, self.clock.wall_ms()), disk)
@@ -360,41 +356,17 @@ class FileStore:
             self.finish_writing(handle, disk)
         return True
 
-    def _adopt_file(self, disk: Disk, path: Path, footer: Footer) -> None:
-        """Turn a file with a chunk's data into a replica: add the footer, truncate, fsync, then move to `chunks/`.
-
-        May raise `OSError`.
-        """
-        disk.check_space(0)
-        with opened_fd(path, os.O_RDWR | os.O_NOFOLLOW) as fd:
-            write_at(fd, encode_footer(footer.handle, footer.length, footer.crc, footer.checksums), footer.length)
-            os.ftruncate(fd, file_size(footer.length))
-            if self.fsync:
-                os.fdatasync(fd)
-        target = disk.chunk_path(footer.handle)
-        path.rename(target)
-        if not self.fsync:
-            return
-        try:
-            sync_directory(target.parent)
-            sync_directory(path.parent)
-        except OSError:
-            # The file is complete under either name, but a retry looks for the old one.
-            with contextlib.suppress(OSError):
-                target.rename(path)
-            raise
-
     def _choose_disk(self, *, uses_reserve: bool = False) -> Disk:
         """Return the disk for a new replica; raise `DiskFull` or `DiskFailed`."""
         # A failed disk reports no space.
-        disks = [disk for disk in self._disks if disk.drain is None]
+        disks = [disk for disk in self.data_disks if disk.drain is None]
         free = {disk: disk.space(uses_reserve=uses_reserve).free for disk in disks}
         flowing = {disk: size for disk, size in free.items() if size >= CHUNK_SIZE_MAX and not disk.is_stalled}
         best = self._choice.choose(flowing or free, {disk: disk.writers for disk in disks})
         if best is not None:
             return best
         reasons = "; ".join(f"{report.path}: {report.reason}" for report in self.disks())
-        if all(disk.has_failed for disk in self._disks):
+        if all(disk.has_failed for disk in self.data_disks):
             raise DiskFailed(f"all disks of this chunk server have failed ({reasons}); retry on another server")
         raise DiskFull(f"no disk of this chunk server has free space ({reasons}); retry on another server")
 
@@ -416,8 +388,6 @@ class FileStore:
                 self.changes.published(replica)  # under the lock, so that an immediate removal is reported after this
             else:  # a move between disks, which the leader need not know about
                 original[1].chunk_count -= 1
-
-    # --- moving between disks -----------------------------------------------------------------------------
 
     def replicas_on(self, disk: Disk) -> list[Replica]:
         """Return the replicas on a disk, including damaged ones that could not be quarantined."""
@@ -504,14 +474,12 @@ class FileStore:
                 volumes.forget(handle)
         return moved
 
-    # --- removing ---------------------------------------------------------------------------------------
-
     def delete_damaged(self, handle: ChunkHandle, *, is_replaced: bool) -> None:
         if is_replaced and not self.verify(handle):
             return
         if handle in self._stranded:
             self._delete(handle)
-        for disk in self._disks:
+        for disk in self.data_disks:
             try:
                 if disk.damaged.paths(handle) and disk.is_usable():
                     disk.record_use()
@@ -722,8 +690,6 @@ class FileStore:
         for handle in lost:
             self._open.evict(handle)
 
-    # --- health -----------------------------------------------------------------------------------------
-
     def verify(self, handle: ChunkHandle, pace: Pace | None = None) -> bool:
         if self.replica(handle) is None and self._is_damaged(handle):
             return False
@@ -745,33 +711,28 @@ class FileStore:
                 raise ChunkNotFound(f"replica {id_text(handle)} is being deleted")
         return True
 
-    @property
-    def data_disks(self) -> tuple[Disk, ...]:
-        """All data directories, failed ones included."""
-        return self._disks
-
     def device_of(self, handle: ChunkHandle) -> int | None:
         disk = self._busy.get(handle) if (entry := self._index.get(handle)) is None else entry[1]
         return None if disk is None else disk.device
 
     def working_devices(self) -> set[int]:
-        return {disk.device for disk in self._disks if not disk.has_failed and disk.drain is None}
+        return {disk.device for disk in self.data_disks if not disk.has_failed and disk.drain is None}
 
     def usable_directories(self) -> list[Path]:
         """Return the data directories of the disks that are usable now."""
-        return [disk.path for disk in self._disks if disk.is_usable()]
+        return [disk.path for disk in self.data_disks if disk.is_usable()]
 
     def awake_directories(self) -> list[Path]:
         """Return the usable data directories, except those of idle disks."""
-        return [disk.path for disk in self._disks if not disk.is_idle and disk.is_usable()]
+        return [disk.path for disk in self.data_disks if not disk.is_idle and disk.is_usable()]
 
     def disks(self) -> tuple[DiskReport, ...]:
-        for disk in self._disks:
+        for disk in self.data_disks:
             disk.check_mounted()
-        return tuple(disk.report() for disk in self._disks)
+        return tuple(disk.report() for disk in self.data_disks)
 
     def space(self) -> Space:
-        working = [disk for disk in self._disks if not disk.has_failed]
+        working = [disk for disk in self.data_disks if not disk.has_failed]
         staying = [disk for disk in working if disk.drain is None]
         spaces = {disk.device: disk.space() for disk in staying or working}.values()  # registration needs a capacity
         return Space(sum(space.capacity for space in spaces), sum(space.free for space in spaces) if staying else 0)
@@ -788,7 +749,7 @@ class FileStore:
         for volumes in self._volumes.values():
             volumes.close()
         with contextlib.ExitStack() as stack:
-            for disk in self._disks:
+            for disk in self.data_disks:
                 stack.callback(disk.release)
                 if disk.is_usable():
                     stack.callback(disk.index.save)
@@ -807,6 +768,19 @@ def _attempt(
     return len(handles)
 
 
+class WriterStore(Protocol):
+    """What a writer needs of its `FileStore`."""
+
+    clock: Clock
+    fsync: bool
+    syncs: Histogram
+    volume_chunk_max: int
+
+    def add(self, replica: Replica, disk: Disk) -> None: ...
+    def corruption_error(self, handle: ChunkHandle, text: str) -> ChunkCorrupt: ...
+    def finish_writing(self, handle: ChunkHandle, disk: Disk) -> None: ...
+
+
 class FileReplicaWriter:
     """Writes one replica to a disk (implements dfs.chunk.storage.replicas.ReplicaWriter).
 
@@ -814,7 +788,7 @@ class FileReplicaWriter:
     to a file of its own beyond that.
     """
 
-    def __init__(self, store: FileStore, disk: Disk, volumes: VolumeSet, handle: ChunkHandle) -> None:
+    def __init__(self, store: WriterStore, disk: Disk, volumes: VolumeSet, handle: ChunkHandle) -> None:
         self._store = store
         self._disk = disk
         self._volumes = volumes
@@ -846,11 +820,8 @@ class FileReplicaWriter:
         self._blocks.check_next(len(data))
         if (bad := first_bad_block(data, checksums)) is not None:
             offset = self._blocks.length + bad * BLOCK_SIZE
-            raise ChunkCorrupt(
-                f"chunk {id_text(self._handle)}: the block at {offset} does not match its checksum on arrival; resend",
-                handle=id_text(self._handle),
-                server=id_text(self._store.server_id),
-            )
+            reason = f"the block at {offset} does not match its checksum on arrival; resend"
+            raise self._store.corruption_error(self._handle, f"chunk {id_text(self._handle)}: {reason}")
         self._disk.check_space(len(data), uses_reserve=self.uses_reserve)
         if self._fd < 0:
             if self._blocks.length + len(data) <= self._store.volume_chunk_max:
@@ -939,3 +910,28 @@ class FileReplicaWriter:
             failure = self._disk.handle_error(error, f"{operation} chunk {id_text(self._handle)}")
             self.discard()
             raise failure from None
+
+
+def adopt_file(disk: Disk, path: Path, footer: Footer, *, fsync: bool) -> None:
+    """Turn a file with a chunk's data into a replica: add the footer, truncate, fsync, then move to `chunks/`.
+
+    May raise `OSError`.
+    """
+    disk.check_space(0)
+    with opened_fd(path, os.O_RDWR | os.O_NOFOLLOW) as fd:
+        write_at(fd, encode_footer(footer.handle, footer.length, footer.crc, footer.checksums), footer.length)
+        os.ftruncate(fd, file_size(footer.length))
+        if fsync:
+            os.fdatasync(fd)
+    target = disk.chunk_path(footer.handle)
+    path.rename(target)
+    if not fsync:
+        return
+    try:
+        sync_directory(target.parent)
+        sync_directory(path.parent)
+    except OSError:
+        # The file is complete under either name, but a retry looks for the old one.
+        with contextlib.suppress(OSError):
+            target.rename(path)
+        raise

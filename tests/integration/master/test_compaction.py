@@ -257,7 +257,7 @@ def check_full_cluster(cluster: MemoryCluster, client: DfsClient) -> None:
     data = overwritten(client)
     view = cluster.masters[0].view
     for server in cluster.chunk_servers:
-        (disk,) = server.store._disks  # type: ignore[attr-defined]
+        (disk,) = server.store.data_disks  # type: ignore[attr-defined]
         disk._reserve, disk._probe = 4 * CHUNK, lambda _: Space(100 * CHUNK, 4 * CHUNK)
         seen = view.get(server.store.server_id)
         assert seen is not None

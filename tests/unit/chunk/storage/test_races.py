@@ -54,7 +54,7 @@ def test_disk_failure_during_publish_reports_the_replica_removed(
     published, lock = store.changes.published, RacedLock(store, "_lock")
 
     def announced(replica: Replica) -> None:
-        lock.race(lambda: store._disks[0].fail("injected failure"))
+        lock.race(lambda: store.data_disks[0].fail("injected failure"))
         published(replica)
 
     monkeypatch.setattr(store.changes, "published", announced)
