@@ -18,8 +18,8 @@ from typing import Any
 from dfs.chunk.replication.chain import ChunkTransfer
 from dfs.chunk.replication.replicator import Replicator
 from dfs.chunk.serving.service import ChunkService
-from dfs.chunk.storage.store import FileReplicaWriter
 from dfs.chunk.storage.volumes.volumes import VolumeSet
+from dfs.chunk.storage.writer import FileReplicaWriter
 from dfs.chunk.tails.log import TailFile
 from dfs.chunk.tails.open_tail import OpenTail
 from dfs.chunk.tails.service import TailService

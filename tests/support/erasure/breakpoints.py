@@ -71,7 +71,7 @@ class Breakpoints:
 
 def _patch_chunk_server(points: Breakpoints, name: str) -> None:
     from dfs.chunk.serving.groups import Conversions
-    from dfs.chunk.storage.store import FileReplicaWriter
+    from dfs.chunk.storage.writer import FileReplicaWriter
 
     answer, write, current = Conversions.answer, FileReplicaWriter.write, threading.local()
 

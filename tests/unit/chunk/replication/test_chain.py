@@ -15,7 +15,7 @@ from dfs.chunk import streams as streams_module
 from dfs.chunk.replication import chain as chain_module
 from dfs.chunk.replication.chain import WRITE_PIECE_SIZE_MAX, PeerConnections
 from dfs.chunk.storage.replicas import Replica
-from dfs.chunk.storage.store import FileReplicaWriter
+from dfs.chunk.storage.writer import FileReplicaWriter
 from dfs.errors import (
     ChainBroken,
     ChunkCorrupt,
