@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import Any
 
 from bench.harness.machine import noise_checked
-from dfs.master.files.retained_extents import FileVersions
+from dfs.master.files.retained_extents import RetainedExtents
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import PutServer, RaiseLevel
 from dfs.net import messages as m
@@ -61,10 +61,10 @@ def measure(count: int) -> dict[str, float]:
 
     for start in range(0, count, BATCH):
         do(m.AppendExtents, "/f", *content(min(BATCH, count - start)), True)
-    versions = FileVersions(state, SYSTEM_CLOCK)
+    retained = RetainedExtents(state, SYSTEM_CLOCK)
     return {
         "write": cpu_ms(lambda: do(m.WriteRange, "/f", rng.randrange(count) * BLOCK, *content(1)), BATCH),
-        "locate": cpu_ms(lambda: versions.find(m.Locate("/f", offset=rng.randrange(count) * BLOCK, count=32)), BATCH),
+        "locate": cpu_ms(lambda: retained.find(m.Locate("/f", offset=rng.randrange(count) * BLOCK, count=32)), BATCH),
         "copy": cpu_ms(lambda: do(m.Copy, "/f", "/copy")),
         "concat": cpu_ms(lambda: do(m.Concat, "/f", ("/copy",))),
         "setrep": cpu_ms(lambda: do(m.SetReplication, "/f", 2)),

@@ -83,7 +83,7 @@ class MasterState:
         # Called before a command that may give the content at these paths to other files. It must not raise.
         self.on_share: Callable[[list[str]], None] | None = None
         # The calls for whose `VersionedReply` this master waits. Applying one fills in the versions. Not replicated.
-        self.awaited_versions: dict[CallId, tuple[tuple[int, int, int], ...]] = {}
+        self.awaited_ctimes: dict[CallId, tuple[tuple[int, int, int], ...]] = {}
         self.fault: str | None = None  # traceback of the last unexpected exception in a handler; the daemon logs it
 
     @property
@@ -187,7 +187,7 @@ class MasterState:
         parts.begin_change()
         if type(command) is m.WriteBack:  # the restrictions of a key apply to each of its changes instead
             handler = partial(write_back, execute=partial(self._execute_deferred, key))
-        starts = start_directories(parts, command, key) if command.call in self.awaited_versions else ()
+        starts = start_directories(parts, command, key) if command.call in self.awaited_ctimes else ()
         try:
             if command.call.fence:
                 delegations.require_token(parts, key_id, command.call.fence)
@@ -199,7 +199,7 @@ class MasterState:
             if error.code == errors.Overloaded.code:
                 return reply  # not stored in the session: the client retries the same call
         if starts:
-            self.awaited_versions[command.call] = tuple([start.versions(parts) for start in starts])
+            self.awaited_ctimes[command.call] = tuple([start.ctimes(parts) for start in starts])
         return parts.sessions.finish(command.call, reply, key_id)
 
     def _execute(self, command: m.Mutation, handler: Handler, key: m.KeyRecord | None) -> m.Message:

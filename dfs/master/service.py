@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Mapping
 from dfs.errors import DfsError
 from dfs.master.access.control import AccessControl
 from dfs.master.dispatcher import Dispatcher
-from dfs.master.files.ctime_replies import serve_with_versions
+from dfs.master.files.ctime_replies import serve_with_ctimes
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
@@ -67,7 +67,7 @@ class MasterService:
                 refused.fail(error)
                 return refused
         if isinstance(message, m.Mutation) and message.call.wants_versions:
-            return serve_with_versions(self._state, message, context, self._admit)
+            return serve_with_ctimes(self._state, message, context, self._admit)
         return self._admit(message, context)
 
     def _admit(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:

@@ -30,7 +30,7 @@ T = TypeVar("T")
 class SourceReader:
     """Thread-safe. `rate` is in bytes per second, and 0 is unlimited.
 
-    Every read checks the version of its file, because a snapshot can be replaced by another of the same name.
+    Every read checks the revision of its file, because a snapshot can be replaced by another of the same name.
     """
 
     def __init__(self, core: Core, rate: int, progress: Callable[[int], None]) -> None:
@@ -48,7 +48,7 @@ class SourceReader:
         def locate(batch: Sequence[str]) -> m.LocateManyReply:
             page = self._core.ask(m.LocateFiles(tuple(batch)), m.LocateManyReply)
             for file in page.files:
-                _require_version(file.path, files[file.path], file.version, file.size)
+                _require_revision(file.path, files[file.path], file.version, file.size)
             lost = set(without_replicas(page)) if self._has_lost_chunks else ()
             return replace(
                 page, files=tuple(replace(it, is_partial=True) if it.path in lost else it for it in page.files)
@@ -97,7 +97,7 @@ class SourceReader:
         """Locate only `wanted`, because the reply would include the inline data of unchanged extents."""
         file = self._core.download.open(path, wanted)
         try:
-            _require_version(path, status, file.version, file.size)
+            _require_revision(path, status, file.version, file.size)
         except Conflict:
             file.close()
             raise
@@ -153,6 +153,6 @@ def grouped(items: Iterable[T], costs_of: Callable[[T], Sequence[int]], limits: 
         yield group
 
 
-def _require_version(path: str, expected: FileStatus, version: int, size: int) -> None:
-    if (version, size) != (expected.version, expected.size):
+def _require_revision(path: str, expected: FileStatus, revision: int, size: int) -> None:
+    if (revision, size) != (expected.version, expected.size):
         raise Conflict(f"{shown(path)} was replaced during the pull")

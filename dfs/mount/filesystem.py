@@ -111,8 +111,8 @@ class Filesystem:
         if inherited is None:
             handover.save_mount_info(info)
             client.adapter.keep_open()
-        self._versions = client.versions
-        self._versions.attach(self._nodes)
+        self._ctimes = client.ctimes
+        self._ctimes.attach(self._nodes)
         self._contents: dict[Node, Content] = {}
         self._feed = ChangeFeed(client, self._nodes, notify)
         self._write_back = client.write_back
@@ -207,7 +207,7 @@ class Filesystem:
             return handler(header, body)
         finally:
             current_change.reset(token)
-            if behind := self._versions.behind:
+            if behind := self._ctimes.behind:
                 held = header.node, body.new_parent if isinstance(body, k.Rename) else 0
                 if directories := [node for one in held if (node := behind.pop(one, None)) is not None]:
                     self._feed.reveal(directories, header)

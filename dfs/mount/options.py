@@ -45,7 +45,7 @@ class MountOptions:
     is_remount: bool = False
     selinux: tuple[str, ...] = ()  # whole options, such as context=...
     key_file: str | None = None
-    has_close_to_open: bool = True  # cto: every `open` asks the masters for the current version
+    has_close_to_open: bool = True  # cto: every `open` asks the masters for the current revision
     cached_inodes: int = CACHED_INODES
     is_hard: bool | None = None  # calls wait through an outage; None: the cluster's `hard_mounts` decides
     shows_s3_metadata: bool = True  # as the extended attribute user.dfs.s3

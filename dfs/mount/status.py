@@ -1,4 +1,4 @@
-"""Helpers for `FileStatus`: content versions, open tails, times and the attributes that the kernel sees. No I/O."""
+"""Helpers for `FileStatus`: revisions, open tails, times and the attributes that the kernel sees. No I/O."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ GONE: Final = (errors.Conflict, errors.NotFound, errors.IsADirectory, errors.Not
 # The errors for data that the chunk servers cannot take, although the masters answer:
 NOT_STORED: Final = (errors.NotEnoughServers, errors.ChainBroken, errors.DiskFull)
 
-Version: TypeAlias = tuple[int, int]  # version and size, because record appends grow a file within one version
-NO_VERSION: Final[Version] = (0, 0)
-DIRTY_VERSION: Final[Version] = (-1, 0)  # content that exists only on this mount
+Revision: TypeAlias = tuple[int, int]  # revision and size, because record appends grow a file within one revision
+NO_REVISION: Final[Revision] = (0, 0)
+DIRTY_REVISION: Final[Revision] = (-1, 0)  # content that exists only on this mount
 SET_BACK_MIN_US: Final = 1_000_000  # a reset of the cluster time moves it back by several seconds at least
 
-# Returns the content version of a file. Later content has a greater one.
-version_of: Final[Callable[[FileStatus], Version]] = attrgetter("version", "size")
+# Returns the revision of a file, with its size. Later content has a greater one.
+revision_of: Final[Callable[[FileStatus], Revision]] = attrgetter("version", "size")
 
 
 def is_set_back(ctime_us: int, known_us: int) -> bool:
@@ -50,14 +50,14 @@ def is_growing(listed: FileStatus) -> bool:
 class LastRecord(NamedTuple):
     """The last record that this mount has appended to a file. The masters may not have its time yet."""
 
-    version: Version  # of the file with the record
+    revision: Revision  # of the file with the record
     tail_serial: int  # 0 if the cluster does not number its tails
     time_ns: int
 
     def is_in_tail_of(self, status: FileStatus) -> bool:
         """Return whether the record is in the open tail of a file: no seal has moved it, and no restore has lost it."""
         is_sealed = status.version > self.tail_serial > 0
-        return isinstance(status, GrowingStatus) and version_of(status) >= self.version and not is_sealed
+        return isinstance(status, GrowingStatus) and revision_of(status) >= self.revision and not is_sealed
 
 
 def with_mtime(new: NewAttributes, mtime_ns: int | None) -> NewAttributes:

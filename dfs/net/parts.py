@@ -62,7 +62,7 @@ class FileStatus(Part, frozen=True, array_like=True, gc=False):
     stored_size: int  # size times replication, summed in the same way
     mtime_ms: int
     inode: int  # a file in a snapshot keeps its inode; from feature level 3 on, a restored file gets a new one
-    version: int  # of a file; increases with each content change
+    version: int  # a file's revision; increases with each content change
     replication: int  # 0 for a directory
     extent_count: int  # 0 for a directory
     file_count: int = 0

@@ -103,7 +103,7 @@ def list_directory(client: DfsClient, directory: str, *, may_have_appends: bool,
 def remote_entry(status: FileStatus, *, with_inode: bool = False) -> Entry:
     """Convert a cluster file's status to an entry of a sync listing.
 
-    A file that still has its creation time and its first version was uploaded without its modification time.
+    A file that still has its creation time and its first revision was uploaded without its modification time.
     """
     if status.kind is Kind.DIRECTORY:
         return DIRECTORY

@@ -6,7 +6,7 @@ A large copy is built as `.dfs-cp-XXXXXXXX` beside the target and then renamed, 
 all. A key without the write right cannot rename, and builds it at the target. A preserving copy handles the files with
 hard links last, and holds their paths in memory.
 
-A preserving copy can give a file an older modification time. Caches in dfs notice its new version, but programs that
+A preserving copy can give a file an older modification time. Caches in dfs notice its new revision, but programs that
 compare only times, such as `make`, can miss the change.
 """
 

@@ -158,7 +158,7 @@ class Core(Caller):
         """Below feature level 3, merge some extents of a file that a write left fragmented. Return its status."""
         if (merge := self.transfers.merge).is_due(status):
             # The write has succeeded, so a compaction error must not make the caller retry it. On a conflict, return
-            # the status of this write: a later version would include changes that the caller has not seen.
+            # the status of this write: a later revision would include changes that the caller has not seen.
             with contextlib.suppress(DfsError):
                 if not self.has_feature_level(LEVEL_EXTENT_PAGES):
                     return merge.merge(path, status, self.ask(merge.random_page(path, status), m.LocateReply))

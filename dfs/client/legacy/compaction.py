@@ -1,6 +1,6 @@
 """`compact` for clusters below feature level 3, whose leader has no compactor.
 
-The client rewrites a file's many small extents as a few large ones. Each commit is conditional on the version that was
+The client rewrites a file's many small extents as a few large ones. Each commit is conditional on the revision that was
 read, so a concurrent writer wins and no lock is needed.
 """
 
@@ -52,13 +52,13 @@ def plan_merges(lengths: Iterable[int], chunk_size: int, kept: Container[int] = 
     return merges
 
 
-def merge_extents(download: Download, upload: Upload, path: str, chunk_size: int, version: int = 0) -> FileStatus:
+def merge_extents(download: Download, upload: Upload, path: str, chunk_size: int, revision: int = 0) -> FileStatus:
     """Merge a file's small extents and return its status.
 
-    Raise `Conflict` if the file changes concurrently, or if a nonzero `version` is no longer current.
+    Raise `Conflict` if the file changes concurrently, or if a nonzero `revision` is no longer current.
     """
     status, extents = download.extents(path)
-    if version not in (0, status.version):
+    if revision not in (0, status.version):
         raise Conflict(f"{path!r} changed before its extents were merged; retry the operation")
     holes = {index for index, extent in enumerate(extents) if is_hole(extent) and extent.length >= KEPT_HOLE_SIZE_MIN}
     for merge in plan_merges((extent.length for extent in extents), chunk_size, holes):

@@ -64,7 +64,7 @@ class InlineMerge:
 
     @staticmethod
     def random_page(path: str, status: FileStatus) -> m.Locate:
-        """Return the request for a random full page of the extents of a version."""
+        """Return the request for a random full page of the extents of a revision."""
         first = int(random_fraction() * (status.extent_count + m.LOCATE_EXTENTS_MAX)) - m.LOCATE_EXTENTS_MAX
         first = max(0, min(first, status.extent_count - m.LOCATE_EXTENTS_MAX))
         return m.Locate(path, first, status.version, takes_inline=True, knows_holes=True)

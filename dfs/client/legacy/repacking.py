@@ -2,7 +2,7 @@
 
 Repacking moves small files out of shared chunks that are under half full (docs/internals/extents.md). It walks the
 tree twice: once to total the live bytes of each chunk, and once to move files. Each commit is conditional on the
-version that was read, so a concurrent writer wins and no lock is needed.
+revision that was read, so a concurrent writer wins and no lock is needed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The S3 metadata of a file: its ETag, checksum, part sizes and stored headers.
 
 All of it is in one extended attribute, which the masters remove whenever the file's content changes. A file without the
-attribute gets an ETag that is derived from its content version.
+attribute gets an ETag that is derived from its revision.
 """
 
 from __future__ import annotations

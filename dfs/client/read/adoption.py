@@ -21,10 +21,10 @@ TOKEN_EXTENSION_MS: Final = 3_600_000  # the default lifetime of a node's token;
 
 
 def adopt(file: DfsFile, download: Download, secret: ClusterKey) -> DfsFile:
-    """Return a reader for the version that a key has opened, which must be sealed. The other arguments are a node's.
+    """Return a reader for the revision that a key has opened, which must be sealed. The other arguments are a node's.
 
     The masters are asked only for extents that the key has not located, or that are part of a larger chunk. Such a
-    request names the version, so it cannot reach another file that has taken the path.
+    request names the revision, so it cannot reach another file that has taken the path.
     """
     known = []
     for located in known_extents(file):

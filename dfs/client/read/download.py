@@ -1,4 +1,4 @@
-"""Download a file or a range of it in parallel, never mixing data from two versions."""
+"""Download a file or a range of it in parallel, never mixing data from two revisions."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from dfs.client.read.local_replicas import PIECE_SIZE as MEMORY_PIECE_SIZE
 from dfs.client.read.local_replicas import pieces_in_memory
 from dfs.client.read.open_file import DfsFile
 from dfs.client.read.requests import BlockReading, InPieces, IntoMemory, inline_content, sums_match
-from dfs.client.read.revisions import WHOLE_FILE, FileVersion, Locator
+from dfs.client.read.revisions import WHOLE_FILE, FileRevision, Locator
 from dfs.client.rpc.connections import ChannelPool
 from dfs.errors import DfsError
 from dfs.net import messages as m
@@ -97,51 +97,51 @@ class Download:
         _check_range(offset, length)
         meter, wanted = Meter(progress), _wanted(offset, length)
         if not isinstance(target, Path):
-            version = self.current(path, wanted)
-            for piece in self.stream(version, *clip_range(version.status.size, offset, length)):
+            revision = self.current(path, wanted)
+            for piece in self.stream(revision, *clip_range(revision.status.size, offset, length)):
                 _write_stream(target, piece)
                 meter.advance(len(piece))
-            return version.status
+            return revision.status
         if not overwrite:
             check_absent(target)
         elif is_special(target):
             with open_special(target, buffering=0) as stream:
                 return self.get(path, stream, offset=offset, length=length, progress=progress)
-        version = self.current(path, wanted)
+        revision = self.current(path, wanted)
         file = NewFile(target)
 
-        def fill(current: FileVersion) -> None:
+        def fill(current: FileRevision) -> None:
             start, end = clip_range(current.status.size, offset, length)
             meter.restart()
             file.reserve(end - start, has_holes=has_holes(current))
             self.fetch(current, range(start, end), lambda data, at: file.write(data, at - start), meter)
 
         try:
-            status = self.restarting(version, fill, wanted)
+            status = self.restarting(revision, fill, wanted)
             file.publish(overwrite=overwrite)
         finally:
             file.close()
         return status
 
     def restarting(
-        self, version: FileVersion, read: Callable[[FileVersion], None], wanted: range = WHOLE_FILE
+        self, revision: FileRevision, read: Callable[[FileRevision], None], wanted: range = WHOLE_FILE
     ) -> FileStatus:
-        """Read a version, or the next one if the file changes meanwhile; return the status of the one that was read."""
+        """Read a revision, or the next one if the file changes meanwhile. Return the status of the one it has read."""
         for restarts_left in range(RESTARTS_MAX, -1, -1):
             try:
-                read(version)
+                read(revision)
                 break
             except errors.Conflict as error:
                 if not restarts_left:
-                    raise _changed(version.path, error) from None
-                version = self.current(version.path, wanted)
-        return version.status
+                    raise _changed(revision.path, error) from None
+                revision = self.current(revision.path, wanted)
+        return revision.status
 
     def extents(self, path: str, *, with_tail: bool = True) -> tuple[FileStatus, list[LocatedExtent]]:
-        """Return a file's status and all extents of that version. `with_tail`: the size includes an open tail."""
-        version = self._version(path).open(with_tail=with_tail)
-        found, size = [], version.sealed_size
-        for page, start in version.pages(0, size):
+        """Return a file's status and all extents of that revision. `with_tail`: the size includes an open tail."""
+        revision = self._revision(path).open(with_tail=with_tail)
+        found, size = [], revision.sealed_size
+        for page, start in revision.pages(0, size):
             for located in located_in(page):  # after compaction, an extent may reach into the previous page
                 extent, length = located.extent, min(located.end, size) - max(located.offset, start)
                 if 0 < length < extent.length:
@@ -149,50 +149,50 @@ class Download:
                     extent = structs.replace(extent, chunk_offset=extent.chunk_offset + skipped, length=length)
                 if length > 0:
                     found.append(extent)
-        return version.status, found
+        return revision.status, found
 
     def read(self, path: str, *, offset: int, length: int | None) -> Iterator[memoryview]:
         """Locate the file now, and yield its bytes in order."""
         _check_range(offset, length)
-        version = self.current(path, _wanted(offset, length))
-        start, end = clip_range(version.status.size, offset, length)
-        return self.stream(version, start, end)
+        revision = self.current(path, _wanted(offset, length))
+        start, end = clip_range(revision.status.size, offset, length)
+        return self.stream(revision, start, end)
 
     def open(self, path: str, wanted: range = WHOLE_FILE, count: int = 0, *, retain: bool = True) -> DfsFile:
-        """Open the current version of a file for reading. The arguments are those of `FileVersion` and its `open`."""
-        version = self._version(path, retain=retain).open(wanted, count)
-        return self._file(version, ExtentTable(located_in(version.first) if version.first else [], version.page))
+        """Open the current revision of a file for reading. The arguments are those of `FileRevision` and its `open`."""
+        revision = self._revision(path, retain=retain).open(wanted, count)
+        return self._file(revision, ExtentTable(located_in(revision.first) if revision.first else [], revision.page))
 
     def assume(self, path: str, status: FileStatus, cached: list[Located], *, retain: bool = False) -> DfsFile:
-        """Open the version of `status`, of which some extents are known, without a request."""
-        version = self._version(path, retain=retain).assume(status)
-        return self._file(version, ExtentTable(cached, version.page))
+        """Open the revision of `status`, of which some extents are known, without a request."""
+        revision = self._revision(path, retain=retain).assume(status)
+        return self._file(revision, ExtentTable(cached, revision.page))
 
     def successor(self, file: DfsFile, path: str, status: FileStatus, written: Iterable[range]) -> DfsFile:
-        """Open the version of `status`, which differs from `file` only in the ranges `written`, without a request."""
-        version = self._version(path, retain=False).assume(status)
-        return self._file(version, file._table.successor(written, version.page))
+        """Open the revision of `status`, which differs from `file` only in the ranges `written`, without a request."""
+        revision = self._revision(path, retain=False).assume(status)
+        return self._file(revision, file._table.successor(written, revision.page))
 
-    def _file(self, version: FileVersion, table: ExtentTable) -> DfsFile:
+    def _file(self, revision: FileRevision, table: ExtentTable) -> DfsFile:
         return DfsFile(
-            version.status,
+            revision.status,
             table,
             self._reader,
-            sealed_size=version.sealed_size,
-            stream=lambda start, end: self.stream(version, start, end),
-            relocate=version.relocate,
+            sealed_size=revision.sealed_size,
+            stream=lambda start, end: self.stream(revision, start, end),
+            relocate=revision.relocate,
             parallel=self._parallel,
         )
 
     def checksum(self, path: str) -> FileChecksum:
         """Compute a file's CRC from its chunks' CRCs, reading only the chunks that the file uses in part."""
-        version = self.current(path)
+        revision = self.current(path)
         cancellation = Cancellation()
         total = 0
 
         def part(task: Task) -> tuple[int, int]:
             if isinstance(task, range):
-                return crc32c(self._tail_bytes(version, task)), len(task)
+                return crc32c(self._tail_bytes(revision, task)), len(task)
             if task.length == task.extent.chunk_length:
                 return task.extent.chunk_crc, task.length
             crc = 0
@@ -201,89 +201,93 @@ class Download:
                 nonlocal crc
                 crc = crc32c(data, crc)
 
-            self._read_pieces(version, task, add, cancellation)
+            self._read_pieces(revision, task, add, cancellation)
             return crc, task.length
 
         try:
-            tasks = _tasks(version, 0, version.status.size, PAYLOAD_SIZE_MAX)
+            tasks = _tasks(revision, 0, revision.status.size, PAYLOAD_SIZE_MAX)
             for crc, size in in_order(part, tasks, cancellation, workers=self._parallel, window=2 * self._parallel):
                 total = combine(total, crc, size)
         except errors.Conflict as error:
             raise _changed(path, error) from None
-        return FileChecksum("crc32c", f"{total:08x}", version.status.size)
+        return FileChecksum("crc32c", f"{total:08x}", revision.status.size)
 
-    def _version(self, path: str, *, retain: bool = True) -> FileVersion:
-        return FileVersion(self._masters, self._pool, path, self._timeout_s, self._stale_ms, retain)
+    def _revision(self, path: str, *, retain: bool = True) -> FileRevision:
+        return FileRevision(self._masters, self._pool, path, self._timeout_s, self._stale_ms, retain)
 
-    def current(self, path: str, wanted: range = WHOLE_FILE) -> FileVersion:
-        """Look up the current version of a file, which the leader then retains while it is being read."""
-        return self._version(path).open(wanted)
+    def current(self, path: str, wanted: range = WHOLE_FILE) -> FileRevision:
+        """Look up the current revision of a file, which the leader then retains while it is being read."""
+        return self._revision(path).open(wanted)
 
     def status(self, path: str) -> FileStatus:
         """Return a file's status; the size includes the committed records in the chunk still open for appends."""
-        return self._version(path, retain=False).open(range(0)).status
+        return self._revision(path, retain=False).open(range(0)).status
 
     def follow(self, path: str, offset: int, pause_s: float) -> Iterator[bytes]:
         """Yield the content from `offset`, then appended data indefinitely; raise `Conflict` on replacement."""
-        version = self._version(path, retain=False).open(_wanted(offset, None))
+        revision = self._revision(path, retain=False).open(_wanted(offset, None))
         while True:
-            size = version.status.size
+            size = revision.status.size
             if offset > size:
                 raise errors.Conflict(f"{path!r} has {size} bytes, fewer than the {offset} already read")
-            for piece in self.stream(version, offset, size):
+            for piece in self.stream(revision, offset, size):
                 offset += len(piece)
                 yield bytes(piece)
-            for record in self._new_records(version, offset, pause_s):
+            for record in self._new_records(revision, offset, pause_s):
                 offset += len(record)
                 yield record
-            version = version.newer(_wanted(offset, None))
+            revision = revision.newer(_wanted(offset, None))
 
-    def _new_records(self, version: FileVersion, offset: int, pause_s: float) -> Iterator[bytes]:
+    def _new_records(self, revision: FileRevision, offset: int, pause_s: float) -> Iterator[bytes]:
         """Yield records as they are committed to the file's open chunk, until that chunk is sealed or stays idle."""
-        if version.tail is None:
+        if revision.tail is None:
             time.sleep(pause_s)
             return
         quiet = 0
         while quiet < FOLLOW_ROUNDS:
             try:
-                found = version.tail.read(offset, wait_s=FOLLOW_WAIT_S)
+                found = revision.tail.read(offset, wait_s=FOLLOW_WAIT_S)
             except DfsError as error:
-                version.seal_tail(error, Deadline.after(self._timeout_s))
+                revision.seal_tail(error, Deadline.after(self._timeout_s))
                 return
             quiet = 0 if found.records else quiet + 1
             for record in found.records:
                 offset += len(record)
                 yield bytes(record)
 
-    def _tail_bytes(self, version: FileVersion, wanted: range) -> bytes:
+    def _tail_bytes(self, revision: FileRevision, wanted: range) -> bytes:
         """Return a byte range from the chunk that was open for appends, even if that chunk has since been sealed."""
         pieces: list[bytes] = []
         position, end = wanted.start, wanted.stop
         while position < end:
-            assert version.tail is not None, "only a version with a tail has such reads"
+            assert revision.tail is not None, "only a version with a tail has such reads"
             try:
-                piece = version.tail.read(position, end - position).between(position, end)
+                piece = revision.tail.read(position, end - position).between(position, end)
                 if not piece:
                     raise errors.StaleReplica(
-                        f"the appended data of {version.path!r} ends before byte {end}, which was already committed"
+                        f"the appended data of {revision.path!r} ends before byte {end}, which was already committed"
                     )
             except DfsError as error:
-                version.seal_tail(error, Deadline.after(self._timeout_s))  # then any replica can serve the data
-                pieces += map(bytes, self.stream(version.newer(range(position, end)), position, end))
+                revision.seal_tail(error, Deadline.after(self._timeout_s))  # then any replica can serve the data
+                pieces += map(bytes, self.stream(revision.newer(range(position, end)), position, end))
                 break
             pieces.append(piece)
             position += len(piece)
         return b"".join(pieces)
 
     def _read(
-        self, version: FileVersion, plan: ReadPlan, destination: IntoMemory | InPieces, cancellation: Cancellation
+        self, revision: FileRevision, plan: ReadPlan, destination: IntoMemory | InPieces, cancellation: Cancellation
     ) -> Buffer:
         reading = BlockReading(plan, cancellation, destination)
-        self._reader.read(reading, relocate=version.relocate, path=version.path)
+        self._reader.read(reading, relocate=revision.relocate, path=revision.path)
         return reading.checksums
 
     def _read_pieces(
-        self, version: FileVersion, plan: ReadPlan, take: Callable[[memoryview, int], None], cancellation: Cancellation
+        self,
+        revision: FileRevision,
+        plan: ReadPlan,
+        take: Callable[[memoryview, int], None],
+        cancellation: Cancellation,
     ) -> Buffer:
         """Pass each byte of a read to `take(data, file offset)` once and in order, even if its extent moves.
 
@@ -297,14 +301,16 @@ class Download:
             position += len(data)
 
         try:
-            return self._read(version, plan, InPieces(plan, advance), cancellation)
+            return self._read(revision, plan, InPieces(plan, advance), cancellation)
         except ExtentMoved:
-            for piece in self.stream(version, position, plan.file_offset + plan.length):
+            for piece in self.stream(revision, position, plan.file_offset + plan.length):
                 cancellation.check()
                 advance(piece)
         return b""
 
-    def fetch(self, version: FileVersion, wanted: range, take: Callable[[memoryview, int], None], meter: Meter) -> None:
+    def fetch(
+        self, revision: FileRevision, wanted: range, take: Callable[[memoryview, int], None], meter: Meter
+    ) -> None:
         """Pass the data of a range to `take(data, file offset)` from several threads. Holes are left out."""
         cancellation, start, end = Cancellation(), wanted.start, wanted.stop
 
@@ -314,27 +320,27 @@ class Download:
 
         def part(task: Task) -> tuple[Task, Buffer]:
             if isinstance(task, range):
-                write(memoryview(self._tail_bytes(version, task)), task.start)
+                write(memoryview(self._tail_bytes(revision, task)), task.start)
                 return task, b""
             if is_hole(task.extent):
                 meter.advance(task.length)  # the range is already zero in the new file and stays sparse
                 return task, b""
             with self._reader.link.stream(cancellation.check) if task.length > m.STORE_SIZE_MAX else nullcontext():
-                return task, self._read_pieces(version, task, write, cancellation)
+                return task, self._read_pieces(revision, task, write, cancellation)
 
-        tasks, split = self._split_tasks(version, start, end, PAYLOAD_SIZE_MAX)
+        tasks, split = self._split_tasks(revision, start, end, PAYLOAD_SIZE_MAX)
         parts = in_order(part, tasks, cancellation, workers=split.workers, window=max(PIECE_COUNT, 2 * self._parallel))
         done = 0
         with closing(parts):
             for task, chunk in _with_mismatches(parts):
                 done += len(task) if isinstance(task, range) else task.length
                 if chunk is not None:  # one replica sends all of it, which reveals whether it is the stale one
-                    self._read_pieces(version, chunk, take, cancellation)
-        _check_complete(version, done, end - start)
+                    self._read_pieces(revision, chunk, take, cancellation)
+        _check_complete(revision, done, end - start)
 
-    def _split_tasks(self, version: FileVersion, start: int, end: int, size_max: int) -> tuple[Iterator[Task], Split]:
+    def _split_tasks(self, revision: FileRevision, start: int, end: int, size_max: int) -> tuple[Iterator[Task], Split]:
         """Return the reads for a file range, as short as is needed to spread them over the replicas."""
-        tasks, split = _tasks(version, start, end, size_max), Split(size_max, self._parallel)
+        tasks, split = _tasks(revision, start, end, size_max), Split(size_max, self._parallel)
         if end - start <= PIECE_SIZE_MIN or (first := next(tasks, None)) is None:
             return tasks, split
         tasks = itertools.chain((first,), tasks)
@@ -343,12 +349,12 @@ class Download:
         pieces = (task.pieces(split.size) if _may_split(task) else (task,) for task in tasks)
         return itertools.chain.from_iterable(pieces), split
 
-    def stream(self, version: FileVersion, start: int, end: int) -> Iterator[memoryview]:
+    def stream(self, revision: FileRevision, start: int, end: int) -> Iterator[memoryview]:
         """Yield a file range in order, from the local page cache or with readahead. The caller may keep the buffers."""
         position, moves = start, 0
         while position < end:
             try:
-                for piece in self._stream_located(version, position, end):
+                for piece in self._stream_located(revision, position, end):
                     position, moves = position + len(piece), 0
                     yield piece
                     del piece  # the buffer is reused once the caller drops it too
@@ -356,37 +362,37 @@ class Download:
             except errors.Conflict as error:
                 moves += 1
                 if not isinstance(error, ExtentMoved) or moves > MOVES_MAX:
-                    raise _changed(version.path, error) from None
-        _check_complete(version, position - start, end - start)
+                    raise _changed(revision.path, error) from None
+        _check_complete(revision, position - start, end - start)
 
-    def _stream_located(self, version: FileVersion, start: int, end: int) -> Iterable[memoryview]:
-        if (small := self._small_chunk(version)) is None:
-            return self._pieces(version, *self._split_tasks(version, start, end, STREAM_PIECE_SIZE))
+    def _stream_located(self, revision: FileRevision, start: int, end: int) -> Iterable[memoryview]:
+        if (small := self._small_chunk(revision)) is None:
+            return self._pieces(revision, *self._split_tasks(revision, start, end, STREAM_PIECE_SIZE))
         piece, offset = memoryview(bytearray(end - start)), small.extent.chunk_offset + start
-        self._reader.read_range(small, offset, piece, relocate=version.relocate, path=version.path)
+        self._reader.read_range(small, offset, piece, relocate=revision.relocate, path=revision.path)
         return (piece,)
 
     @staticmethod
-    def _small_chunk(version: FileVersion) -> Located | None:
+    def _small_chunk(revision: FileRevision) -> Located | None:
         """Return the extent of a file that lies entirely in one small chunk, else None."""
-        page = version.first
-        if page is None or len(page.extents) != 1 or page.has_more or version.tail is not None:
+        page = revision.first
+        if page is None or len(page.extents) != 1 or page.has_more or revision.tail is not None:
             return None
         (extent,) = page.extents
-        if extent.chunk_length > m.STORE_SIZE_MAX or extent.length != version.status.size:
+        if extent.chunk_length > m.STORE_SIZE_MAX or extent.length != revision.status.size:
             return None
         return Located(0, 0, extent, sources_of(page.servers, extent))
 
-    def _pieces(self, version: FileVersion, tasks: Iterator[Task], split: Split) -> Iterator[memoryview]:
+    def _pieces(self, revision: FileRevision, tasks: Iterator[Task], split: Split) -> Iterator[memoryview]:
         window = STREAM_WINDOW * STREAM_PIECE_SIZE // split.size
         buffers = BufferPool(STREAM_PIECE_SIZE + BLOCK_SIZE, STREAM_BUFFERS)
         cancellation = Cancellation()
 
         def part(task: Task) -> memoryview:
             if isinstance(task, range):
-                return memoryview(self._tail_bytes(version, task))
+                return memoryview(self._tail_bytes(revision, task))
             buffer = buffers.take(task.block_length)
-            self._read(version, task, IntoMemory(task.block_offset, buffer), cancellation)
+            self._read(revision, task, IntoMemory(task.block_offset, buffer), cancellation)
             skip, length, _ = task.wanted(task.block_offset, task.block_length)
             return buffer[skip : skip + length]
 
@@ -421,10 +427,10 @@ def _wanted(offset: int, length: int | None) -> range:
     return WHOLE_FILE[offset:][:length]
 
 
-def _tasks(version: FileVersion, start: int, end: int, piece_size: int) -> Iterator[Task]:
+def _tasks(revision: FileRevision, start: int, end: int, piece_size: int) -> Iterator[Task]:
     """Yield the reads that cover the file range [`start`, `end`), in order."""
-    sealed_end = min(end, version.sealed_size)
-    for page, position in version.pages(start, sealed_end):
+    sealed_end = min(end, revision.sealed_size)
+    for page, position in revision.pages(start, sealed_end):
         yield from plan_reads(page, page.first_extent, start=position, end=sealed_end, piece_size=piece_size)
     for position in range(max(start, sealed_end), end, STREAM_PIECE_SIZE):
         yield range(position, min(end, position + STREAM_PIECE_SIZE))
@@ -471,9 +477,9 @@ def is_hole(extent: LocatedExtent) -> bool:
     return not any(extent.handle)
 
 
-def has_holes(version: FileVersion) -> bool:
-    known = version.first.extents if version.first else ()
-    return version.status.hole_size > 0 or any(map(is_hole, known))  # old masters report 0
+def has_holes(revision: FileRevision) -> bool:
+    known = revision.first.extents if revision.first else ()
+    return revision.status.hole_size > 0 or any(map(is_hole, known))  # old masters report 0
 
 
 def _check_range(offset: int, length: int | None) -> None:
@@ -481,10 +487,10 @@ def _check_range(offset: int, length: int | None) -> None:
         raise errors.InvalidArgument(f"offset {offset} and length {length} must not be negative")
 
 
-def _check_complete(version: FileVersion, done: int, wanted: int) -> None:
+def _check_complete(revision: FileRevision, done: int, wanted: int) -> None:
     if done != wanted:
         raise errors.ProtocolError(
-            f"the extents of {version.path!r} cover {done} of {wanted} bytes; the metadata is inconsistent: "
+            f"the extents of {revision.path!r} cover {done} of {wanted} bytes; the metadata is inconsistent: "
             "see `dfs fsck`"
         )
 

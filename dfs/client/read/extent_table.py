@@ -1,4 +1,4 @@
-"""The cache of the extents of one file version, by file offset."""
+"""The cache of the extents of one revision, by file offset."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _OFFSET = attrgetter("offset")
 class ExtentTable:
     """Maps file offsets to extents, and fetches those that are missing. Thread-safe.
 
-    `locate(offset, count)` returns extents of the same file version, including the one at `offset`. They replace the
+    `locate(offset, count)` returns extents of the same revision, including the one at `offset`. They replace the
     cached extents that they overlap, because compaction may have changed the boundaries.
     """
 
@@ -64,7 +64,7 @@ class ExtentTable:
         return found[bisect_right(found, offset, key=_OFFSET) - 1]
 
     def successor(self, written: Iterable[range], locate: Callable[[int, int], m.LocateReply]) -> ExtentTable:
-        """Return the table of a later version, which differs from this one only in the byte ranges `written`."""
+        """Return the table of a later revision, which differs from this one only in the byte ranges `written`."""
         table = ExtentTable([], locate)
         with self._lock:
             table._cached, table._size = self._cached.copy(), self._size

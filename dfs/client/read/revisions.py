@@ -1,4 +1,4 @@
-"""Locate the extents of one version of a file by byte range.
+"""Locate the extents of one revision of a file by byte range.
 
 Masters below feature level 3 ignore the range and answer by extent index. The client then pages forward from the
 nearest extent whose index it knows.
@@ -36,11 +36,11 @@ class Locator(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class FileVersion:
-    """One version of a file being read: its extents, and the appended records that were committed when it was opened.
+class FileRevision:
+    """One revision of a file being read: its extents, and the appended records that were committed when it was opened.
 
-    With `retain`, the leader keeps the version available while the file changes. Lookups raise `Conflict` once it is no
-    longer available. Record appends do not cause a conflict. Call `open` or `assume` before any other method.
+    With `retain`, the leader keeps the revision available while the file changes. Lookups raise `Conflict` once it is
+    no longer available. Record appends do not cause a conflict. Call `open` or `assume` before any other method.
     """
 
     masters: Locator
@@ -57,10 +57,10 @@ class FileVersion:
 
     def open(
         self, wanted: range = WHOLE_FILE, count: int = 0, *, since: int = 0, with_tail: bool = True
-    ) -> FileVersion:
-        """Look up the current version, with the extents of the byte range `wanted` and at least `count` in all.
+    ) -> FileRevision:
+        """Look up the current revision, with the extents of the byte range `wanted` and at least `count` in all.
 
-        If `since` is nonzero, the file must not have changed since that version, except by record appends.
+        If `since` is nonzero, the file must not have changed since that revision, except by record appends.
         """
         deadline = Deadline.after(self.timeout_s)
         while True:
@@ -82,14 +82,14 @@ class FileVersion:
             raise errors.IsADirectory(f"{self.path!r} is a directory; only files have content")
         return self.assume(self.status)
 
-    def assume(self, status: FileStatus) -> FileVersion:
-        """Read the version of `status`, without asking the masters."""
+    def assume(self, status: FileStatus) -> FileRevision:
+        """Read the revision of `status`, without asking the masters."""
         self.status, self._number = status, status.version
         return self
 
-    def newer(self, wanted: range = WHOLE_FILE) -> FileVersion:
+    def newer(self, wanted: range = WHOLE_FILE) -> FileRevision:
         """Look up the file again; raise `Conflict` if it has changed other than by record appends."""
-        return FileVersion(self.masters, self.pool, self.path, self.timeout_s, retain=self.retain).open(
+        return FileRevision(self.masters, self.pool, self.path, self.timeout_s, retain=self.retain).open(
             wanted, since=self._number
         )
 
@@ -174,14 +174,14 @@ class FileVersion:
         if self.stale_ms:
             try:
                 return self.masters.call_any(structs.replace(message, stale_ms=self.stale_ms), m.LocateReply, deadline)
-            except errors.Conflict:  # this master lags behind the one that reported the version
+            except errors.Conflict:  # this master lags behind the one that reported the revision
                 if not message.version:
                     raise
         return self.masters.call(message, m.LocateReply, deadline)
 
 
 def opening_request(path: str) -> m.Locate:
-    """Return the request that `FileVersion.open` sends by default."""
+    """Return the request that `FileRevision.open` sends by default."""
     return m.Locate(path, takes_inline=True, knows_holes=True, offset=0, length=len(WHOLE_FILE), retain=True)
 
 

@@ -1,6 +1,6 @@
 """Tells a cluster from another one that has the same name, addresses and secret, as after a reinstallation.
 
-Such a cluster issues the same inode numbers and versions, so a client that holds any must not talk to it. Once a
+Such a cluster issues the same inode numbers and revisions, so a client that holds any must not talk to it. Once a
 master has an identity, it keeps it while it runs, so one check per connection is enough.
 """
 

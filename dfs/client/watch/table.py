@@ -1,7 +1,7 @@
 """The last known state of a watched tree, and the events that its consumer has yet to get. No I/O.
 
 Events describe states, not operations. Anything but a directory counts as a file, and symbolic links are not followed.
-A file has changed if its inode, version, size or modification time differs; permissions and owners do not count.
+A file has changed if its inode, revision, size or modification time differs; permissions and owners do not count.
 
 Removals come first. When a file replaces a directory, the consumer has therefore removed all files below that path.
 """
@@ -36,7 +36,7 @@ class _Entry(msgspec.Struct, frozen=True, gc=False):
     mtime_ns: int
 
     def covers(self, later: _Entry) -> bool:
-        """Return whether a later lookup shows nothing new. It shows less of one version if the tail is unreachable."""
+        """Return whether a later lookup shows nothing new. It shows less of one revision if the tail is unreachable."""
         return later == self or ((later.inode, later.version) == (self.inode, self.version) and later.size < self.size)
 
 

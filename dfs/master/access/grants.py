@@ -51,7 +51,7 @@ class KeyGrants:
         if not getattr(request, "takes_inline", True):  # otherwise a read would make the leader move chunks
             raise InvalidArgument("a client with an access key must accept inline data (takes_inline)")
         if isinstance(request, m.Locate) and request.retain and not request.version:
-            # The reader must renew its tokens within minutes, so the version is retained even if the file is short.
+            # The reader must renew its tokens within minutes, so the revision is retained even if the file is short.
             return replace(request, takes_retained=True)
         if isinstance(request, m.Allocate | m.KeepWrites | m.AbandonWrites):
             if request.first or not isinstance(request, m.Allocate):

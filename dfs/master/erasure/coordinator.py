@@ -168,7 +168,7 @@ class ErasureCoordinator:
         if not (server_set.is_complete and all(it.is_verified for it in server_set if it.availability.is_live)):
             return
         servers = server_set.fingerprint(), self._monitor.is_space_short(), self._problems()
-        seen = coverage_fingerprint(parts, self._clock.wall_ms()), parts.chunks.groups.version, servers
+        seen = coverage_fingerprint(parts, self._clock.wall_ms()), parts.chunks.groups.change_token, servers
         if seen == self._settled:
             return
         self._due_s = now_s + self._config.compaction_interval_s

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dfs.config import ClusterConfig
 from dfs.errors import SERVERS_FULL, InvalidArgument, NotEnoughServers, Unsupported
-from dfs.master.files.retained_extents import FileVersions
+from dfs.master.files.retained_extents import RetainedExtents
 from dfs.master.files.sampling import ChainSampler, candidate_of, fast_enough
 from dfs.master.healing.group_layout import GroupLocations
 from dfs.master.healing.placement import REPLICAS_MIN_AUTOMATIC, Candidate, plan_chains, replicas_needed
@@ -162,7 +162,7 @@ class ChunkLocator:
     ) -> None:
         self._config, self._state, self._view, self._masters = config, state, view, masters
         self._key, self._clock, self._rng = key, clock, rng
-        self._versions = FileVersions(state, clock)
+        self._retained = RetainedExtents(state, clock)
         self._sampler = ChainSampler(config, state, view, clock, rng.random)
         self._rotation = 0
         self._number = new_nonzero_id()  # sequence number of the last chunk; the random start differs between masters
@@ -192,7 +192,7 @@ class ChunkLocator:
             raise InvalidArgument(
                 f"extent index and version must not be negative, got {message.first_extent} and {message.version}"
             )
-        found = self._versions.find(message)
+        found = self._retained.find(message)
         table = ServerTable(self._state, self._view if has_heartbeats else None, self._clock.monotonic())
         expires_ms = self._read_expiry_ms()
         extents: list[parts.LocatedExtent] = []
@@ -281,9 +281,9 @@ class ChunkLocator:
         return replace(chunk, token=sign_token(self._key, handle, Rights.READ | Rights.BACKGROUND, expires_ms))
 
     def _located_chunk(self, handle: ChunkHandle, table: ServerTable, expires_ms: int) -> parts.LocatedChunk:
-        chunk = self._versions.chunk(handle)
+        chunk = self._retained.chunk(handle)
         if chunk is not None and chunk.is_inline:
-            return parts.LocatedChunk(handle, chunk.length, chunk.crc, b"", (), self._versions.inline_content(handle))
+            return parts.LocatedChunk(handle, chunk.length, chunk.crc, b"", (), self._retained.inline_content(handle))
         token = self._read_token(handle, expires_ms)
         self._rotation += 1
         if chunk is None:  # violates a state invariant; the client reports that the data has no replica

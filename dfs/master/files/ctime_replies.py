@@ -1,6 +1,6 @@
-"""Adds the versions of its directories to the reply to a mutation that asks for them.
+"""Adds the ctimes of its directories to the reply to a mutation that asks for them.
 
-Neither the question nor the versions are in the log or in the stored result of the call, so they need no feature level.
+Neither the question nor the ctimes are in the log or in the stored result of the call, so they need no feature level.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
 
-def serve_with_versions(
+def serve_with_ctimes(
     state: MasterState, message: m.Mutation, context: RequestContext, serve: Handler
 ) -> Awaitable[m.Message]:
     """Serve a mutation that has `wants_versions`."""
     call = replace(message.call, wants_versions=False)
 
     def finish(reply: m.Message) -> m.Message:
-        versions = state.awaited_versions.pop(call, ())
-        if not versions or (isinstance(reply, m.ErrorReply) and reply.error().retry is not Retry.NEVER):
+        ctimes = state.awaited_ctimes.pop(call, ())
+        if not ctimes or (isinstance(reply, m.ErrorReply) and reply.error().retry is not Retry.NEVER):
             return reply
-        return m.VersionedReply(reply.type_code, m.encode(reply), versions)
+        return m.VersionedReply(reply.type_code, m.encode(reply), ctimes)
 
-    state.awaited_versions[call] = ()
+    state.awaited_ctimes[call] = ()
     try:
         return finished_by(serve(replace(message, call=call), context), finish)
     except BaseException:
-        state.awaited_versions.pop(call, None)
+        state.awaited_ctimes.pop(call, None)
         raise

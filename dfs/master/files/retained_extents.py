@@ -1,7 +1,7 @@
-"""Find the extents that answer a `Locate`, in the current version of a file or in one that is retained for readers.
+"""Find the extents that answer a `Locate`, in the current revision of a file or in one that is retained for readers.
 
 A reader of a long file fetches its extents in several requests, and the file may change in between. Extent pages are
-immutable, so a master retains such a version by keeping its root page. It also remembers the chunks that leave the
+immutable, so a master retains such a revision by keeping its root page. It also remembers the chunks that leave the
 chunk map meanwhile: their replicas remain until garbage collection deletes them. This is soft state. It needs no log
 entry and delays no deletion, and a new leader does not have it (docs/internals/extents.md).
 """
@@ -27,10 +27,10 @@ from dfs.rules.feature_level import LEVEL_EXTENT_PAGES
 from dfs.rules.ids import ChunkHandle, allocated_ms
 from dfs.runtime.clock import Clock
 
-RETAIN_S: Final = 3600.0  # after the last request for a version, and after the release of a chunk
-VERSIONS_MAX: Final = 4096  # the least recently used version is dropped first
-RENEWABLE_MAX: Final = 16_384  # versions of at most PAGE_MAX extents that are retained only to renew a key's tokens
-EXTENTS_MAX: Final = 10_000_000  # in all retained versions but the newest; 400 MB if no file shares their pages
+RETAIN_S: Final = 3600.0  # after the last request for a revision, and after the release of a chunk
+REVISIONS_MAX: Final = 4096  # the least recently used revision is dropped first
+RENEWABLE_MAX: Final = 16_384  # revisions of at most PAGE_MAX extents that are retained only to renew a key's tokens
+EXTENTS_MAX: Final = 10_000_000  # in all retained revisions but the newest; 400 MB if no file shares their pages
 RELEASED_SIZE_MAX: Final = 64 * 1024 * 1024  # bytes of memory for released chunks, including inline data
 _RELEASED_ENTRY_SIZE: Final = 400
 
@@ -47,8 +47,8 @@ class _Released(NamedTuple):
     until_s: float
 
 
-class FileVersions:
-    """The current and the retained versions of files, as one master knows them."""
+class RetainedExtents:
+    """The extents of the current and the retained revisions of files, as one master knows them."""
 
     def __init__(self, state: MasterState, clock: Clock) -> None:
         self._state, self._clock = state, clock
@@ -56,12 +56,12 @@ class FileVersions:
         self._retained: OrderedDict[tuple[str, int], _Retained] = OrderedDict()
         self._renewable: OrderedDict[tuple[str, int], _Retained] = OrderedDict()  # these displace no long file
         self._extent_count = 0
-        self._newest_ms = 0  # no retained version has a chunk that was allocated later
+        self._newest_ms = 0  # no retained revision has a chunk that was allocated later
         self._released: OrderedDict[ChunkHandle, _Released] = OrderedDict()
         self._released_size = 0
 
     def find(self, message: m.Locate) -> ExtentsView:
-        """Return the extents that a request asks for; raise `Conflict` if its version is no longer available."""
+        """Return the extents that a request asks for; raise `Conflict` if its revision is no longer available."""
         if message.offset < 0 or self._state.level < LEVEL_EXTENT_PAGES:
             return self._by_index(message)
         if message.length < 0 or message.count < 0:
@@ -89,21 +89,21 @@ class FileVersions:
     def _by_index(self, message: m.Locate) -> ExtentsView:
         """Answer a client that pages by extent index.
 
-        Compaction changes the indexes within a version, so such a client gets the layout version as the file's version.
+        Compaction changes the indexes within a revision, so such a client gets the layout revision as `version`.
         """
-        state, version = self._state, message.version
+        state, revision = self._state, message.version
         file = regular_file(state.parts, message.path)
-        layout_version = extents.layout_version(file.extents)
-        if 0 < version < layout_version:
-            raise _changed(message, max(file.version, layout_version))
-        expected = 0 if version == layout_version else version
+        layout_revision = extents.layout_revision(file.extents)
+        if 0 < revision < layout_revision:
+            raise _changed(message, max(file.version, layout_revision))
+        expected = 0 if revision == layout_revision else revision
         found = extent_window(state.parts, message.path, message.first_extent, m.LOCATE_EXTENTS_MAX, expected)
-        if layout_version > file.version:
-            return found._replace(status=replace(found.status, version=layout_version))
+        if layout_revision > file.version:
+            return found._replace(status=replace(found.status, version=layout_revision))
         return found
 
     def _readable(self, message: m.Locate, found: ExtentsView) -> ExtentsView:
-        """Cut a window of a retained version short before the first chunk that has been deleted."""
+        """Cut a window of a retained revision short before the first chunk that has been deleted."""
         for number, extent in enumerate(found.extents):
             if extent.handle != extents.HOLE and self.chunk(extent.handle) is None:
                 if not number:
@@ -153,7 +153,7 @@ class FileVersions:
         """Enforce the limits on time and size."""
         now_s, retained, released = self._clock.monotonic(), self._retained, self._released
         while retained:
-            is_large = len(retained) > VERSIONS_MAX or (self._extent_count > EXTENTS_MAX and len(retained) > 1)
+            is_large = len(retained) > REVISIONS_MAX or (self._extent_count > EXTENTS_MAX and len(retained) > 1)
             if not is_large and next(iter(retained.values())).until_s > now_s:
                 break
             self._extent_count -= retained.popitem(last=False)[1].root.count

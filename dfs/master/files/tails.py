@@ -290,8 +290,8 @@ class TailCoordinator:
 
     async def _begin(self, message: m.OpenTail, excluded: set[ServerId], caller: Caller) -> TailRecord | None:
         """Create a record-append chunk on its servers and log it; return None if the caller should retry."""
-        inode, version, base, replication = self._file(message)
-        seeds = self._state.parts.tails.seeds(inode)  # `BeginTail` verifies that these and the version are current
+        inode, revision, base, replication = self._file(message)
+        seeds = self._state.parts.tails.seeds(inode)  # `BeginTail` verifies that these and the revision are current
         try:
             allocation = self._access.allocate(m.Allocate(1, replication, tuple(excluded)))
         except errors.NotEnoughServers:
@@ -324,7 +324,7 @@ class TailCoordinator:
             return None
         try:
             creator = message.creator if self._state.level >= LEVEL_ATTRIBUTES else None
-            begin = BeginTail(message.path, inode, version, handle, made.servers, size_max, True, creator)
+            begin = BeginTail(message.path, inode, revision, handle, made.servers, size_max, True, creator)
             await self._leadership.propose_or_raise(as_caller(caller, begin))
         except (errors.Conflict, errors.TailOpen):
             return None  # the file changed in the meantime, or another tail has reserved the room
@@ -380,7 +380,7 @@ class TailCoordinator:
             raise errors.Conflict(f"the open version of {shown(message.path)} was lost when the metadata was restored")
 
     def _file(self, message: m.OpenTail) -> tuple[int, int, int, int]:
-        """Return the file's inode, version, size and replication, or zeros if the file is to be created."""
+        """Return the file's inode, revision, size and replication, or zeros if the file is to be created."""
         try:
             status = stat_path(self._state.parts, message.path)
         except errors.NotFound:

@@ -90,7 +90,7 @@ class GroupRepairTask:
         self._state, self._monitor, self._leadership, self._unlist, self._rng = state, monitor, leadership, unlist, rng
         self._healing, self._clock = monitor.healing, monitor.clock
         self._surveyed_servers: object = None
-        self._surveyed_version: object = None
+        self._surveyed_key: object = None
         self._not_before_s = 0.0
 
     @property
@@ -116,9 +116,9 @@ class GroupRepairTask:
         """Assess all shapes, unless neither the groups nor the servers have changed."""
         table, server_set, survey = self._state.parts.chunks.groups, self._monitor.server_set(), self._monitor.groups
         rooms = (*server_set, *map(ServerSnapshot.above_watermark, server_set))
-        version = table.version, [min(it.room, CHUNK_LENGTH_MAX) for it in rooms]
+        key = table.change_token, [min(it.room, CHUNK_LENGTH_MAX) for it in rooms]
         servers, busy_s = server_set.fingerprint(), 0.0
-        is_recent = version == self._surveyed_version or self._clock.monotonic() < self._not_before_s
+        is_recent = key == self._surveyed_key or self._clock.monotonic() < self._not_before_s
         if survey is not None and servers == self._surveyed_servers and is_recent:
             return survey
         survey, shapes = GroupSurvey(server_set), table.shapes()
@@ -130,7 +130,7 @@ class GroupRepairTask:
             busy_s += self._clock.monotonic() - begun_s
             await asyncio.sleep(0)
         self._monitor.set_groups(survey)
-        self._surveyed_servers, self._surveyed_version = servers, version
+        self._surveyed_servers, self._surveyed_key = servers, key
         self._not_before_s = self._clock.monotonic() + min(PAUSE_MAX_S, PAUSE_FACTOR * busy_s)
         return survey
 

@@ -206,7 +206,7 @@ class FenceStrays(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0842)
 class HoldFile(m.Message, frozen=True, array_like=True):
-    """Exempt a version of a file from background compaction until `until_ms` (see `legacy.holds`). Reply: Done."""
+    """Exempt a revision of a file from background compaction until `until_ms` (see `legacy.holds`). Reply: Done."""
 
     inode: int
     version: int
@@ -296,7 +296,7 @@ class ClearRollback(m.Message, frozen=True, array_like=True):
 
 @m.message(0x08E0)
 class SkipIdentifiers(m.Message, frozen=True, array_like=True):
-    """Continue inode numbers, versions and trash IDs at `floor`, or `step` further on if they are past it. Reply: Done.
+    """Continue inode numbers, revisions and trash IDs at `floor`, or `step` further on if past it. Reply: Done.
 
     `floor` grows with the wall clock. `step` is random, for the case that a clock is or was wrong.
     """

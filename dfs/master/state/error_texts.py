@@ -32,8 +32,8 @@ PARENT_IS_FILE: Final = Template("{path}: the parent of {name} is a file")
 NOT_EMPTY: Final = Template("{path} is not empty; rm -r removes it with its contents")
 REMOVING_DIRECTORY: Final = Template("{path} is a directory; rm -r removes it with its contents")
 COPYING_DIRECTORY: Final = Template("{path} is a directory; cp -r copies it with its contents")
-VERSION_GONE: Final = Template("{path} changed: it no longer has version {version}")
-VERSION_DIFFERS: Final = Template("{path} changed: expected version {expected}, found {version}")
+REVISION_GONE: Final = Template("{path} changed: it no longer has version {version}")
+REVISION_DIFFERS: Final = Template("{path} changed: expected version {expected}, found {version}")
 SUBTREE_TOO_LARGE: Final = Template(
     "{path} has {file_count} files and {directory_count} directories, more than the limit of {limit} per command; run "
     "the command on each subdirectory"

@@ -53,9 +53,9 @@ def is_shared(chunks: ChunkMap, file: File, offset: int) -> bool:
     return True
 
 
-def has_version(file: File, version: int) -> bool:
-    """Whether `version` names the current content of a file. Older clients may know it by its layout version."""
-    return version == file.version or version == extents.layout_version(file.extents) > file.version
+def has_revision(file: File, revision: int) -> bool:
+    """Whether `revision` names the current content of a file. Older clients may know it by its layout revision."""
+    return revision == file.version or revision == extents.layout_revision(file.extents) > file.version
 
 
 def count_after(chunks: ChunkMap, file: File, start: int, stop: int, added: int) -> int:
@@ -96,29 +96,29 @@ def replace_range(
     """Replace the bytes [`start`, `stop`) of a file by `pieces`, whose chunks must be in the chunk map. Never fails.
 
     This sets the file's extents, size and hole size, and updates the chunk references. The caller is responsible for
-    the version, the times, the directory totals and the hard links. Unless the range ends the file, `pieces` must have
+    the revision, the times, the directory totals and the hard links. Unless the range ends the file, `pieces` must have
     its length.
 
-    `is_same_content` means that the file keeps its version. The list then gets a new layout version, because extent
+    `is_same_content` means that the file keeps its revision. The list then gets a new layout revision, because extent
     indexes change. A small file that has one extent before and after keeps its compact form instead: a client cannot
-    mistake that extent for another. Record append keeps the layout version, because readers continue across it.
+    mistake that extent for another. Record append keeps the layout revision, because readers continue across it.
     """
     chunks = parts.chunks
     count = count_after(chunks, file, start, stop, extent_tree.count_of(pieces))
-    layout_version = extents.layout_version(file.extents) if is_record_append else 0
+    layout_revision = extents.layout_revision(file.extents) if is_record_append else 0
     if is_same_content and max(count, extents.count(file.extents)) > 1:
-        layout_version = parts.namespace.allocate_id()
-    is_paged = parts.level >= LEVEL_EXTENT_PAGES and (count > PAGE_MAX or layout_version > 0)
+        layout_revision = parts.namespace.allocate_id()
+    is_paged = parts.level >= LEVEL_EXTENT_PAGES and (count > PAGE_MAX or layout_revision > 0)
     if not is_paged and not extents.is_paged(file.extents):
         _splice(parts, file, start, stop, _flattened(pieces))
         return
-    if is_paged and not layout_version and _overwrite_in_leaf(parts, file, start, stop, pieces):
+    if is_paged and not layout_revision and _overwrite_in_leaf(parts, file, start, stop, pieces):
         return
     joined = [*pieces_of(chunks, file, 0, start), *pieces, *pieces_of(chunks, file, stop)]
     _release(parts, file, file.extents, file.size)
     if is_paged:
         root = extent_tree.build(joined)
-        file.extents = chunks.pages.store(root, file.replication, chunks, layout_version)
+        file.extents = chunks.pages.store(root, file.replication, chunks, layout_revision)
         file.size, file.hole_size = root.size, root.hole_size
     else:
         file.extents, file.size, file.hole_size = extents.EMPTY, 0, 0

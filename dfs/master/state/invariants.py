@@ -20,7 +20,7 @@ from dfs.net.attributes import with_stamps_of
 from dfs.paths import ROOT, join
 from dfs.rules.ids import ChunkHandle
 
-Contents = dict[tuple[int, int], tuple[int, int]]  # (inode, version) -> (size, hole size)
+Contents = dict[tuple[int, int], tuple[int, int]]  # (inode, revision) -> (size, hole size)
 
 
 def check_invariants(parts: StateParts) -> None:
@@ -206,10 +206,10 @@ def _check_tree(root: Directory, next_id: int, seen: Contents, path: str = ROOT)
 
 
 def _check_file(path: str, file: File, next_id: int, seen: Contents) -> None:
-    """Raise AssertionError unless a file's fields are valid and its (inode, version) identifies its content.
+    """Raise AssertionError unless a file's fields are valid and its (inode, revision) identifies its content.
 
     Several files can have one inode: a file and its snapshots, or a restored file and the original that was moved away.
-    If their versions are equal too, their content must be equal. Compaction may have moved it to other chunks.
+    If their revisions are equal too, their content must be equal. Compaction may have moved it to other chunks.
     """
     assert 0 < file.inode < next_id, f"{path}: inode {file.inode}, the counter is at {next_id}"
     assert 0 < file.version < next_id, f"{path}: version {file.version} of inode {file.inode}, next {next_id}"

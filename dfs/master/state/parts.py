@@ -311,8 +311,8 @@ class StateParts:
         self.namespace.has_timelines = self.level >= LEVEL_TIMELINES
         self.quotas.tails_yield = self.level >= LEVEL_YIELDING_TAILS
         self.sharing.stamps_names = self.level >= LEVEL_VERSIONED_LINKS
-        if self.level >= LEVEL_EDITS and not self.edits.first_version:
-            self.edits.first_version = self.namespace.next_id
+        if self.level >= LEVEL_EDITS and not self.edits.first_revision:
+            self.edits.first_revision = self.namespace.next_id
         if self.level >= LEVEL_INODES and self.namespace.index is None:
             self.sharing.share_nodes()
             self.namespace.index = InodeIndex()

@@ -1,4 +1,4 @@
-"""Notices from the version of a directory that another client has changed it before a call of this mount. No I/O."""
+"""Notices from the ctime of a directory that another client has changed it before a call of this mount. No I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.net.parts import Kind
 
 
-class DirectoryVersions:
+class DirectoryCtimes:
     """Thread-safe, because the kernel makes one change in a directory at a time.
 
     `behind` has the directories, by node ID, whose caches must catch up before the current request is answered.
@@ -21,10 +21,10 @@ class DirectoryVersions:
     def attach(self, nodes: Nodes) -> None:
         self._nodes = nodes
 
-    def observe(self, versions: Iterable[tuple[int, int, int]]) -> None:
-        """Take in (inode, version before, version after) for the directories of a call. An unknown version is 0."""
-        for inode, before, after in versions:
+    def observe(self, ctimes: Iterable[tuple[int, int, int]]) -> None:
+        """Take in (inode, ctime before, ctime after) for the directories of a call. An unknown ctime is 0."""
+        for inode, before, after in ctimes:
             if self._nodes is not None and (node := self._nodes.by_number(inode)) and node.kind is Kind.DIRECTORY:
-                if not before or before != node.version:
+                if not before or before != node.known_ctime_us:
                     self.behind[node.id] = node
-                node.version = after
+                node.known_ctime_us = after

@@ -1,6 +1,6 @@
 """The rule for when the mount may use what it has cached. Every cache asks this module, and none decides by itself.
 
-Each cached reply (a status, a listing, the version of an open file, or the kernel's pages of it) keeps the time at
+Each cached reply (a status, a listing, the revision of an open file, or the kernel's pages of it) keeps the time at
 which it was *requested*. It reflects all changes that completed before then. The rule:
 
     A reply may be used only if it was requested after the last event that may have made it stale.
@@ -15,7 +15,7 @@ which it was *requested*. It reflects all changes that completed before then. Th
 | A program opens or locks a file | Those about the file. An open with `nocto` is not an event. |
 
 While the feed is down, changes go unreported. Names and attributes then expire after `ANSWER_AGE_MAX_S`. Open files
-keep their versions until the feed is back, so that programs can read and write during an outage of the masters.
+keep their revisions until the feed is back, so that programs can read and write during an outage of the masters.
 
 Times are those of `time.monotonic`.
 """
@@ -27,7 +27,7 @@ import time
 from typing import Final, Protocol
 
 from dfs.mount.cache.interest import Interest
-from dfs.mount.status import NO_VERSION, Version
+from dfs.mount.status import NO_REVISION, Revision
 
 NEVER: Final = -math.inf  # the request time of a reply that must not be used
 ANSWER_AGE_MAX_S: Final = 0.3  # how long a reply may be reused if the change feed would not report a change
@@ -41,7 +41,7 @@ class Subject(Protocol):
     changed_s: float  # when the last change by this mount completed
     remote_change_s: float  # when the change feed last reported it, or one of its entries
     watched_s: float  # the change feed may have omitted its changes before this time
-    committed_version: Version  # of the last commit by this mount
+    committed_revision: Revision  # of the last commit by this mount
 
 
 class Freshness:
@@ -108,7 +108,7 @@ class Freshness:
     # --- open files -----------------------------------------------------------------------------------------
 
     def is_content_current(self, asked_s: float, node: Subject) -> bool:
-        """Return whether an open file may still be read at the version of a reply, from the daemon or its pages."""
+        """Return whether an open file may still be read at the revision of a reply, from the daemon or its pages."""
         return asked_s >= node.remote_change_s and asked_s >= node.watched_s and asked_s >= self._resumed_s
 
 
@@ -117,22 +117,22 @@ def is_end_current(asked_s: float) -> bool:
     return time.monotonic() - asked_s <= ANSWER_AGE_MAX_S
 
 
-def is_superseded(version: Version, node: Subject) -> bool:
-    """Return whether this mount has committed a later version of a file."""
-    return version < node.committed_version
+def is_superseded(revision: Revision, node: Subject) -> bool:
+    """Return whether this mount has committed a later revision of a file."""
+    return revision < node.committed_revision
 
 
-def may_open_at(asked_s: float, version: Version, node: Subject) -> bool:
-    """Return whether a file that is not open may be opened at the version of a reply.
+def may_open_at(asked_s: float, revision: Revision, node: Subject) -> bool:
+    """Return whether a file that is not open may be opened at the revision of a reply.
 
     A commit that ended after the request has taken the file's dirty data with it. Only a new request shows that data.
     """
-    return asked_s >= node.changed_s and not is_superseded(version, node)
+    return asked_s >= node.changed_s and not is_superseded(revision, node)
 
 
-def may_keep_pages(cached: Version, current: Version, *, is_dirty: bool) -> bool:
-    """Return whether the kernel's pages of version `cached` are valid. Local writes go through them or drop them.
+def may_keep_pages(cached: Revision, current: Revision, *, is_dirty: bool) -> bool:
+    """Return whether the kernel's pages of revision `cached` are valid. Local writes go through them or drop them.
 
     The status of a dirty file may predate a commit that has ended meanwhile.
     """
-    return cached != NO_VERSION and (current <= cached if is_dirty else current == cached)
+    return cached != NO_REVISION and (current <= cached if is_dirty else current == cached)

@@ -31,7 +31,7 @@ from dfs.mount.cache.kernel_size import KernelSize
 from dfs.mount.fuse.barriers import Barriers
 from dfs.mount.fuse.protocol import ROOT
 from dfs.mount.handover.state import HandoverState, NodeNote, Orphan
-from dfs.mount.status import NO_VERSION, GrowingStatus, LastRecord, growing, is_growing, is_set_back
+from dfs.mount.status import NO_REVISION, GrowingStatus, LastRecord, growing, is_growing, is_set_back
 from dfs.net.parts import FileStatus, Kind
 from dfs.runtime.clock import random_fraction
 
@@ -91,11 +91,11 @@ class Node:
         "aliases",
         "atime_ns",
         "attributes_s",
-        "cached_version",
+        "cached_revision",
         "changed_s",
         "changes",
         "children",
-        "committed_version",
+        "committed_revision",
         "copy_inode",
         "created_s",
         "has_pages",
@@ -106,9 +106,10 @@ class Node:
         "is_large",
         "is_open",
         "is_uncached",
+        "kernel_revision",
         "kernel_size",
-        "kernel_version",
         "kind",
+        "known_ctime_us",
         "last_record",
         "listed_s",
         "listing",
@@ -132,7 +133,6 @@ class Node:
         "touched_s",
         "unnamed_s",
         "validated",
-        "version",
         "watched_s",
     )
 
@@ -166,19 +166,19 @@ class Node:
         # Regular files
         self.is_open = False
         self.may_be_locked = False  # a process on this mount has requested a lock, or may have under an earlier daemon
-        self.committed_version = NO_VERSION  # of the last local commit
-        self.kernel_version = NO_VERSION  # of the attributes that the kernel has
+        self.committed_revision = NO_REVISION  # of the last local commit
+        self.kernel_revision = NO_REVISION  # of the attributes that the kernel has
         self.kernel_size = KernelSize()
-        self.cached_version = NO_VERSION  # of the kernel's page cache
+        self.cached_revision = NO_REVISION  # of the kernel's page cache
         self.has_pages = False  # whether the page cache may hold any of its data
-        self.pages_s = NEVER  # when the status was requested that last confirmed `cached_version`
+        self.pages_s = NEVER  # when the status was requested that last confirmed `cached_revision`
         self.paged_s = NEVER  # when the kernel last read into the page cache
         self.last_record: LastRecord | None = None
         self.touched_s = -math.inf  # when this mount last updated the mtime for such a record
         # Directories
         self.children = {} if kind is Kind.DIRECTORY else _NO_CHILDREN
         self.absent = {} if kind is Kind.DIRECTORY else _NO_NAMES  # long-lived negative dentries, with their slots
-        self.version = 0  # the caches reflect all changes of its entries up to this ctime
+        self.known_ctime_us = 0  # the caches reflect all changes of its entries up to this ctime
         self.listing: Listing | None = None
         self.changes = 0  # counts changes of its entries; a listing requested before one is stale
         self.listed_s = 0.0  # when the kernel began to cache its entries
@@ -256,7 +256,7 @@ class Nodes:
         self._listed_count = 0
         self.freshness = Freshness()
         self.barriers = Barriers()
-        self.root.version = root.ctime_us
+        self.root.known_ctime_us = root.ctime_us
         self._bind_root()
         self._restore()
         self._ids = itertools.count(RANDOM_BASE + int(random_fraction() * RANDOM_BASE / 2))
@@ -436,7 +436,7 @@ class Nodes:
         is_durable = is_durable and not is_in_snapshot and status.inode not in self._by_inode
         node_id = DURABLE_BASE + status.inode if is_durable else next(self._ids)
         node = Node(node_id, parent, name, status.kind, status.inode)
-        node.version = status.ctime_us if status.kind is Kind.DIRECTORY else 0
+        node.known_ctime_us = status.ctime_us if status.kind is Kind.DIRECTORY else 0
         node.remote_change_s = self.freshness.last_change_s(status.inode)
         self._nodes[node.id] = node
         self.on_growth()
@@ -659,7 +659,7 @@ class Nodes:
             return
         cached = self._cached.pop(node.id, None)
         if cached is not None and isinstance(cached[0], GrowingStatus) and cached[0].version == status.version:
-            status = growing(status)  # the tail stays open until the version changes
+            status = growing(status)  # the tail stays open until the revision changes
         self._cached[node.id] = status, asked_s
         if len(self._cached) > CACHED_MAX:
             del self._cached[next(iter(self._cached))]

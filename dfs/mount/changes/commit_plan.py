@@ -6,7 +6,7 @@ A gap is sent in one of three ways:
 - *Filled*: its bytes, read from the file or zeros beyond its end, are stored again. This saves extents and calls.
 - A *hole*, beyond the end of the file.
 
-A call with a filled gap or a hole would overwrite the data of another client, so it is valid for only one version.
+A call with a filled gap or a hole would overwrite the data of another client, so it is valid for only one revision.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ class Strategy(NamedTuple):
 
     may_keep: bool  # see `Rules`
     may_inline: bool  # a small file's content can be sent with its commit
-    may_accept_later: bool  # a retry can apply to any later version, because its path cannot name another file
+    may_accept_later: bool  # a retry can apply to any later revision, because its path cannot name another file
     follows_copies: bool  # a copy for the trash is addressed by its inode
-    detects_loss: bool  # versions only increase, so a lower one reveals a restore of the masters
+    detects_loss: bool  # revisions only increase, so a lower one reveals a restore of the masters
 
 
 BY_INODE: Final = Strategy(
@@ -84,7 +84,7 @@ def plan_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
 
 
 def plan_safe_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
-    """Divide the data among ordered parts into calls that are valid for any version of the file."""
+    """Divide the data among ordered parts into calls that are valid for any revision of the file."""
     return _joined((Write([part], []) for part in parts if part.data is not None), rules)
 
 

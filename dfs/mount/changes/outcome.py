@@ -14,7 +14,7 @@ from dfs.net.parts import FileStatus
 class Outcome(enum.Enum):
     APPLIED = enum.auto()  # the file is as the changes expect it
     MERGED = enum.auto()  # another client has written since; its bytes outside the written ranges stay
-    SUPERSEDED = enum.auto()  # its version stays whole, and the changes go to the trash
+    SUPERSEDED = enum.auto()  # its revision stays whole, and the changes go to the trash
     LOST = enum.auto()  # a restore of the masters has lost their base; they go to the trash, and the handles fail
     REJECTED = enum.auto()  # the same, because the masters have rejected a deferred change that they depend on
 
@@ -46,17 +46,17 @@ class Footprint(NamedTuple):
 
 
 class Yielding(NamedTuple):
-    """Marks failed changes of a closed file, against which another client's version is probably the later one.
+    """Marks failed changes of a closed file, against which another client's revision is probably the later one.
 
-    They yield to any version if they are the whole content, were made under a lock that the other client may hold by
+    They yield to any revision if they are the whole content, were made under a lock that the other client may hold by
     now, or are sent after an unmount, when the user may have repeated the work on a new mount. If they are a part of a
     rewrite, they yield only to edits that conflict with their `footprint`.
     """
 
     footprint: Footprint | None = None
-    is_overtaken: bool = False  # their base is such a version already
-    is_partial: bool = False  # they keep bytes of their base, which an empty version would turn into zeros
-    own: FileStatus | None = None  # a version after their base that their own truncation has made
+    is_overtaken: bool = False  # their base is such a revision already
+    is_partial: bool = False  # they keep bytes of their base, which an empty revision would turn into zeros
+    own: FileStatus | None = None  # a revision after their base that their own truncation has made
 
 
 class Facts(NamedTuple):
@@ -70,7 +70,7 @@ class Facts(NamedTuple):
 
 
 def is_changed(base: FileStatus, now: FileStatus) -> bool:
-    """Return whether the content may differ. Compaction changes only the version, and chmod only the ctime."""
+    """Return whether the content may differ. Compaction changes only the revision, and chmod only the ctime."""
     return now.version != base.version and now.ctime_us != base.ctime_us
 
 

@@ -14,13 +14,13 @@ from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import is_changed
 from dfs.mount.data.appenders import LogFile
-from dfs.mount.data.base_revision import BaseVersion
+from dfs.mount.data.base_revision import BaseRevision
 from dfs.mount.data.layers import Layers
 from dfs.mount.data.services import Services
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_revisions import lost_error
-from dfs.mount.status import NO_VERSION, LastRecord, Version, version_of
+from dfs.mount.status import NO_REVISION, LastRecord, Revision, revision_of
 from dfs.net.parts import TIME_NOW, FileStatus, NewAttributes
 from dfs.runtime.log import get_logger
 
@@ -37,7 +37,7 @@ class AppendSender:
         services: Services,
         node: Node,
         layers: Layers,
-        base: BaseVersion,
+        base: BaseRevision,
         *,
         scope: Scope,
         on_success: Callable[[FileStatus], None],
@@ -47,7 +47,7 @@ class AppendSender:
         self._services, self._client, self._calls = services, services.client, services.handover.calls
         self._node, self._layers, self._journal, self._base, self._scope = node, layers, layers.journal, base, scope
         self._on_success, self._on_failure, self._on_loss = on_success, on_failure, on_loss
-        self.uncertain: Version | None = None  # as in `FileState`
+        self.uncertain: Revision | None = None  # as in `FileState`
 
     def send(self) -> None:
         """Commit the appended data exactly once. If the outcome cannot be determined, save a copy."""
@@ -72,7 +72,7 @@ class AppendSender:
         appended, base = self._layers.appended, self._layers.base
         if not appended.data or (now := self._client.committer.facts(self._node.path, base).now) is None:
             return False
-        # Sealing a tail changes the version, but not the size.
+        # Sealing a tail changes the revision, but not the size.
         if now.size == base.size and (self._base.tail_serial or not is_changed(base, now)):
             return False
         if appended.record is not None:
@@ -100,12 +100,12 @@ class AppendSender:
             raise
         with layers.lock:
             if is_record:
-                node.last_record = LastRecord(version_of(status), self._base.tail_serial, layers.mtime_ns)
+                node.last_record = LastRecord(revision_of(status), self._base.tail_serial, layers.mtime_ns)
             elif status.size == layers.base.size + len(data):
                 layers.keep_ctime(status)
             layers.appended.drop_sent()
             layers.dirty_since_s = time.monotonic() if layers.is_dirty else 0.0
-            node.kernel_version = NO_VERSION  # other clients may have appended too
+            node.kernel_revision = NO_REVISION  # other clients may have appended too
             self._on_success(status)
             self._journal.end_commit(keeps_appends=True)
         if is_record:
@@ -119,21 +119,21 @@ class AppendSender:
         if self._calls.is_unanswered or layers.appended.record is not None:  # the next commit replays it
             return
         if error.may_have_happened:
-            self.uncertain = version_of(layers.base)
+            self.uncertain = revision_of(layers.base)
             self._journal.save_state()
         else:
             layers.appended.sending_size = 0
             self._journal.abort_commit()
 
-    def _settle_append(self, data: bytes, before: Version) -> None:
+    def _settle_append(self, data: bytes, before: Revision) -> None:
         """Let an uncertain append be sent again if the file is unchanged. Otherwise save a copy of its data.
 
         The masters have refused the call's session or key, so they cannot apply the earlier attempt any more.
         """
         layers, path = self._layers, self._node.shown_path
-        label = f"uncertain-{self._journal.commit_key & ~COMMIT}"  # one version can have several
+        label = f"uncertain-{self._journal.commit_key & ~COMMIT}"  # one revision can have several
         try:
-            saved_as = None if self._base.has_version(before) else self._base.save_copy(label, _ranges_of(data))
+            saved_as = None if self._base.has_revision(before) else self._base.save_copy(label, _ranges_of(data))
         except DfsError as error:
             with layers.lock:
                 self._on_failure(error)

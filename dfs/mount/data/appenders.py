@@ -34,7 +34,7 @@ log = get_logger(__name__)
 
 
 class LogFile(NamedTuple):
-    """The target of a record. `seen` is the latest version or tail serial number that its writer has used."""
+    """The target of a record. `seen` is the latest revision or tail serial number that its writer has used."""
 
     path: str
     inode: int

@@ -1,4 +1,4 @@
-"""Tells whether a restore or a rejection has lost the base version of an open file, and saves what depends on it."""
+"""Tells whether a restore or a rejection has lost the base revision of an open file, and saves what depends on it."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from dfs.mount.data.layers import Layers
 from dfs.mount.data.services import Services
 from dfs.mount.remote.fencing import Scope
 from dfs.mount.remote.lost_revisions import lost_error
-from dfs.mount.status import Version, version_of
+from dfs.mount.status import Revision, revision_of
 from dfs.net.parts import Kind
 from dfs.runtime.log import get_logger
 
 log = get_logger(__name__)
 
 
-class BaseVersion:
+class BaseRevision:
     """The methods may ask the masters, so their caller must not hold the layers' lock."""
 
     def __init__(self, services: Services, node: Node, layers: Layers, scope: Scope) -> None:
@@ -28,7 +28,7 @@ class BaseVersion:
     def are_records_lost(self) -> bool:
         """Return whether the tail with the last records is lost. Other clients' records can hide that in the size.
 
-        A base whose version is later than the tail was checked against it, and is lost whenever the tail is.
+        A base whose revision is later than the tail was checked against it, and is lost whenever the tail is.
         """
         serial = self.tail_serial
         return serial > self._layers.base.version and self._client.committer.is_tail_lost(serial)
@@ -53,13 +53,13 @@ class BaseVersion:
             raise lost_error(self._node.shown_path)
 
     def require_records(self) -> None:
-        """Raise `Conflict` before a new commit if records are lost, which its condition on the version would miss."""
+        """Raise `Conflict` before a new commit if records are lost, which its condition on the revision would miss."""
         if not self._services.handover.calls.pending and self.are_records_lost():
             raise lost_error(self._node.shown_path)
 
-    def has_version(self, version: Version) -> bool:
+    def has_revision(self, revision: Revision) -> bool:
         now = self._client.committer.facts(self._node.path, self._layers.base).now
-        return now is not None and version_of(now) == version
+        return now is not None and revision_of(now) == revision
 
     def save_changes(self, *, is_superseded: bool) -> None:
         """Save a copy of the uncommitted data.

@@ -39,7 +39,7 @@ from dfs.mount.changes.access import may_join_commit, without_set_ids
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, is_changed, outcome_of
 from dfs.mount.data.append_sender import AppendSender
-from dfs.mount.data.base_revision import BaseVersion
+from dfs.mount.data.base_revision import BaseRevision
 from dfs.mount.data.layers import NOTHING_NEW, Layers, merged
 from dfs.mount.data.reader import Reader
 from dfs.mount.data.services import Services
@@ -51,7 +51,7 @@ from dfs.mount.remote.committer import Committed
 from dfs.mount.remote.drafts import drafting
 from dfs.mount.remote.fencing import Scope, changing
 from dfs.mount.remote.lost_revisions import lost_error
-from dfs.mount.status import DIRTY_VERSION, GONE, NO_VERSION, Version, version_of
+from dfs.mount.status import DIRTY_REVISION, GONE, NO_REVISION, Revision, revision_of
 from dfs.mount.truncation.history import NO_HISTORY, History
 from dfs.mount.truncation.layout import Layout, layout_after
 from dfs.net import messages as m
@@ -81,10 +81,10 @@ class Savepoint(NamedTuple):
     new: NewAttributes
     mtime_ns: int
     history: History
-    own_version: int
+    own_revision: int
     is_late: bool
     change_count: int
-    committed_version: Version
+    committed_revision: Revision
 
 
 class Commit:
@@ -106,7 +106,7 @@ class Commit:
         self._node, self._layers, self._reader, self.scope = node, layers, reader, scope
         self._journal = services.handover.file(node.id, self.record)
         layers.prepare_changes(self._journal)
-        self.base = BaseVersion(services, node, layers, scope)
+        self.base = BaseRevision(services, node, layers, scope)
         self._appends = AppendSender(
             services,
             node,
@@ -128,8 +128,8 @@ class Commit:
         self.state = State.NORMAL
         self.history = NO_HISTORY
         is_new = node.created_s is not None and not layers.base.size
-        self._own_version = layers.base.version if is_new else 0  # as in `FileState`
-        self._mergeable = NO_VERSION  # the latest version that is known not to conflict with the failed changes
+        self._own_revision = layers.base.version if is_new else 0  # as in `FileState`
+        self._mergeable = NO_REVISION  # the latest revision that is known not to conflict with the failed changes
         self._is_outdated = False  # the inherited changes may be committed already; see `HandoverState`
         self._is_unmounted = services.handover.is_unmounted
         self._inherited_ns = 0  # no later than the last write that an earlier daemon has received
@@ -156,10 +156,10 @@ class Commit:
             tail_serial=self.base.tail_serial,
             uncertain=self._appends.uncertain,
             clears_set_ids=self.clears_set_ids,
-            empty_version=history.empty_version,
+            empty_version=history.empty_revision,
             is_uncertain=history.is_uncertain,
             has_failed=self.state is State.FAILED and layers.has_ranges,
-            own_version=self._own_version,
+            own_version=self._own_revision,
             is_overtaken=history.is_overtaken,
             truncated=history.truncated,
         )
@@ -181,7 +181,7 @@ class Commit:
         )
         self._enter(State.LATE if record.is_late else State.FAILED if record.has_failed else State.NORMAL)
         self.base.tail_serial, self._appends.uncertain = record.tail_serial, record.uncertain
-        self.clears_set_ids, self._own_version = record.clears_set_ids, record.own_version
+        self.clears_set_ids, self._own_revision = record.clears_set_ids, record.own_version
         self._is_outdated = self._services.handover.is_outdated
         self._inherited_ns = (record.mtime_us or record.status.ctime_us) * 1000
 
@@ -211,8 +211,8 @@ class Commit:
         with self._layers.lock:
             if self.state is State.FAILED and not self._services.has_writers(self._node):
                 self.keep_for_retry()
-            elif self._own_version and not self._layers.has_ranges and not self._services.has_writers(self._node):
-                self._own_version = 0
+            elif self._own_revision and not self._layers.has_ranges and not self._services.has_writers(self._node):
+                self._own_revision = 0
                 self._journal.refresh_state()
 
     def record_write(self) -> None:
@@ -234,7 +234,7 @@ class Commit:
             self._journal.refresh_state()
 
     def record_emptied(self, layout: Layout) -> None:
-        """Record the version that is about to be truncated to size 0. The caller holds the layers' lock."""
+        """Record the revision that is about to be truncated to size 0. The caller holds the layers' lock."""
         if layout.status.size:
             self.history = History(self.history.tried_size, layout, is_guarded=self.history.is_guarded)
         else:
@@ -245,17 +245,17 @@ class Commit:
     def record_empty(self) -> None:
         """Record that a program has emptied the file, if the base is empty. The caller holds the layers' lock."""
         if not self._layers.base.size and self._layers.frozen is None:
-            self.history = self.history._replace(empty_version=self._layers.base.version)
-            self._own_version = self._layers.base.version
+            self.history = self.history._replace(empty_revision=self._layers.base.version)
+            self._own_revision = self._layers.base.version
             self._journal.save_state()
 
     def record_own(self, status: FileStatus) -> None:
-        """Record a version that a writer has made from the base without a commit. The caller holds the layers' lock."""
-        if self._own_version == self._layers.base.version:
-            self._own_version = status.version
+        """Record a revision that a writer made from the base without a commit. The caller holds the layers' lock."""
+        if self._own_revision == self._layers.base.version:
+            self._own_revision = status.version
 
     def record_following(self, status: FileStatus) -> None:
-        """Record that another client's version is about to become the base. The caller holds the layers' lock."""
+        """Record that another client's revision is about to become the base. The caller holds the layers' lock."""
         if self.state is not State.NORMAL and self._layers.has_ranges:
             if is_changed(self._layers.base, status) and status.size:
                 self.history = self.history._replace(is_overtaken=True)
@@ -264,8 +264,8 @@ class Commit:
 
     def record_base(self) -> None:
         """Let later writes replace the data that a new base shows. The caller holds the layers' lock."""
-        if self.history.empty_version and self._layers.base.size:
-            self.history = self.history._replace(empty_version=0)
+        if self.history.empty_revision and self._layers.base.size:
+            self.history = self.history._replace(empty_revision=0)
 
     @property
     def is_in_flight(self) -> bool:
@@ -281,16 +281,16 @@ class Commit:
     @property
     def precedes_appends(self) -> bool:
         """Whether the commit of an empty file will move the appends of others. The caller holds the layers' lock."""
-        return bool(self.history.empty_version) and self._layers.has_ranges
+        return bool(self.history.empty_revision) and self._layers.has_ranges
 
     def is_past(self, status: FileStatus) -> bool:
-        """Return whether a version precedes the base or a committed truncation. The caller holds the layers' lock."""
+        """Return whether a revision precedes the base or a committed truncation. The caller holds the layers' lock."""
         truncated = self.history.truncated
-        return version_of(status) < version_of(self._layers.base if truncated is None else truncated.status)
+        return revision_of(status) < revision_of(self._layers.base if truncated is None else truncated.status)
 
     def yields_to(self, status: FileStatus) -> bool:
-        """Return whether a later version may supersede the changes. The caller holds the layers' lock."""
-        return version_of(status) > self._mergeable and self._yielding() is not None
+        """Return whether a later revision may supersede the changes. The caller holds the layers' lock."""
+        return revision_of(status) > self._mergeable and self._yielding() is not None
 
     def _yielding(self) -> Yielding | None:
         """The caller holds the layers' lock, unless the ranges are frozen."""
@@ -319,7 +319,7 @@ class Commit:
         return services.pods.has_left(self._written_ns) and (is_unmounted or not services.is_writer_running(self._node))
 
     def _is_behind_other_pods(self) -> bool:
-        """Apply the rules of dfs.mount.succession. Dirty ranges yield to a later version as they commit."""
+        """Apply the rules of dfs.mount.succession. Dirty ranges yield to a later revision as they commit."""
         with self._preparing():
             has_successor = self._written_ns < self._services.pods.last_start_ns()
             return has_successor or (not self._layers.has_ranges and self._appends.is_overtaken())
@@ -332,7 +332,7 @@ class Commit:
             return False
         if ranges.is_whole or (not ranges.kept and self.history.emptied is not None):
             return True
-        return self._own_version == layers.base.version and not layers.appended.data
+        return self._own_revision == layers.base.version and not layers.appended.data
 
     def is_due(self, now_s: float) -> bool:
         """Return whether a background commit should start."""
@@ -350,7 +350,7 @@ class Commit:
         self._is_over_quota = isinstance(error, QuotaExceeded)
         if self.state is State.NORMAL:
             self._enter(State.FAILED)
-        self._node.cached_version, self._layers.dirty_since_s = NO_VERSION, time.monotonic()
+        self._node.cached_revision, self._layers.dirty_since_s = NO_REVISION, time.monotonic()
 
     def _mark_succeeded(self) -> None:
         self._backoff, self._is_over_quota = 1, False
@@ -386,7 +386,7 @@ class Commit:
         self.discard()
         self.record_loss(error)
         self._reader.file = None
-        self._node.cached_version = self._node.kernel_version = NO_VERSION
+        self._node.cached_revision = self._node.kernel_revision = NO_REVISION
         self._node.pages_s = NEVER
 
     # --- starting a commit ----------------------------------------------------------------------------------
@@ -424,7 +424,7 @@ class Commit:
         layers, self.is_first = self._layers, False
         if self._has_pod_left() and self._is_behind_other_pods():
             self._give_way()
-        if self._is_outdated and layers.is_dirty and not self.base.has_version(version_of(layers.base)):
+        if self._is_outdated and layers.is_dirty and not self.base.has_revision(revision_of(layers.base)):
             self._set_aside()
             return False
         self._is_outdated = False
@@ -481,17 +481,17 @@ class Commit:
         return False
 
     def check_conflicts(self, later: FileStatus) -> None:
-        """Let the base follow a later version if the failed part of a rewrite does not conflict with it."""
+        """Let the base follow a later revision if the failed part of a rewrite does not conflict with it."""
         with self._layers.lock:
             base, yields = self._layers.base, self._yielding()
-        if yields and yields.footprint and version_of(later) > self._mergeable:
+        if yields and yields.footprint and revision_of(later) > self._mergeable:
             with suppress(DfsError):  # the next status or commit checks again
                 if not self._client.committer.has_conflict(self._node.path, base, yields.footprint):
                     with self._layers.lock:
-                        self._mergeable = max(self._mergeable, version_of(later))
+                        self._mergeable = max(self._mergeable, revision_of(later))
 
     def merge(self, later: FileStatus) -> None:
-        """Commit if `precedes_appends` hides a later version. Bytes must not move once a program has seen them, so
+        """Commit if `precedes_appends` hides a later revision. Bytes must not move once a program has seen them, so
         after a failure the changes are ordinary writes."""
         if not self._needs_merge(later):
             return
@@ -499,7 +499,7 @@ class Commit:
             if self._needs_merge(later) and not self.run_quietly():
                 with self._layers.lock:
                     if not self.is_in_flight:
-                        self.history = self.history._replace(empty_version=0)
+                        self.history = self.history._replace(empty_revision=0)
                         self._journal.refresh_state()
 
     def _needs_merge(self, later: FileStatus) -> bool:
@@ -511,11 +511,11 @@ class Commit:
         """Hold the layers' lock for a truncation. If it is immediate, or removes stored or frozen bytes, finish the
         running commit, or raise: behind an unanswered one it would fail, and yet take effect later.
 
-        If `layout` has a later version than the base, try to finish it, so that the truncation can start from there.
+        If `layout` has a later revision than the base, try to finish it, so that the truncation can start from there.
         """
         with self._layers.lock:
             must_finish = is_immediate or size < self._layers.dirty.kept
-            is_behind = layout is not None and version_of(layout.status) > version_of(self._layers.base)
+            is_behind = layout is not None and revision_of(layout.status) > revision_of(self._layers.base)
             if not (must_finish or is_behind):
                 yield
                 return
@@ -527,9 +527,9 @@ class Commit:
                 if must_finish and self._layers.frozen is not None:
                     raise
             with self._layers.lock:
-                is_delayed = self.history.emptied or self.history.empty_version
+                is_delayed = self.history.emptied or self.history.empty_revision
                 if layout is not None and is_delayed and self._layers.frozen is not None:  # see `_keep_truncation`
-                    self.history = self.history._replace(empty_version=layout.status.version)
+                    self.history = self.history._replace(empty_revision=layout.status.version)
                     self._journal.save_state()
                 yield
 
@@ -544,10 +544,10 @@ class Commit:
             layers.new,
             layers.mtime_ns,
             self.history,
-            self._own_version,
+            self._own_revision,
             self.state is State.LATE,
             layers.change_count,
-            self._node.committed_version,
+            self._node.committed_revision,
         )
 
     def roll_back(self, saved: Savepoint) -> bool:
@@ -555,14 +555,14 @@ class Commit:
         layers, history = self._layers, self.history
         if self.is_in_flight or (history.is_uncertain and not saved.history.is_uncertain):
             return False
-        if layers.change_count != saved.change_count + 1 or self._node.committed_version != saved.committed_version:
+        if layers.change_count != saved.change_count + 1 or self._node.committed_revision != saved.committed_revision:
             return False
-        if version_of(later := layers.base) != version_of(saved.base):
+        if revision_of(later := layers.base) != revision_of(saved.base):
             layers.base, self._reader.file = saved.base, None
             layers.follow_access(later)
         layers.dirty, layers.new, layers.mtime_ns = saved.ranges, saved.new, saved.mtime_ns
         self.history = saved.history._replace(is_guarded=history.is_guarded)
-        self._own_version, self._node.kernel_version = saved.own_version, NO_VERSION
+        self._own_revision, self._node.kernel_revision = saved.own_revision, NO_REVISION
         if not layers.is_dirty:
             layers.dirty_since_s = 0.0
             self._mark_succeeded()
@@ -574,19 +574,19 @@ class Commit:
         return True
 
     def settle(self) -> None:
-        """Commit failed changes that are superseded or hide a later version, or raise. A new change applies to that."""
+        """Commit failed changes that are superseded or hide a later revision, or raise. New changes apply to that."""
         with self._layers.lock:
             yields = self._yielding() if (ahead := self._layers.ahead) and self.yields_to(ahead) else None
             facts = Facts(self._layers.base, ahead, is_rejected=False, is_lost=False, yields=yields)
-            hides_version = self.state is not State.NORMAL and self.is_in_flight and facts.now is not None
+            hides_revision = self.state is not State.NORMAL and self.is_in_flight and facts.now is not None
         is_superseded = outcome_of(facts) is Outcome.SUPERSEDED
-        if hides_version or is_superseded:
+        if hides_revision or is_superseded:
             try:
                 self.run()
             except QuotaExceeded:  # a program must be able to truncate what exceeds its quota
                 if is_superseded and self.state is State.LATE:
                     raise
-            self._update(facts.now)  # a replayed commit returns an earlier version
+            self._update(facts.now)  # a replayed commit returns an earlier revision
 
     def start_chunk(self) -> None:
         """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""
@@ -714,7 +714,7 @@ class Commit:
             self._journal.abort_commit(frozen)
             return
         # The retry continues from the calls that have succeeded.
-        self._own_version = own.version if self._is_rewrite() else 0
+        self._own_revision = own.version if self._is_rewrite() else 0
         if self.is_cut:  # the first of them has committed the truncation
             frozen.forget_truncation()
         self._journal.replace(frozen)
@@ -736,19 +736,19 @@ class Commit:
             if done.is_alone:
                 layers.keep_ctime(done.status)
             is_own = not (done.is_superseded or done.is_merged) and self._is_rewrite()
-            self._own_version = done.status.version if is_own else 0
+            self._own_revision = done.status.version if is_own else 0
             layers.frozen, self._member = None, None
-            self.history = NO_HISTORY if done.status.size else History(empty_version=done.status.version)
+            self.history = NO_HISTORY if done.status.size else History(empty_revision=done.status.version)
             self._mark_succeeded()
             has_more = layers.dirty.is_dirty or layers.appended.data  # their commit would overwrite the mtime
             left = NewAttributes(mtime_us=new.mtime_us, mtime_rest_ns=new.mtime_rest_ns) if has_more else NOTHING_NEW
             layers.new = left if layers.new is new and not is_replay else layers.new
             if layers.new != NOTHING_NEW:
                 layers.dirty_since_s = layers.dirty_since_s or time.monotonic()
-            before, after = version_of(layers.base), version_of(done.status) if done.is_alone else NO_VERSION
-            node.cached_version = after if node.cached_version == before else NO_VERSION
+            before, after = revision_of(layers.base), revision_of(done.status) if done.is_alone else NO_REVISION
+            node.cached_revision = after if node.cached_revision == before else NO_REVISION
             # The kernel tracks the size through its own writes.
-            node.kernel_version = after if node.kernel_version in (before, DIRTY_VERSION) else NO_VERSION
+            node.kernel_revision = after if node.kernel_revision in (before, DIRTY_REVISION) else NO_REVISION
             self._set_base(done.status, file)
             self._journal.end_commit()
         self._services.nodes.cache_change(node, done.status, asked_s)
@@ -756,7 +756,7 @@ class Commit:
     def _keep_truncation(self, frozen: DirtyRanges, status: FileStatus) -> bool:
         """Keep a committed truncation dirty if the writes behind it could replace appends that it has kept. Its repeat
         with those writes moves the appends. Return whether it is kept. The caller holds both locks."""
-        is_emptied_since = self.history.empty_version > status.version  # a replay returns an earlier version
+        is_emptied_since = self.history.empty_revision > status.version  # a replay returns an earlier revision
         if frozen.size or not (status.size and (self._layers.dirty.written or is_emptied_since)):
             return False
         if not isinstance(call := self._calls.last_success, m.CommitFile):  # it has only erased bytes in place
@@ -768,18 +768,18 @@ class Commit:
         return True
 
     def _file_after(self, frozen: DirtyRanges, done: Committed) -> DfsFile | None:
-        """Return the committed version with the extents that are still valid, if any. The caller holds both locks."""
+        """Return the committed revision with the extents that are still valid, if any. The caller holds both locks."""
         reader, base = self._reader, self._layers.base
-        if reader.file is None or version_of(reader.file.status) != version_of(base) or reader.is_growing:
+        if reader.file is None or revision_of(reader.file.status) != revision_of(base) or reader.is_growing:
             return None
         is_overwrite = 0 < base.size == frozen.kept and not self.history.tried_size
-        if not is_overwrite or not done.is_alone or reader.newest_version > done.status.version:
+        if not is_overwrite or not done.is_alone or reader.newest_revision > done.status.version:
             return None
         return self._client.reader_after(reader.file, self._node.path, frozen, done.status)
 
     def _set_base(self, status: FileStatus, file: DfsFile | None = None) -> None:
-        """Continue from a version that this mount has committed. The caller holds both locks."""
-        self._node.committed_version = version_of(status)  # before any thread can see the file as clean
+        """Continue from a revision that this mount has committed. The caller holds both locks."""
+        self._node.committed_revision = revision_of(status)  # before any thread can see the file as clean
         self._reader.file = file
         self._layers.set_base(status)
         self.record_base()
@@ -830,7 +830,7 @@ class Commit:
                 self._mark_failed(error)
             raise
         with layers.lock:
-            if version_of(status) == version_of(layers.base):
+            if revision_of(status) == revision_of(layers.base):
                 layers.keep_ctime(status)
             layers.new = NOTHING_NEW if layers.new is new else layers.new
             if not layers.is_dirty:
@@ -839,10 +839,10 @@ class Commit:
         self._update(status)
 
 
-def send_attributes(client: MountClient, nodes: Nodes, node: Node, new: NewAttributes, version: int = 0) -> FileStatus:
-    """Change the attributes of a node on the masters, and cache the result. A `version` is a precondition."""
+def send_attributes(client: MountClient, nodes: Nodes, node: Node, new: NewAttributes, revision: int = 0) -> FileStatus:
+    """Change the attributes of a node on the masters, and cache the result. A `revision` is a precondition."""
     asked_s = time.monotonic()
-    status = client.set_attributes(node.path, new, follow_symlinks=False, inode=node.inode, version=version)
+    status = client.set_attributes(node.path, new, follow_symlinks=False, inode=node.inode, version=revision)
     node.acls = dict(status.xattrs)
     nodes.cache_change(node, status, asked_s)
     return status

@@ -4,15 +4,15 @@ It joins the file's layers (dfs.mount.data.layers), its reader and its commits. 
 `Commit` and no journal. Names do not appear here: a renamed or deleted file is read and committed like any other. The
 invariants:
 
-1. The base follows the versions of other clients, also under dirty data, unless a commit is in flight or a truncation
+1. The base follows the revisions of other clients, also under dirty data, unless a commit is in flight or a truncation
    is waiting, or the first writes after one. It is read only while `dfs.mount.cache.freshness` allows that. Writes do
    not depend on it, except in `_update_before_write`.
 2. Dirty ranges and appended data do not wait at the same time: a write of one kind first commits the other.
 3. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
-   removes stored bytes is committed immediately, unless it empties the file and the removed version is known
+   removes stored bytes is committed immediately, unless it empties the file and the removed revision is known
    (dfs.master.state.content.delayed_truncation).
 4. Each change is in the handover state before its request is answered.
-5. The base never passes from a version that a restore has lost to one of the restored state. The content becomes
+5. The base never passes from a revision that a restore has lost to one of the restored state. The content becomes
    *stale* instead: its handles fail, and later opens get a new `Content`.
 6. A change of access is never queued (dfs.mount.changes.access).
 """
@@ -43,19 +43,19 @@ from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
 from dfs.mount.remote.lost_revisions import is_distant
-from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, is_set_back, version_of
+from dfs.mount.status import GONE, NO_REVISION, GrowingStatus, Revision, is_set_back, revision_of
 from dfs.mount.truncation.layout import Layout
 from dfs.net.attributes import CAPABILITY, SET_IDS
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
 from dfs.runtime.log import get_logger
 
-FIRST_WRITE_WAIT_S: Final = 1.0  # for the current version of an emptied file
+FIRST_WRITE_WAIT_S: Final = 1.0  # for the current revision of an emptied file
 
 log = get_logger(__name__)
 
 
 class Content:
-    """An open file. Thread-safe. It starts from `status`, requested at `asked_s`; `file` has that version."""
+    """An open file. Thread-safe. It starts from `status`, requested at `asked_s`; `file` has that revision."""
 
     def __init__(
         self, services: Services, node: Node, status: FileStatus, asked_s: float, file: DfsFile | None = None
@@ -67,7 +67,7 @@ class Content:
         self._lock = self._layers.lock
         self._reader = Reader(self._locate, services.memory, file)
         self._commit: Commit | None = None  # until `_prepare_changes`
-        self._asked_s = asked_s  # of the last reply whose version is the one that reads return
+        self._asked_s = asked_s  # of the last reply whose revision is the one that reads return
         self._located_s = time.monotonic()
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
         # Maintained by `OpenFiles`
@@ -141,7 +141,7 @@ class Content:
 
     @property
     def status(self) -> FileStatus:
-        """The committed version on which the changes are based."""
+        """The committed revision on which the changes are based."""
         return self._layers.base
 
     @property
@@ -185,7 +185,7 @@ class Content:
 
     @property
     def is_current(self) -> bool:
-        """Whether the committed version may be used without asking the masters."""
+        """Whether the committed revision may be used without asking the masters."""
         return self._nodes.freshness.is_content_current(self._asked_s, self.node)
 
     def dirty_status(self) -> FileStatus | None:
@@ -203,8 +203,8 @@ class Content:
 
     def update(
         self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
-    ) -> Version:
-        """Take in a status that was requested at `asked_s`. Return its version, or `NO_VERSION` if `has_changes`.
+    ) -> Revision:
+        """Take in a status that was requested at `asked_s`. Return its revision, or `NO_REVISION` if `has_changes`.
 
         `before` is the base at the time of the request. An even older status means that the file was restored in place,
         which happens before feature level 3. `is_own` marks the reply to a change by this mount. Raise `Conflict` if
@@ -228,45 +228,45 @@ class Content:
         self.take_in(status, asked_s, is_own=is_own)
 
     def _check_status(self, status: FileStatus, asked_s: float) -> bool:
-        """Become stale if a status reveals that the base is lost. Return whether it has a later version."""
+        """Become stale if a status reveals that the base is lost. Return whether it has a later revision."""
         if status.inode != self._layers.base.inode:
             raise Conflict(f"{status.path!r} has been replaced by another file")
         self.check_rejected()
         base, commit = self._layers.base, self._commit
-        is_older = version_of(status) < version_of(base) and asked_s >= self.node.changed_s
-        is_newer = version_of(status) > version_of(base)
+        is_older = revision_of(status) < revision_of(base) and asked_s >= self.node.changed_s
+        is_newer = revision_of(status) > revision_of(base)
         if is_older or is_distant(base, status) or (is_newer and commit is not None and commit.base.are_records_lost()):
             self.check_lost()
         return is_newer
 
     def take_in(
         self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
-    ) -> Version:
+    ) -> Revision:
         """Do what `update` does, for a status that no restore separates from the base. This makes no request."""
-        layers, version = self._layers, version_of(status)
+        layers, revision = self._layers, revision_of(status)
         with self._lock:
             if self.is_stale:
-                return NO_VERSION
+                return NO_REVISION
             base, has_changes = layers.base, layers.has_changes
-            self._reader.newest_version = max(self._reader.newest_version, status.version)
+            self._reader.newest_revision = max(self._reader.newest_revision, status.version)
             is_later = status.ctime_us > base.ctime_us or (
                 is_set_back(status.ctime_us, base.ctime_us)
                 and (is_own or (asked_s >= self._asked_s and self._nodes.freshness.is_latest(asked_s, self.node)))
             )
-            if version == version_of(base) and is_later:
+            if revision == revision_of(base) and is_later:
                 layers.base = status  # only the attributes have changed
                 if self._commit is not None:
                     layers.journal.save_state()
             elif status.link_count != base.link_count and (is_later or status.ctime_us == base.ctime_us):
                 layers.base = structs.replace(base, link_count=status.link_count)
-            is_restored = before is base and version < version_of(base) and not has_changes
-            if is_restored or (version > version_of(base) and self._may_follow(status)):
+            is_restored = before is base and revision < revision_of(base) and not has_changes
+            if is_restored or (revision > revision_of(base) and self._may_follow(status)):
                 self._follow(status)
-            elif version > version_of(base) or layers.ahead is not None:
+            elif revision > revision_of(base) or layers.ahead is not None:
                 layers.follow_access(status)
-            if version <= version_of(layers.base):
+            if revision <= revision_of(layers.base):
                 self._asked_s = max(self._asked_s, asked_s)
-            return NO_VERSION if has_changes else version
+            return NO_REVISION if has_changes else revision
 
     @property
     def is_stale(self) -> bool:
@@ -304,9 +304,9 @@ class Content:
         return not (is_pinned or (commit.yields_to(status) and self._layers.has_writes))
 
     def _follow(self, status: FileStatus) -> None:
-        """Continue from a version that another client has committed. The caller holds the lock."""
+        """Continue from a revision that another client has committed. The caller holds the lock."""
         if self._layers.is_dirty:
-            self.node.kernel_version = NO_VERSION  # the kernel has the size of the old base with the changes
+            self.node.kernel_revision = NO_REVISION  # the kernel has the size of the old base with the changes
         if self._commit is not None:
             self._commit.record_following(status)
         self._layers.set_base(status)
@@ -320,17 +320,17 @@ class Content:
 
         The part that a failed commit has stored needs none, because the size includes it already.
         """
-        is_behind = version_of(status) > version_of(self._layers.base)
+        is_behind = revision_of(status) > revision_of(self._layers.base)
         if is_behind and self._commit is not None and status.size > self._commit.history.tried_size:
             self.commit()
-            self.take_in(status)  # a replayed commit returns an earlier version
+            self.take_in(status)  # a replayed commit returns an earlier revision
 
     def settle(self) -> None:
         """See `Commit.settle`. It can change the size."""
         self._prepare_changes().settle()
 
     def refresh(self) -> FileStatus:
-        """Locate the current version for reading, and return its status."""
+        """Locate the current revision for reading, and return its status."""
         return self._locate(0, 0).status
 
     def find_mounted_path(self) -> str | None:
@@ -341,15 +341,15 @@ class Content:
             return None
         return self._nodes.mounted_path(self.node, status) if status.link_count else None
 
-    def revalidate(self) -> Version:
-        """Make reads return the current version. Return it, or `NO_VERSION` if it could not become the base."""
+    def revalidate(self) -> Revision:
+        """Make reads return the current revision. Return it, or `NO_REVISION` if it could not become the base."""
         asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
-        if version_of(status) != version_of(self.status) or isinstance(status, GrowingStatus):
+        if revision_of(status) != revision_of(self.status) or isinstance(status, GrowingStatus):
             status = self.refresh()
         else:
             self.update(status, asked_s)
             self._nodes.cache(self.node, status, asked_s)
-        return version_of(status) if version_of(status) == version_of(self.status) else NO_VERSION
+        return revision_of(status) if revision_of(status) == revision_of(self.status) else NO_REVISION
 
     # --- reading --------------------------------------------------------------------------------------------
 
@@ -359,23 +359,23 @@ class Content:
         return self._reader.file is not None
 
     def set_reader(self, file: DfsFile | None) -> None:
-        """Use a prefetched file if it has the base version, and no later one is known."""
+        """Use a prefetched file if it has the base revision, and no later one is known."""
         with self._lock:
             reader, base = self._reader, self._layers.base
-            is_wanted = reader.file is None and reader.newest_version <= base.version
-            if is_wanted and file is not None and version_of(file.status) == version_of(base):
+            is_wanted = reader.file is None and reader.newest_revision <= base.version
+            if is_wanted and file is not None and revision_of(file.status) == revision_of(base):
                 reader.file = file
 
-    def inline_data(self, version: Version) -> memoryview | None:
-        """Return the whole content if it came with the status, has this version, and only one handle is open."""
+    def inline_data(self, revision: Revision) -> memoryview | None:
+        """Return the whole content if it came with the status, has this revision, and only one handle is open."""
         with self._lock:
             file, layers = self._reader.file, self._layers
-            if self.user_count != 1 or layers.is_dirty or file is None or version != version_of(layers.base):
+            if self.user_count != 1 or layers.is_dirty or file is None or revision != revision_of(layers.base):
                 return None
             return inline_bytes(file)
 
     def _locate(self, offset: int, size: int, *, retain: bool = False) -> DfsFile:
-        """Locate a range of the current version. Return its file, and keep it unless a later version is known."""
+        """Locate a range of the current revision. Return its file, and keep it unless a later revision is known."""
         asked_s, before = time.monotonic(), self.status
         self._located_s = asked_s
         file = self._client.open_range(self.node.path, range(offset, offset + size), retain=retain)
@@ -389,7 +389,7 @@ class Content:
     def _may_read(self, end: int, *, is_direct: bool) -> bool:
         """Return whether a read up to `end` needs no request to the masters first. The caller holds the lock.
 
-        Reads into the page cache keep their version until the kernel learns of a new one, because it pads a file that
+        Reads into the page cache keep their revision until the kernel learns of a new one, because it pads a file that
         is shorter than it expects with zeros. `dfs.mount.data.page_cache` ends that.
         """
         if self._reader.file is None:
@@ -446,7 +446,7 @@ class Content:
         if commit.state is State.LATE:
             self._update_before_write()
             commit.settle()
-        if commit.history.empty_version and not layers.has_ranges:
+        if commit.history.empty_revision and not layers.has_ranges:
             self._update_before_write()
         self._make_room()
         with self._lock:
@@ -463,8 +463,8 @@ class Content:
             commit.start_chunk()
 
     def _update_before_write(self) -> None:
-        """Take in what precedes a first write: appends to an emptied file, which its commit must not move, or a version
-        that supersedes late changes."""
+        """Take in what precedes a first write: appends to an emptied file, which its commit must not move, or a
+        revision that supersedes late changes."""
         if not self.is_current and self._nodes.freshness.is_tracked(time.monotonic()):  # not during an outage
             thread = ThreadPoolExecutor(1, "dfs-mount-lookup")  # those for commits may all be busy
             asked_s, reply = time.monotonic(), thread.submit(self._client.lookup, self.node.path)
@@ -498,7 +498,7 @@ class Content:
     ) -> None:
         """Shorten the file, or extend it with zeros. The mtime changes even if the size does not.
 
-        `layout`: the current version, fetched for this call. It allows a truncation to size 0 to be delayed.
+        `layout`: the current revision, fetched for this call. It allows a truncation to size 0 to be delayed.
         `is_immediate`: commit in any case, because no close will follow.
         `is_resent`: the previous daemon may have begun it, so it cannot be undone.
         """
@@ -511,7 +511,7 @@ class Content:
             commit.settle()
         if layout is not None and is_distant(layers.base, layout.status):
             self.check_lost()
-        hidden = self._hidden_version(layout) if size <= layers.size else None
+        hidden = self._hidden_revision(layout) if size <= layers.size else None
         may_commit = is_immediate or hidden is not None
         with commit.truncating(size, layout, is_immediate=may_commit):
             self.require_usable()
@@ -539,20 +539,20 @@ class Content:
             self._services.abandoned.forget(self.node.inode)
 
     def merge_before_resize(self, size: int, status: FileStatus) -> None:
-        """Commit the changes that hide a later version, so that a truncation takes one commit and can be undone."""
-        if status.size and version_of(status) > version_of(self._layers.base):
+        """Commit the changes that hide a later revision, so that a truncation takes one commit and can be undone."""
+        if status.size and revision_of(status) > revision_of(self._layers.base):
             try:
                 self.commit()
             except (DiskFull, NotEnoughServers, QuotaExceeded):  # a program may truncate what cannot be stored
                 if size >= self.size:
                     raise
-            self.take_in(status)  # also after an error: a replayed commit returns an earlier version
+            self.take_in(status)  # also after an error: a replayed commit returns an earlier revision
 
-    def _hidden_version(self, layout: Layout | None) -> FileStatus | None:
-        """Return a later version with data that the uncommitted changes have kept from becoming the base."""
+    def _hidden_revision(self, layout: Layout | None) -> FileStatus | None:
+        """Return a later revision with data that the uncommitted changes have kept from becoming the base."""
         with self._lock:
             ahead, base = self._layers.ahead if layout is None else layout.status, self._layers.base
-            return ahead if ahead is not None and ahead.size and version_of(ahead) > version_of(base) else None
+            return ahead if ahead is not None and ahead.size and revision_of(ahead) > revision_of(base) else None
 
     def record_empty(self) -> None:
         """Order the next writes of an empty file before the appends of other clients, as after a delayed truncation."""
@@ -561,13 +561,13 @@ class Content:
             commit.record_empty()
 
     def _start_from(self, layout: Layout, commit: Commit) -> bool:
-        """Discard dirty data and continue from the version that is about to be emptied. Return False if a commit may be
-        in flight, or `layout` is outdated. The caller holds the lock."""
+        """Discard dirty data and continue from the revision that is about to be emptied. Return False if a commit may
+        be in flight, or `layout` is outdated. The caller holds the lock."""
         layers, status = self._layers, layout.status
         if commit.is_in_flight or layers.appended.data or commit.is_past(status):
             return False
         was_dirty = layers.dirty.is_dirty
-        if version_of(status) > version_of(layers.base) or status.ctime_us > layers.base.ctime_us:
+        if revision_of(status) > revision_of(layers.base) or status.ctime_us > layers.base.ctime_us:
             layers.base = status
         layers.dirty, self._reader.file = DirtyRanges(status.size), None
         commit.record_emptied(layout)

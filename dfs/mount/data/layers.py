@@ -1,8 +1,8 @@
-"""The state of an open file: a committed version and the uncommitted changes on top of it. No cluster I/O.
+"""The state of an open file: a committed revision and the uncommitted changes on top of it. No cluster I/O.
 
 What a program reads consists of these layers, from the bottom:
 
-- `base`: a committed version, which is read from the cluster.
+- `base`: a committed revision, which is read from the cluster.
 - `frozen`: dirty ranges that a commit is storing, or None.
 - `dirty`: ranges written since then.
 - `appended`: O_APPEND data.
@@ -56,7 +56,7 @@ class Layers:
     def __init__(self, status: FileStatus, memory: Memory) -> None:
         self.lock = threading.Lock()
         self.base = status
-        self.ahead: FileStatus | None = None  # the latest version that could not become the base
+        self.ahead: FileStatus | None = None  # the latest revision that could not become the base
         self.frozen: DirtyRanges | None = None
         self.dirty = DirtyRanges(status.size)
         self.appended = _NO_APPENDS
@@ -188,7 +188,7 @@ class Layers:
         self.account()
 
     def follow_access(self, status: FileStatus) -> None:
-        """Give the base the mode, owner and ACL of the latest known version, while its content must stay as it is."""
+        """Give the base the mode, owner and ACL of the latest known revision, while its content must stay as it is."""
         if self.ahead is None or _recency(status) > _recency(self.ahead):
             self.ahead = status
         ahead, base = self.ahead, self.base
@@ -196,7 +196,7 @@ class Layers:
             self.base = structs.replace(base, mode=ahead.mode, uid=ahead.uid, gid=ahead.gid, xattrs=ahead.xattrs)
 
     def set_base(self, status: FileStatus) -> None:
-        """Continue from another version, with the dirty ranges on top. Nothing is frozen."""
+        """Continue from another revision, with the dirty ranges on top. Nothing is frozen."""
         self.base, self.ahead = status, None
         if self.dirty.is_dirty:
             self.dirty.rebase(status.size)

@@ -16,7 +16,7 @@ OVERDRAFT_SIZE: Final = 64 * 1024 * 1024  # dirty bytes beyond the limit, for fi
 
 
 class Block(NamedTuple):
-    """Bytes that were read ahead from one version of a file."""
+    """Bytes that were read ahead from one revision of a file."""
 
     file: DfsFile
     offset: int

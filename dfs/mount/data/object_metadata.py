@@ -26,7 +26,7 @@ from dfs.mount.data.commit import send_attributes
 from dfs.mount.data.content import Content
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.remote.client import MountClient
-from dfs.mount.status import GONE, GrowingStatus, version_of, with_mtime
+from dfs.mount.status import GONE, GrowingStatus, revision_of, with_mtime
 from dfs.net.attributes import XATTR_CREATE, XATTR_REPLACE
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
 from dfs.rules.feature_level import LEVEL_OBJECTS
@@ -131,17 +131,17 @@ class ObjectMetadata:
             return self._send(node, content, with_mtime(NewAttributes(), status.mtime_ns))  # an explicit time seals
 
     def _verified(self, node: Node, status: FileStatus, value: portable.Portable) -> Metadata:
-        """Return the part of a value that is valid for the version in `status`; raise `Conflict` if that is gone."""
+        """Return the part of a value that is valid for the revision in `status`; raise `Conflict` if that is gone."""
         size = status.size if stat.S_ISREG(status.mode) else 0
         if not 0 < size == value.size:
             return portable.verify(value, size, bytes)  # it reads nothing
         with self._client.open_range(node.path, range(0), retain=True) as file:
-            if version_of(file.status) != version_of(status):
+            if revision_of(file.status) != revision_of(status):
                 raise Conflict(f"{node.shown_path!r} changed while its S3 metadata was set")
             return portable.verify(value, size, file.read)
 
-    def _send(self, node: Node, content: Content | None, new: NewAttributes, version: int = 0) -> FileStatus:
-        status = send_attributes(self._client, self._nodes, node, new, version)
+    def _send(self, node: Node, content: Content | None, new: NewAttributes, revision: int = 0) -> FileStatus:
+        status = send_attributes(self._client, self._nodes, node, new, revision)
         node.no_xattrs_s = NEVER
         if content is not None:
             content.update(status, is_own=True)

@@ -1,8 +1,8 @@
 """Keeps the kernel's pages of open files in step with the cluster.
 
-`Node.cached_version` is the version that the pages have, with this mount's writes on top. `Node.pages_s` is the request
-time of the reply that last confirmed it, which `dfs.mount.cache.freshness` judges. An open or a lock confirms the pages
-or drops them. In between, a background task does so after each event that concerns the file. A lock also
+`Node.cached_revision` is the revision that the pages have, with this mount's writes on top. `Node.pages_s` is the
+request time of the reply that last confirmed it, which `dfs.mount.cache.freshness` judges. An open or a lock confirms
+the pages or drops them. In between, a background task does so after each event that concerns the file. A lock also
 confirms or updates the size that the kernel has cached.
 """
 
@@ -22,7 +22,7 @@ from dfs.mount.data.content import Content
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes
 from dfs.mount.fuse.invalidation import Notification
-from dfs.mount.status import GONE, NO_VERSION
+from dfs.mount.status import GONE, NO_REVISION
 from dfs.runtime.log import get_logger
 
 FOLLOWERS: Final = 4  # threads that revalidate open files
@@ -38,22 +38,22 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
     """Revalidate a file, drop its pages if they are stale, and return whether they are current now.
 
     Dropping pages waits for running reads, so a request thread passes no `notify`. `may_commit`: if a running or failed
-    commit keeps the file at its old version, finish it.
+    commit keeps the file at its old revision, finish it.
     """
     node, asked_s = content.node, time.monotonic()
     try:
-        version = content.revalidate()
-        if version == NO_VERSION and may_commit:
+        revision = content.revalidate()
+        if revision == NO_REVISION and may_commit:
             content.commit()
     except GONE:  # what is cached is all that is left, unless a restore has lost it
         content.check_lost()
         node.pages_s = asked_s
         return True
-    if not may_keep_pages(node.cached_version, version, is_dirty=False):
+    if not may_keep_pages(node.cached_revision, revision, is_dirty=False):
         if notify is None:
             return False
         notify(k.invalidate_inode(node.id, with_pages=True))
-        node.cached_version = version
+        node.cached_revision = revision
     node.pages_s = asked_s
     return True
 
@@ -88,7 +88,7 @@ def note_direct_write(node: Node) -> None:
     Some kernels drop the written range only before they send the write, so a read can cache the old bytes again.
     """
     if time.monotonic() - node.paged_s < READ_RACE_S:
-        node.cached_version, node.pages_s = NO_VERSION, NEVER
+        node.cached_revision, node.pages_s = NO_REVISION, NEVER
 
 
 class PageFollower:

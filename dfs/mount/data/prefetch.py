@@ -4,7 +4,7 @@ Two calls fetch a *window*: the statuses and locations of the next files, with t
 a chunk are read together when a program reads the first of them. A prefetched file is used for one open.
 
 A prefetched status is as valid as any cached one: until this mount or the change feed invalidates it. Locations and
-data belong to a version, which is immutable. After any error, files are opened and read one at a time.
+data belong to a revision, which is immutable. After any error, files are opened and read one at a time.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dfs.client.unpacking import Run, UnpackItem, is_packable, plan_runs, read_r
 from dfs.errors import DfsError
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.remote.client import MountClient
-from dfs.mount.status import is_growing, version_of
+from dfs.mount.status import is_growing, revision_of
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, LocatedExtent, LocatedFile
 from dfs.rules.checksum import crc32c
@@ -86,8 +86,8 @@ class Prefetcher:
         return file.status
 
     def reader(self, node: Node, *, may_wait: bool) -> DfsFile | None:
-        """Return a reader of the prefetched version of a file, if any. Unless `may_wait`, send no request, and return a
-        reader only if the data is in memory."""
+        """Return a reader of the prefetched revision of a file, if any. Unless `may_wait`, send no request, and return
+        a reader only if the data is in memory."""
         if (file := self._find(node, may_fetch=may_wait)) is None:
             return None
         if may_wait and (run := file.run) is not None:
@@ -180,7 +180,7 @@ class Prefetcher:
             status = wanted[located.path]
             if located.is_partial or (located.inode, located.version, located.size) != (
                 status.inode,
-                *version_of(status),
+                *revision_of(status),
             ):
                 continue  # `path` is outdated, or the file has changed between the two calls
             files[status.path] = _File(replace(status, path=located.path), located, reply, asked_s, changes)

@@ -13,7 +13,7 @@ from dfs.mount.changes.commit_plan import CONFLICTS_MAX
 from dfs.mount.changes.dirty_ranges import Range
 from dfs.mount.data.memory import Block, Memory
 from dfs.mount.remote.client import skip_run, status_of
-from dfs.mount.status import GrowingStatus, version_of
+from dfs.mount.status import GrowingStatus, revision_of
 from dfs.net.parts import FileStatus
 
 BLOCK_SIZE: Final = 512 * 1024  # readahead for small sequential reads that bypass the page cache
@@ -21,20 +21,20 @@ HOLE_ALIGNMENT: Final = 4096  # holes are reported in whole blocks, as QEMU requ
 
 
 class Locate(Protocol):
-    """Opens the current version of the file, and locates a range of it."""
+    """Opens the current revision of the file, and locates a range of it."""
 
     def __call__(self, offset: int, size: int, *, retain: bool = False) -> DfsFile: ...
 
 
 class Reader:
-    """`file` is the base version or a later one. It and `newest_version` are guarded by the lock of the layers."""
+    """`file` is the base revision or a later one. It and `newest_revision` are guarded by the lock of the layers."""
 
     def __init__(self, locate: Locate, memory: Memory, file: DfsFile | None) -> None:
         self._locate = locate
         self._memory = memory
         self._next_offset = 0  # where a sequential read continues
         self.file = file
-        self.newest_version = 0  # the highest version that the masters have reported
+        self.newest_revision = 0  # the highest revision that the masters have reported
 
     @property
     def is_growing(self) -> bool:
@@ -42,9 +42,9 @@ class Reader:
         return (file := self.file) is not None and isinstance(status_of(file), GrowingStatus)
 
     def offer(self, file: DfsFile, base: FileStatus) -> None:
-        """Use a file that was just located, unless a later version is known."""
+        """Use a file that was just located, unless a later revision is known."""
         known = base if self.file is None else self.file.status
-        if version_of(file.status) >= max(version_of(base), version_of(known)):
+        if revision_of(file.status) >= max(revision_of(base), revision_of(known)):
             self.file = file
 
     def read(self, file: DfsFile, view: memoryview, offset: int, wanted: list[Range], *, is_direct: bool) -> None:
@@ -57,7 +57,7 @@ class Reader:
                 try:
                     got = self._read_ahead(file, start, part) if reads_ahead else file.readinto_at(start, part)
                     break
-                except Conflict:  # the file had to locate an extent, and its version has been replaced
+                except Conflict:  # the file had to locate an extent, and its revision has been replaced
                     if attempt == CONFLICTS_MAX:
                         raise
                     # A range that takes several replies must not lose every race against a busy writer.
@@ -65,7 +65,7 @@ class Reader:
             part[got:] = bytes(length - got)  # another client has truncated the file
 
     def _read_ahead(self, file: DfsFile, start: int, part: memoryview) -> int:
-        """Read like `readinto_at`, through the readahead block. The version of a `DfsFile` is immutable."""
+        """Read like `readinto_at`, through the readahead block. The revision of a `DfsFile` is immutable."""
         block = self._memory.block(self)
         if block is None or block.file is not file or not 0 <= start - block.offset <= len(block.data) - len(part):
             block = Block(file, start, file.read_at(start, BLOCK_SIZE))
@@ -81,7 +81,7 @@ class Reader:
         """
         file = self.file or self._locate(offset, 1)
         for _ in range(CONFLICTS_MAX):
-            with suppress(Conflict):  # its version has been replaced
+            with suppress(Conflict):  # its revision has been replaced
                 holes, data = (partial(skip_run, file, of_holes=of_holes) for of_holes in (True, False))
                 return aligned_seek(holes, data, offset, file.size, to_hole=to_hole)
             file = self._locate(offset, 1, retain=True)

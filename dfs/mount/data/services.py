@@ -44,7 +44,7 @@ class Services:
     copies: Copies
     background: Executor
     chunk_size: int
-    on_stale: Callable[[Node], None]  # a restore has lost the version of the node's open file
+    on_stale: Callable[[Node], None]  # a restore has lost the revision of the node's open file
     on_new_attributes: Callable[[Node], object]  # a commit has changed them without the kernel's knowledge
     has_writers: Callable[[Node], bool]
     is_writer_running: Callable[[Node], bool]

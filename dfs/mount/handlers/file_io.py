@@ -20,7 +20,7 @@ from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.drafts import drafting
 from dfs.mount.remote.fencing import session_of
-from dfs.mount.status import version_of, with_mtime
+from dfs.mount.status import revision_of, with_mtime
 from dfs.mount.truncation.layout import Layout
 from dfs.net.parts import FileStatus
 
@@ -167,7 +167,7 @@ class FileIo:
             content.add_writer(session_of(caller.pid))
             if is_killing:
                 self._files.drop_privileges(caller, node)
-            is_behind = content.is_late and version_of(status) > version_of(content.status)
+            is_behind = content.is_late and revision_of(status) > revision_of(content.status)
             layout = self._files.layout(node) if is_behind and not size else None  # it drops the failed changes
             self._resize(caller, content, size, status, layout, is_immediate=True)
         finally:
@@ -229,7 +229,7 @@ class FileIo:
             self._files.by_handle(one).commit(header)
         source, target, asked_s = self._refreshed(handle), self._refreshed(target_handle), time.monotonic()
         target.has_written = True
-        size, version = source.content.size, version_of(source.content.status)
+        size, revision = source.content.size, revision_of(source.content.status)
         if not self._handover.calls.pending and (  # otherwise the previous daemon may have changed the target
             offset
             or not 0 < size <= min(length, k.COPY_SIZE_MAX)
@@ -245,10 +245,10 @@ class FileIo:
             if error.may_have_happened:  # it could still be applied, after the kernel's own copy
                 raise
             raise os_error(errno.EOPNOTSUPP) from None  # for example, for a source in a snapshot
-        if status.size != target_offset + size and version_of(self._names.status(source.node)) == version:
+        if status.size != target_offset + size and revision_of(self._names.status(source.node)) == revision:
             # Concat is unconditional, and another client has moved the end of the target.
             with contextlib.suppress(errors.Conflict):
-                self._client.committer.truncate_version(target.node.path, status, max(0, status.size - size))
+                self._client.committer.truncate_revision(target.node.path, status, max(0, status.size - size))
             raise os_error(errno.EOPNOTSUPP)
         self._changed(target.content, status, asked_s)
         if status.size <= target_offset:

@@ -31,7 +31,7 @@ from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers import file_handles
 from dfs.mount.handlers.stale_paths import StalePaths, directory_in
 from dfs.mount.remote.client import MountClient
-from dfs.mount.status import DIRTY_VERSION, GrowingStatus, Version, attributes_of, version_of
+from dfs.mount.status import DIRTY_REVISION, GrowingStatus, Revision, attributes_of, revision_of
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 from dfs.rules import acl
 from dfs.rules.inheritance import Inheritance
@@ -99,18 +99,18 @@ class Names:
         """Return the attributes of a node for the kernel: `status` with the uncommitted changes applied."""
         while True:
             content = self._contents.get(node)
-            if content is not None and status.inode == node.inode and version_of(status) > version_of(content.status):
+            if content is not None and status.inode == node.inode and revision_of(status) > revision_of(content.status):
                 content.update(status)  # reads must not stop short of the size that the kernel is told
             dirty = None if content is None else content.dirty_status()
-            version = (status.version, status.size) if dirty is None else DIRTY_VERSION
-            if dirty is not None or not is_superseded(version, node):
+            revision = (status.version, status.size) if dirty is None else DIRTY_REVISION
+            if dirty is not None or not is_superseded(revision, node):
                 break
             status = self.status(node)  # the given one predates a local commit
         if dirty is not None:
-            return self._shown(node, replace(dirty, link_count=status.link_count, xattrs=status.xattrs), version)
+            return self._shown(node, replace(dirty, link_count=status.link_count, xattrs=status.xattrs), revision)
         if content is not None and content.is_dirty and status.inode == node.inode:
             content.update(status)  # so that its queued ctime does not replace a later one
-        found = self._shown(node, status, version)
+        found = self._shown(node, status, revision)
         if (last := node.last_record) and last.is_in_tail_of(status) and (appended_ns := last.time_ns) > found.mtime_ns:
             ctime_ns = max(found.ctime_ns, appended_ns)  # the masters lag by up to `TOUCH_INTERVAL_S`
             atime_ns = appended_ns if node.atime_ns is None else node.atime_ns
@@ -119,9 +119,9 @@ class Names:
             return found._replace(ctime_ns=ctime_us * 1000)
         return found
 
-    def _shown(self, node: Node, status: FileStatus, version: Version) -> k.Attributes:
+    def _shown(self, node: Node, status: FileStatus, revision: Revision) -> k.Attributes:
         """Convert a status for a reply, and record that the kernel may have it."""
-        node.kernel_version, node.replied_s = version, time.monotonic()
+        node.kernel_revision, node.replied_s = revision, time.monotonic()
         node.inherited_gid = status.gid if status.mode & stat.S_ISGID and status.kind is Kind.DIRECTORY else None
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
         found = attributes_of(status, node.shown_inode(status.inode) if node.salt else status.inode, node.atime_ns)
@@ -158,7 +158,7 @@ class Names:
         content = self._contents.get(node)
         dirty = None if content is None else content.dirty_status()
         if dirty is not None and self._has_attributes(node):
-            found = self._shown(node, dirty, DIRTY_VERSION)
+            found = self._shown(node, dirty, DIRTY_REVISION)
             return k.attributes(found, self._valid_s(dirty, NEVER, node))
         status, asked_s = self._committed_status(node, is_fresh=node.kernel_size.is_refreshing(time.monotonic()))
         reply = k.attributes(self.attributes(node, status), self._valid_s(status, asked_s, node))
@@ -188,7 +188,7 @@ class Names:
 
     def status(self, node: Node) -> FileStatus:
         """Fetch the status of a node. Raise `Conflict` if it no longer exists, so that the kernel looks it up again."""
-        committed, asked_s = node.committed_version, time.monotonic()
+        committed, asked_s = node.committed_revision, time.monotonic()
         status: FileStatus | None
         try:
             status = self._client.lookup(node.path)
@@ -199,8 +199,8 @@ class Names:
             raise errors.Conflict(f"{node.name!r} no longer exists")
         if node.id == k.ROOT and status.link_count:
             node.name = status.path
-        if version_of(status) < committed == node.committed_version:
-            node.committed_version = version_of(status)  # restored in place, before feature level 3
+        if revision_of(status) < committed == node.committed_revision:
+            node.committed_revision = revision_of(status)  # restored in place, before feature level 3
         self._nodes.cache(node, status, asked_s)
         return status
 

@@ -128,7 +128,7 @@ class OpenDirectories:
     def _end(self, directory: _OpenDirectory) -> None:
         """Prepare the empty reply, on which the kernel starts to use what it has cached. Discard that if it is unsafe.
 
-        The cache is shared by all handles, so after a change it may combine several versions of the directory.
+        The cache is shared by all handles, so after a change it may combine several states of the directory.
         """
         node, page = directory.node, directory.page
         if not (page and self._is_current(node, page) and page.is_small_directory):

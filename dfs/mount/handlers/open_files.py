@@ -48,7 +48,7 @@ from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import MountClient, status_of
 from dfs.mount.remote.drafts import Draft
 from dfs.mount.remote.fencing import Scope, session_of
-from dfs.mount.status import GONE, NO_VERSION, GrowingStatus, Version, version_of
+from dfs.mount.status import GONE, NO_REVISION, GrowingStatus, Revision, revision_of
 from dfs.mount.truncation.layout import Layout
 from dfs.net.parts import DEVICE_XATTR, PORTABLE_XATTR, FileStatus, NewAttributes
 
@@ -71,16 +71,16 @@ class OpenFile:
         "is_writable",
         "losses_reported",
         "node",
+        "revision",
         "slot",
-        "version",
     )
 
-    def __init__(self, content: Content, flags: int, slot: int, draft: Draft, version: Version = NO_VERSION) -> None:
+    def __init__(self, content: Content, flags: int, slot: int, draft: Draft, revision: Revision = NO_REVISION) -> None:
         self.node = content.node
         self.content = content
         self.draft = draft
         self.slot = slot  # of its record in the handover state
-        self.version = version  # of the page cache once the kernel has processed the reply to OPEN; then NO_VERSION
+        self.revision = revision  # of the page cache once the kernel has processed the reply to OPEN; then NO_REVISION
         self.is_writable = flags & os.O_ACCMODE != os.O_RDONLY
         self.has_written = False
         self.is_appending = bool(flags & os.O_APPEND)
@@ -135,7 +135,7 @@ class OpenFiles:
     ) -> None:
         """`contents` is the table of open files, which only this class modifies. `notify` sends a notification to the
         kernel. `is_async`: fsync of a directory commits all. `has_direct_writes`: the kernel invalidates cached pages
-        on a direct write. `has_close_to_open`: every open asks the masters for the current version.
+        on a direct write. `has_close_to_open`: every open asks the masters for the current revision.
         `is_append_only`: the access key may not change stored bytes."""
         self._client = client
         self.stored_time_ns = client.stored_time_ns
@@ -283,7 +283,7 @@ class OpenFiles:
         return *self._names.created(parent, name, status, asked_s), status
 
     def _open_created(self, header: k.Header, node: Node, flags: int, status: FileStatus) -> bytes:
-        node.created_s, node.cached_version = time.monotonic(), version_of(status)
+        node.created_s, node.cached_revision = time.monotonic(), revision_of(status)
         return self._new_handle(header, node, flags, created=status, is_checked=False)
 
     def _open(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
@@ -315,12 +315,12 @@ class OpenFiles:
         if flags & os.O_TRUNC and not is_read_only:  # with O_RDONLY no data follows, so the truncation is not delayed
             layout = self.layout(node)
             known = None if layout is None else layout.status
-        content, status, version = self.acquire(node, known, asked_s, is_read=not is_write_only and layout is None)
+        content, status, revision = self.acquire(node, known, asked_s, is_read=not is_write_only and layout is None)
         draft = Draft(is_creator=bool(flags & os.O_TRUNC) or not status.size)
         try:
             if is_checked:
                 if not (is_write_only or flags & os.O_TRUNC):
-                    self._require_size(header, node, version[1], asked_s)
+                    self._require_size(header, node, revision[1], asked_s)
                 self._names.require_named(header, node, status)
             content.is_writable |= not is_read_only
             if not is_read_only:
@@ -328,7 +328,7 @@ class OpenFiles:
             if not is_read_only or flags & os.O_TRUNC:
                 content.add_writer(session_of(header.pid))
             content.is_appended |= bool(flags & os.O_APPEND)
-            if node.kernel_version == NO_VERSION or version not in (NO_VERSION, node.kernel_version):
+            if node.kernel_revision == NO_REVISION or revision not in (NO_REVISION, node.kernel_revision):
                 self._stop_caching(node)  # the kernel must fetch the size before it reads
             content.may_have_capability = created is None
             content.is_created = created is not None and not is_read_only
@@ -349,16 +349,16 @@ class OpenFiles:
         is_log_reader = is_read_only and content.is_growing
         is_direct = self._has_direct_writes and bool(is_write_only or flags & os.O_APPEND or is_log_reader)
         flags |= os.O_DIRECT if is_direct else 0
-        is_cached = may_keep_pages(node.cached_version, version_of(status), is_dirty=version == NO_VERSION)
-        is_cached |= not node.has_pages and not is_write_only and self._begin_pages(content, version)
+        is_cached = may_keep_pages(node.cached_revision, revision_of(status), is_dirty=revision == NO_REVISION)
+        is_cached |= not node.has_pages and not is_write_only and self._begin_pages(content, revision)
         node.has_pages |= is_write_only and not is_direct
         if not is_cached:
-            node.cached_version = NO_VERSION  # until the kernel has processed the reply and dropped its pages
+            node.cached_revision = NO_REVISION  # until the kernel has processed the reply and dropped its pages
         node.pages_s = asked_s
         handle = self._handover.new_handle()
         note = HandleNote(node.id, flags, content.status, writers=content.writers.ids)
         slot = self._handover.save_handle(handle, header.unique, note)
-        self._files[handle] = OpenFile(content, flags, slot, draft, NO_VERSION if is_cached else version)
+        self._files[handle] = OpenFile(content, flags, slot, draft, NO_REVISION if is_cached else revision)
         return k.opened(handle, (k.OPEN_DIRECT_IO if is_direct else 0) | (k.OPEN_KEEP_CACHE if is_cached else 0))
 
     def _require_size(self, header: k.Header, node: Node, size: int, asked_s: float) -> None:
@@ -378,13 +378,13 @@ class OpenFiles:
             raise self._names.retry(header, node)
 
     def _unchanged(self, header: k.Header, node: Node) -> FileStatus | None:
-        """With `nocto`, return a file's cached status if the page cache has that version, or a prefetched one."""
+        """With `nocto`, return a file's cached status if the page cache has that revision, or a prefetched one."""
         if self._prefetcher is None or self._names.retries.is_retry(header):
             return None
         cached = self._nodes.cached(node)
         if cached is not None and time.monotonic() - cached[1] <= TRACKED_VALID_S:
             status = cached[0]  # an empty file may have become a log, which the change feed does not report
-            if status.size and version_of(status) == node.cached_version and not isinstance(status, GrowingStatus):
+            if status.size and revision_of(status) == node.cached_revision and not isinstance(status, GrowingStatus):
                 return status
         return self._prefetcher.status(node)
 
@@ -415,25 +415,25 @@ class OpenFiles:
         if was_cached:
             self._notify(k.invalidate_inode(node.id, with_pages=False))
 
-    def _begin_pages(self, content: Content, version: Version) -> bool:
-        """Start using the page cache for a file, and prefill it with inline data. Return whether it has `version`."""
+    def _begin_pages(self, content: Content, revision: Revision) -> bool:
+        """Start using the page cache for a file, and prefill it with inline data. Return whether it has `revision`."""
         node = content.node
         with self._lock:  # a concurrent open could write, and the prefill would then overwrite that in the cache
             is_first, node.has_pages = not node.has_pages, True
-            if not is_first or version == NO_VERSION or version != version_of(content.status):
+            if not is_first or revision == NO_REVISION or revision != revision_of(content.status):
                 return False
-            node.cached_version = version
+            node.cached_revision = revision
             self.use_prefetched(content, may_wait=False)
-            if (data := content.inline_data(version)) is not None:
+            if (data := content.inline_data(revision)) is not None:
                 with contextlib.suppress(OSError):  # the kernel is short of memory, and will send a READ
                     self._notify(k.store(node.id, data))
             return True
 
     def acquire(
         self, node: Node, status: FileStatus | None = None, asked_s: float = NEVER, *, is_read: bool = False
-    ) -> tuple[Content, FileStatus, Version]:
+    ) -> tuple[Content, FileStatus, Revision]:
         """Add a user to the content of a file; `release` removes it. A `status` that was valid at `asked_s` may save a
-        request. Also return the current status, and the version as `Content.update` returns it."""
+        request. Also return the current status, and the revision as `Content.update` returns it."""
         is_located = is_read
         while True:
             content, reader = self._contents.get(node), None
@@ -446,23 +446,23 @@ class OpenFiles:
                     continue
                 if content is None:
                     assert status is not None, "fetched above"
-                    if not may_open_at(asked_s, version_of(status), node):
+                    if not may_open_at(asked_s, revision_of(status), node):
                         status, is_located = None, False
                         continue
                     content = self._contents[node] = Content(self._services, node, status, asked_s, reader)
                     content.user_count, node.is_open = 1, True
-                    return content, status, version_of(status)
+                    return content, status, revision_of(status)
                 content.user_count += 1
             try:
                 asked_s, status = time.monotonic(), content.refresh() if is_read else self._names.status(node)
-                is_behind = version_of(status) > version_of(content.status)
+                is_behind = revision_of(status) > revision_of(content.status)
                 if (is_read or content.is_late) and is_behind and content.is_dirty:
-                    # The dirty data pins an outdated base version, which would break close-to-open consistency.
+                    # The dirty data pins an outdated base revision, which would break close-to-open consistency.
                     self._stop_caching(node)
                     status = content.refresh() if content.commit_quietly() else status
-                version = content.update(status, asked_s)
+                revision = content.update(status, asked_s)
                 if not content.is_stale:
-                    return content, status, version
+                    return content, status, revision
             except BaseException as error:
                 if not (content.is_stale and isinstance(error, errors.Conflict)):
                     self.release(content)
@@ -480,10 +480,10 @@ class OpenFiles:
             for handle, file in tuple(self._files.items()):
                 if file.content is content:
                     note = HandleNote(node.id, os.O_RDWR if file.is_writable else 0, content.status, is_stale=True)
-                    file.slot, file.version = self._handover.save_handle(handle, 0, note, file.slot), NO_VERSION
+                    file.slot, file.revision = self._handover.save_handle(handle, 0, note, file.slot), NO_REVISION
             del self._contents[node]
             node.is_open = node.is_uncached = False
-            node.cached_version = node.kernel_version = node.committed_version = NO_VERSION
+            node.cached_revision = node.kernel_revision = node.committed_revision = NO_REVISION
         self._pages.drop(node)
 
     def _open_reader(self, node: Node) -> DfsFile:
@@ -645,17 +645,17 @@ class OpenFiles:
         file = self._files.get(handle)
         if file is None:
             raise os_error(errno.EBADF)
-        if file.version != NO_VERSION:
+        if file.revision != NO_REVISION:
             self._confirm_pages(handle)
         return file
 
     def _confirm_pages(self, handle: int) -> None:
         """Record that the kernel uses a handle, which proves that it has dropped the pages from before that open."""
         file = self._files.get(handle)
-        if file is not None and file.version != NO_VERSION:
-            version, file.version = file.version, NO_VERSION
-            if version == version_of(file.content.status):
-                file.node.cached_version = version
+        if file is not None and file.revision != NO_REVISION:
+            revision, file.revision = file.revision, NO_REVISION
+            if revision == revision_of(file.content.status):
+                file.node.cached_revision = revision
 
     def require_end(self, content: Content, offset: int) -> None:
         """Refuse a change at `offset` that the masters would deny. Its data would stay dirty, and hide the file's."""

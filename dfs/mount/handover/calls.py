@@ -111,7 +111,7 @@ def _resent(sent: m.Message, wanted: m.Message) -> m.Message:
     """Return an unanswered call of a commit with the attributes that its retry wants.
 
     A chmod that has returned an error must not take effect with the retry, which may follow other clients' changes.
-    For the same reason, the call no longer accepts a later version.
+    For the same reason, the call no longer accepts a later revision.
     """
     if isinstance(sent, m.CommitFile | m.Truncate | m.WriteRange):
         sent = msgspec.structs.replace(sent, accepts_later=False)

@@ -1,7 +1,7 @@
 """Directory offsets, and the handover records that map them back to names.
 
 A listing is in name order, and an entry's offset is a hash of its name. It means "continue after this name" in every
-handle, in every daemon and in every version of the directory. The name may have been removed by the time the offset is
+handle, in every daemon and in every state of the directory. The name may have been removed by the time the offset is
 used, so the names of recent READDIR replies are recorded. The hash and the record are a compatibility surface.
 
 Offsets have 63 bits, so a 32-bit program needs large file support. An offset whose name is neither recorded nor in the

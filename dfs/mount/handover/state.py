@@ -111,7 +111,7 @@ class HandleNote(msgspec.Struct, array_like=True):
     number: int = -1
     names: tuple[str, ...] = ()
     writers: tuple[int, ...] | None = None  # as in `FileState`, at the time of the open
-    is_stale: bool = False  # a restore has lost the version that it used
+    is_stale: bool = False  # a restore has lost the revision that it used
 
 
 class LockOwnerNote(msgspec.Struct, array_like=True):
@@ -162,12 +162,12 @@ class FileState(msgspec.Struct, array_like=True):
     is_guarded: bool = False
     writers: tuple[int, ...] | None = None  # their sessions; earlier releases did not record them
     tail_serial: int = 0
-    uncertain: tuple[int, int] | None = None  # the version before an append whose outcome the masters cannot tell
+    uncertain: tuple[int, int] | None = None  # the revision before an append whose outcome the masters cannot tell
     clears_set_ids: bool = False  # the writes must not be stored while the file is setuid or setgid
     empty_version: int = 0
     is_uncertain: bool = True  # earlier releases did not record it
     has_failed: bool = False
-    own_version: int = 0  # the last version of a rewrite, which began when the writers created or emptied the file
+    own_version: int = 0  # the last revision of a rewrite, which began when the writers created or emptied the file
     is_overtaken: bool = False
     truncated: Layout | None = None
 
@@ -225,7 +225,7 @@ class FileJournal:
             self._records.drop([before])
 
     def refresh_state(self) -> None:
-        """Update the recorded state, if there is one, after another client has changed the base version."""
+        """Update the recorded state, if there is one, after another client has changed the base revision."""
         if self._state is not None:
             self.save_state()
 

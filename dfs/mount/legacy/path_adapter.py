@@ -3,7 +3,7 @@
 The rest of the mount addresses everything by inode. This adapter sits in front of all calls to the masters, and
 passes them through once `KeepOpen` has succeeded. Until then it does the following:
 
-- A request on a file uses the file's last known path and is conditional on its inode or version. If it fails,
+- A request on a file uses the file's last known path and is conditional on its inode or revision. If it fails,
   `FindFiles` tells where the file is, and the request is repeated there.
 - A request on a directory entry cannot be conditional on the directory, so `FindFiles` confirms its path first.
 - Before this mount removes the name of an open file, the adapter copies the file to a hidden name in the mounted

@@ -11,7 +11,7 @@ from dfs.net.parts import FileStatus, NewAttributes
 
 
 class Changes(NamedTuple):
-    """Dirty `ranges` and queued `attributes` on top of the version `base`. `mtime_ns` is that of the last write."""
+    """Dirty `ranges` and queued `attributes` on top of the revision `base`. `mtime_ns` is that of the last write."""
 
     base: FileStatus
     ranges: DirtyRanges

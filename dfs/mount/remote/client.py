@@ -24,14 +24,14 @@ from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.write.upload import NO_CALL
-from dfs.mount.cache.directory_ctimes import DirectoryVersions
+from dfs.mount.cache.directory_ctimes import DirectoryCtimes
 from dfs.mount.changes.commit_plan import changed_spans
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.state import Orphan
 from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.committer import Committer
-from dfs.mount.remote.ctime_requests import VersionRequests
+from dfs.mount.remote.ctime_requests import CtimeRequests
 from dfs.mount.remote.delegation_calls import DelegationCalls, FencingObserver, FencingToken
 from dfs.mount.remote.drafts import DraftSecret
 from dfs.mount.remote.fencing import current_change
@@ -115,13 +115,13 @@ class MountClient:
     ) -> None:
         self.access, self._journal = access, journal
         self.adapter = PathAdapter(journal, timeout_s, self._rescue)
-        self.versions = DirectoryVersions()
+        self.ctimes = DirectoryCtimes()
         self.waits = OutageWaits(timeout_s)
         self.write_back = Router(
             timeout_s,
             lambda: self.adapter.has_inodes and not self.delegations.fence(),
             _current_change,
-            self.versions.observe,
+            self.ctimes.observe,
         )
         # A request passes through these from top to bottom. Exactly-once replay depends on their order.
         in_order = (
@@ -142,7 +142,7 @@ class MountClient:
             Resends(self.waits),
             *interceptors,
             # It unwraps the reply, so the journal records the same one in every release.
-            VersionRequests(self.versions.observe),
+            CtimeRequests(self.ctimes.observe),
         )
         core = self.core = Core(access, timeout_s=timeout_s, interceptors=in_order, identity=identity)
         self._transfers = core.transfers  # import them now: an upgrade may replace the files of a running daemon
@@ -227,7 +227,7 @@ class MountClient:
         return None if reply.has_more or reply.tail else layout_of(reply.status, reply.extents)
 
     def open_range(self, path: str, wanted: range, *, retain: bool = False) -> DfsFile:
-        """Open the current version of a file, and locate the byte range `wanted`.
+        """Open the current revision of a file, and locate the byte range `wanted`.
 
         Without `retain`, reading another range raises `Conflict` once the file has changed.
         """
@@ -239,7 +239,7 @@ class MountClient:
         return self.core.download.open(path, wanted, OPEN_EXTENTS, retain=retain)
 
     def reader_after(self, reader: DfsFile, path: str, changes: DirtyRanges, status: FileStatus) -> DfsFile:
-        """Return a reader of the version that committing `changes` made of the version of `reader`. No I/O."""
+        """Return a reader of the revision that committing `changes` made of the revision of `reader`. No I/O."""
         return self.core.download.successor(reader, path, status, changed_spans(changes))
 
     def changes_since(

@@ -33,7 +33,7 @@ from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.changes import Changes
 from dfs.mount.remote.lost_revisions import is_lost, is_number_lost, lost_error
-from dfs.mount.status import GONE, NOT_STORED, version_of, with_mtime
+from dfs.mount.status import GONE, NOT_STORED, revision_of, with_mtime
 from dfs.mount.truncation.by_edits import commit_truncation
 from dfs.mount.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.mount.write_back.router import Router
@@ -52,7 +52,7 @@ T = TypeVar("T", bound=m.Message)
 
 
 class Committed(NamedTuple):
-    """The result of a commit. `is_alone`: no other client has changed the file since the commit's base version."""
+    """The result of a commit. `is_alone`: no other client has changed the file since the commit's base revision."""
 
     status: FileStatus
     is_alone: bool
@@ -62,7 +62,7 @@ class Committed(NamedTuple):
 
 
 class _SupersededError(Exception):
-    """The changes must yield to the later version `now`."""
+    """The changes must yield to the later revision `now`."""
 
     def __init__(self, now: FileStatus) -> None:
         self.now = now
@@ -137,7 +137,7 @@ class Committer:
             raise errors.Conflict(text) from None
 
     def _apply(self, target: _Target, wanted: Changes) -> Committed:
-        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_version, *_), yields = wanted
+        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_revision, *_), yields = wanted
         yields = yields if changes.written or changes.size > changes.kept else None
         pending = self._pending()  # if any, the previous daemon has checked
         if yields and yields.is_overtaken:
@@ -167,7 +167,7 @@ class Committer:
                 raise
             target = target._replace(yields=yields)  # another client wrote first
             is_cut_skipped = wanted.is_cut_conditional
-            if changes.kept or not (emptied or empty_version):
+            if changes.kept or not (emptied or empty_revision):
                 done = Committed(self._refreshed(target, base), is_alone=False)
             else:
                 truncated = self._truncate_late(target, base, wanted)
@@ -223,9 +223,9 @@ class Committer:
         stays in its directory. The data is durable unless this raises.
         """
         with self._unrecorded():
-            saved, version = self._store_copy(path, label, base, ranges, chunk_size)
+            saved, revision = self._store_copy(path, label, base, ranges, chunk_size)
             try:
-                deleted = self._core.change(lambda call: m.Delete(call, saved, version=version), m.DeleteReply)
+                deleted = self._core.change(lambda call: m.Delete(call, saved, version=revision), m.DeleteReply)
             except errors.DfsError as error:
                 if error.may_have_happened or isinstance(error, GONE):
                     raise
@@ -239,7 +239,7 @@ class Committer:
     def _store_copy(
         self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int
     ) -> tuple[str, int]:
-        """Store changes in a file of their own, with holes for the unwritten bytes. Return its path and version."""
+        """Store changes in a file of their own, with holes for the unwritten bytes. Return its path and revision."""
         ranges, strategy = ranges.without_base(), self._adapter.strategy
         rules = rules_for(ranges, may_keep=strategy.may_keep)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
@@ -279,7 +279,7 @@ class Committer:
         sparse = target._replace(rules=target.rules._replace(gap_size_max=0))
         steps = Steps(
             refresh=lambda: self._refreshed(target, base),
-            merge=lambda now, version: self._replace(sparse, now, parts, new, CONFLICTS_MAX, version).status,
+            merge=lambda now, revision: self._replace(sparse, now, parts, new, CONFLICTS_MAX, revision).status,
             replace=lambda now, content: self._replace(target, now, content, new, tries=1).status,
             truncate=lambda now, size: self._truncate(target, now, size, tries=1),
             store_in_trash=self.store_in_trash,
@@ -295,7 +295,7 @@ class Committer:
         parts: Iterable[Part],
         new: NewAttributes,
         tries: int,
-        emptied_version: int = 0,
+        emptied_revision: int = 0,
     ) -> Committed:
         """Replace the content of a file with contiguous parts, atomically. See `CommitFile.emptied_version`."""
         chunks, extents = self._store(target, parts, base)
@@ -304,7 +304,7 @@ class Committer:
         )
 
         def commit(base: FileStatus, accepts_later: bool) -> FileStatus:
-            sent = replace(message, version=base.version, accepts_later=accepts_later, emptied_version=emptied_version)
+            sent = replace(message, version=base.version, accepts_later=accepts_later, emptied_version=emptied_revision)
             return self._core.upload.commit(sent, chunks, m.StatReply).status
 
         return self._commit(target, base, commit, tries)
@@ -368,7 +368,7 @@ class Committer:
         return self._extend(target, done, write.parts[-1].end) if write.parts[-1].is_zero else done
 
     def _fill(self, path: str, status: FileStatus, write: Write) -> list[Part] | None:
-        """Return the parts of a call with gaps filled from the version of `status`, or None if that is unreadable."""
+        """Return the parts of a call with gaps filled from the revision of `status`, or None if that is unreadable."""
         if not write.filled:
             return write.parts
         file = self._core.download.open(path, range(write.filled[0][0], sum(write.filled[-1])), retain=False)
@@ -393,7 +393,7 @@ class Committer:
                 return Committed(self._truncate(target, done.status, size, tries=1), is_alone=False)
             except errors.Conflict:
                 done = Committed(self._refreshed(target, done.status), is_alone=False)
-                if target.rules.may_keep and done.status.size < size:  # keeping the last byte is valid for any version
+                if target.rules.may_keep and done.status.size < size:  # keeping the last byte is valid for any revision
                     return self._write(target, done, [Part(size - 1, 1)])
         raise errors.Conflict(f"{done.status.path!r} changes too often to be extended")
 
@@ -428,8 +428,8 @@ class Committer:
 
         return self._commit(target, base, commit, tries).status
 
-    def truncate_version(self, path: str, base: FileStatus, size: int) -> None:
-        """Truncate a file that still has the version of `base`; raise `Conflict` otherwise."""
+    def truncate_revision(self, path: str, base: FileStatus, size: int) -> None:
+        """Truncate a file that still has the revision of `base`; raise `Conflict` otherwise."""
         self._truncate(_Target(path, self._adapter.strategy), base, size, tries=1)
 
     def free_range(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
@@ -450,15 +450,15 @@ class Committer:
         commit: Callable[[FileStatus, bool], FileStatus],
         tries: int = CONFLICTS_MAX,
     ) -> Committed:
-        """Call `commit` with the file's current version, and retry if another client changes the file first.
+        """Call `commit` with the file's current revision, and retry if another client changes the file first.
 
-        A retry also accepts any later version, so that a faster client cannot make all of them fail.
+        A retry also accepts any later revision, so that a faster client cannot make all of them fail.
         """
         for attempt in range(tries):
             accepts_later = attempt > 0 and target.strategy.may_accept_later and not target.yields
             try:
                 return Committed(commit(base, accepts_later), is_alone=not attempt)
-            except errors.Conflict as error:  # also with the current version: a replayed call gets its recorded reply
+            except errors.Conflict as error:  # also with the current revision: a replayed call gets its recorded reply
                 if "too_late" in error.details:
                     raise
                 base = self._refreshed(target, base)
@@ -490,7 +490,7 @@ class Committer:
         return footprint.conflicts_with(self._core.ask(m.SummarizeEdits(path, base.version), m.EditSummary))
 
     def facts(self, path: str, base: FileStatus) -> Facts:
-        """Ask the masters what has become of a version. The file may be gone."""
+        """Ask the masters what has become of a revision. The file may be gone."""
         now = None
         with contextlib.suppress(*GONE):
             now = self._lookup(path) if self._adapter.strategy.detects_loss else None
@@ -508,7 +508,7 @@ class Committer:
     def append_to(self, path: str, base: FileStatus, data: bytes, mtime_ns: int) -> FileStatus:
         """Append bytes atomically, as new extents."""
         mtime_ns = _Target(path, self._adapter.strategy, mtime_ns=mtime_ns).mtime_after(base)
-        commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns, seen=version_of(base))
+        commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns, seen=revision_of(base))
         is_small = len(data) <= self._write_back.file_size_max
         if is_small and isinstance(reply := self._write_back.defer(commit, data), m.StatReply):
             return reply.status

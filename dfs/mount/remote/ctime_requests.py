@@ -1,4 +1,4 @@
-"""Asks the masters for the versions of the directories in which the mount makes a call."""
+"""Asks the masters for the ctimes of the directories in which the mount makes a call."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ _NAMING: Final = {  # the path fields of the calls that change a directory
 }
 
 
-class VersionRequests(Interceptor):
-    """Passes the versions in each reply or error to `observe`, as in `VersionedReply`. An unknown version is 0."""
+class CtimeRequests(Interceptor):
+    """Passes the ctimes in each reply or error to `observe`, as in `VersionedReply`. An unknown ctime is 0."""
 
     def __init__(self, observe: Callable[[Iterable[tuple[int, int, int]]], None]) -> None:
         self._observe = observe
 
     def wrap_send(self, send: Send) -> Send:
-        def versioned(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
+        def send_and_observe(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
             if (fields := _NAMING.get(type(message))) is None or not isinstance(message, m.Mutation):
                 return send(message, deadline)
             reply, was_resent = send(replace(message, call=replace(message.call, wants_versions=True)), deadline)
@@ -42,4 +42,4 @@ class VersionRequests(Interceptor):
             self._observe([(directory, 0, 0) for directory, name in entries if directory and name])
             return reply, was_resent
 
-        return versioned
+        return send_and_observe

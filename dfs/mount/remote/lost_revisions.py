@@ -1,9 +1,9 @@
-"""Tells whether a version of a file was lost when the masters returned to an older copy of their state.
+"""Tells whether a revision of a file was lost when the masters returned to an older copy of their state.
 
-Within one history, the versions of a file only increase, so a lower one proves a loss. A higher one may have been
+Within one history, the revisions of a file only increase, so a lower one proves a loss. A higher one may have been
 written since the restore. The masters then know, because they have skipped all lost numbers.
 
-Records in an open tail have no version yet. The tail's serial number, from the same counter, stands for them.
+Records in an open tail have no revision yet. The tail's serial number, from the same counter, stands for them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 
 from dfs.client.core import Core
 from dfs.errors import Conflict
-from dfs.mount.status import version_of
+from dfs.mount.status import revision_of
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.rules.feature_level import LEVEL_ID_SKIPS
@@ -22,22 +22,22 @@ DISTANCE_MIN: Final = 10_000
 
 
 def is_distant(seen: FileStatus, later: FileStatus) -> bool:
-    """Return whether a restore may lie between two versions of a file."""
+    """Return whether a restore may lie between two revisions of a file."""
     return later.version - seen.version >= DISTANCE_MIN
 
 
 def is_lost(core: Core, seen: FileStatus, now: FileStatus | None) -> bool:
-    """Return whether the version `seen` is lost. `now` was requested after it, and is None if the file is gone.
+    """Return whether the revision `seen` is lost. `now` was requested after it, and is None if the file is gone.
 
-    Requires feature level 3, before which the restore of a snapshot lowers versions too.
+    Requires feature level 3, before which the restore of a snapshot lowers revisions too.
     """
     if now is not None and not is_distant(seen, now):
-        return version_of(now) < version_of(seen)
+        return revision_of(now) < revision_of(seen)
     return core.has_feature_level(LEVEL_ID_SKIPS) and is_number_lost(core, seen.version)
 
 
 def is_number_lost(core: Core, number: int) -> bool:
-    """Ask the masters whether a lost state has issued a version or a tail's serial number. Requires feature level 4."""
+    """Ask the masters whether a lost state has issued a revision or a tail's serial number. Needs feature level 4."""
     return core.ask(m.CheckVersion(number), m.VersionCheck).is_lost
 
 

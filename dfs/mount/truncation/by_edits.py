@@ -40,9 +40,9 @@ class TruncationByEdits(TruncationByExtents):
 
     def commit(self, now: FileStatus) -> Truncated:
         history = self._late.history
-        emptied_version = history.emptied.status.version if history.emptied else history.empty_version
+        emptied_revision = history.emptied.status.version if history.emptied else history.empty_revision
         try:
-            return Truncated(self._steps.merge(now, emptied_version), self._late.is_complete)
+            return Truncated(self._steps.merge(now, emptied_revision), self._late.is_complete)
         except errors.Unsupported:
             pass  # the other client's change precedes `LEVEL_EDITS`
         except errors.AccessDenied:

@@ -96,7 +96,7 @@ def has_only_grown(core: Core, path: str, old: Layout) -> bool:
 
 
 def punch_holes(core: Core, path: str, status: FileStatus, plan: Erase) -> FileStatus:
-    """Punch the holes of `plan` into the version of `status`; raise `Conflict` if the file has another one."""
+    """Punch the holes of `plan` into the revision of `status`; raise `Conflict` if the file has another one."""
     for offset, length in plan.holes:
         message = m.WriteRange(NO_CALL, path, offset, (), (NewExtent(HOLE_NUMBER, 0, length),), status.version)
         status = core.upload.commit(message, (), m.StatReply).status
@@ -104,7 +104,7 @@ def punch_holes(core: Core, path: str, status: FileStatus, plan: Erase) -> FileS
 
 
 def read_parts(core: Core, path: str, status: FileStatus, source: Range, offset: int, size_max: int) -> Iterator[Part]:
-    """Yield a range of the version of `status` as parts of up to `size_max` bytes that start at `offset`."""
+    """Yield a range of the revision of `status` as parts of up to `size_max` bytes that start at `offset`."""
     file, (start, length) = core.download.open(path), source
     if file.version != status.version:
         raise errors.Conflict(f"{status.path!r} changed while it was being truncated")

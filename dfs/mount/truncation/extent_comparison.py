@@ -62,7 +62,7 @@ def _placed(layout: Layout) -> Iterator[tuple[int, int, Extent]]:
 
 
 def _common(old: Layout, now: Layout) -> Iterator[tuple[Range, bool]]:
-    """Yield the ranges that both versions map to the same storage, and whether each is a hole."""
+    """Yield the ranges that both revisions map to the same storage, and whether each is a hole."""
     olds, nows = _placed(old), _placed(now)
     left, right = next(olds, None), next(nows, None)
     while left is not None and right is not None:

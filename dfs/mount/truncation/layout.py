@@ -1,4 +1,4 @@
-"""The extents of one version of a file, as recorded for a delayed truncation. Pure."""
+"""The extents of one revision of a file, as recorded for a delayed truncation. Pure."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ class Extent(NamedTuple):
 
 
 class Layout(msgspec.Struct, frozen=True, array_like=True):
-    """One version of a file and all of its extents, in file order."""
+    """One revision of a file and all of its extents, in file order."""
 
     status: FileStatus
     extents: tuple[Extent, ...]
 
 
 def layout_of(status: FileStatus, extents: Iterable[LocatedExtent]) -> Layout:
-    """Return the layout of a version from its located extents."""
+    """Return the layout of a revision from its located extents."""
     found = (Extent(one.handle if any(one.handle) else b"", one.chunk_offset, one.length) for one in extents)
     return Layout(status, tuple(found))
 

@@ -68,7 +68,7 @@ class Delegate:
         self._numbers = allowance.numbers
 
     def next_number(self) -> int:
-        """Return the next inode or version, or 0 if all are used."""
+        """Return the next inode or revision, or 0 if all are used."""
         for start, end in self._numbers:
             if self._last_number + 1 < end:
                 return max(start, self._last_number + 1)

@@ -33,7 +33,7 @@ class Credentials(NamedTuple):
 
 
 class Context(NamedTuple):
-    """`number` is the next inode or version, and `size` that of the data which comes with the mutation."""
+    """`number` is the next inode or revision, and `size` that of the data which comes with the mutation."""
 
     view: View
     credentials: Credentials

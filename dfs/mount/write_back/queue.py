@@ -39,7 +39,7 @@ class Queue:
         # By inode: how far the queue must be sent before the masters know all about it and its entries. A removal
         # replaces this dictionary, so a reader can keep the one from before its request.
         self.ends: dict[int, int] = {}
-        self._contents: dict[int, bytes] = {}  # by version
+        self._contents: dict[int, bytes] = {}  # by revision
         marker = next(handover.latest(QUEUE_END), None)
         self._end_slot = None if marker is None else marker.slot
         end = 0 if marker is None else marker.extra
@@ -74,9 +74,9 @@ class Queue:
         if queued.change.action is m.Action.REPLACE_CONTENT:
             self._contents[queued.change.number] = queued.data
 
-    def content(self, version: int) -> bytes | None:
-        """Return the whole content of a version, if that is in the queue."""
-        return self._contents.get(version)
+    def content(self, revision: int) -> bytes | None:
+        """Return the whole content of a revision, if that is in the queue."""
+        return self._contents.get(revision)
 
     def batch(self, size_max: int) -> list[Queued]:
         """Return as many of the oldest changes as fit in one request and in `size_max` bytes, and at least one."""

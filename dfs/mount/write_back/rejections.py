@@ -19,7 +19,7 @@ from dfs.mount.fuse.protocol import RESENT
 from dfs.mount.handover.state import REJECTIONS, HandoverState
 from dfs.mount.write_back.queue import Queued
 
-REMEMBERED_MAX: Final = 20_000  # marks, and versions; the oldest are forgotten
+REMEMBERED_MAX: Final = 20_000  # marks, and revisions; the oldest are forgotten
 FAILED_REQUESTS_MAX: Final = 64  # as many as can be unanswered when a daemon dies
 
 Subject: TypeAlias = tuple[str, int]
@@ -43,7 +43,7 @@ class Rejections:
         note = _Note() if record is None else msgspec.msgpack.decode(record.body, type=_Note)
         self._slot = None if record is None else record.slot
         self.marks = dict.fromkeys(note.marks)
-        self.versions = dict.fromkeys(note.versions)  # which programs have seen, and which do not exist
+        self.revisions = dict.fromkeys(note.versions)  # which programs have seen, and which do not exist
         self._failed_requests = note.failed_requests
 
     def add(self, rejected: Sequence[Queued]) -> None:
@@ -51,10 +51,10 @@ class Rejections:
         inodes |= {one.inode for node in map(self._nodes.by_number, inodes) if node for one in node.lineage()}
         sessions = {session for queued in rejected for session in queued.sessions}
         marks = *((INODE, inode) for inode in inodes), *((SESSION, session) for session in sessions), WHOLE_MOUNT
-        versions = (queued.change.number for queued in rejected if queued.change.number)
+        revisions = (queued.change.number for queued in rejected if queued.change.number)
         with self._lock:
             self.marks = dict.fromkeys([*self.marks, *marks][-REMEMBERED_MAX:])
-            self.versions = dict.fromkeys([*self.versions, *versions][-REMEMBERED_MAX:])
+            self.revisions = dict.fromkeys([*self.revisions, *revisions][-REMEMBERED_MAX:])
             self._save()
 
     def is_marked(self, inode: int | None, sessions: Iterable[int]) -> bool:
@@ -78,7 +78,7 @@ class Rejections:
                 raise _error()
 
     def _save(self) -> None:
-        note = _Note(tuple(self.marks), tuple(self.versions), self._failed_requests)
+        note = _Note(tuple(self.marks), tuple(self.revisions), self._failed_requests)
         self._slot = self._handover.replace(self._slot, REJECTIONS, 0, note)
 
 

@@ -69,7 +69,7 @@ class Router(Interceptor):
     ) -> None:
         """`may_defer` returns False if the current thread's mutation must reach the masters before it returns.
         `current_change` returns the file that it commits, if any, and the sessions that have made it. `observe` takes
-        the versions of the directories of a deferred change, as in `VersionedReply`."""
+        the ctimes of the directories of a deferred change, as in `VersionedReply`."""
         self._observe = observe
         self._timeout_s, self._may_defer, self._current_change = timeout_s, may_defer, current_change
         self._ask: Ask
@@ -104,8 +104,8 @@ class Router(Interceptor):
         if self.is_enabled and self.sender.queue:
             self.sender.flush(Deadline.after(self._timeout_s))
 
-    def is_rejected(self, version: int) -> bool:
-        return self.is_enabled and version in self.sender.rejections.versions
+    def is_rejected(self, revision: int) -> bool:
+        return self.is_enabled and revision in self.sender.rejections.revisions
 
     def has_unreported_rejection(self, inode: int, sessions: tuple[int, ...] = ()) -> bool:
         return self.is_enabled and self.sender.rejections.is_marked(inode, sessions)

@@ -67,9 +67,9 @@ class WatchInodes(Message, frozen=True, array_like=True):
 class VersionedReply(Message, frozen=True, array_like=True):
     """The reply to a mutation with `wants_versions`, which may be an error, in its encoded form.
 
-    `versions` has (inode, version before the call, version after it) for each directory at which a path of the request
-    starts. The version of a directory is its ctime, which changes with each of its entries. A retry, or a master of an
-    earlier release, gives the plain reply instead.
+    `versions` has (inode, ctime before the call, ctime after it) for each directory at which a path of the request
+    starts. The ctime of a directory changes with each of its entries. A retry, or a master of an earlier release,
+    gives the plain reply instead.
     """
 
     code: int

@@ -82,11 +82,11 @@ def create_multipart_upload(context: Context) -> Response:
     )
     if upload.lock_at(now_ms := int(time.time() * 1000)) != upload.lock:
         raise S3Error("InvalidArgument", "The end of a retention must be in the future.")
-    with write_condition(context) as version:
+    with write_condition(context) as revision:
         if request.key.endswith("/"):
             context.require_bucket()
         else:
-            check_put(context, context.bucket, request.key, 0, version)
+            check_put(context, context.bucket, request.key, 0, revision)
     owner = context.account.record.key_id if judges_effects(context) else b""
     upload_id = new_upload_id(now_ms, owner)
     context.client.objects(_base(context)).put(
@@ -102,7 +102,7 @@ def upload_part(context: Context) -> Response:
     name, (directory, upload) = _requested_part(context), _find_upload(context)
     _check_size(context, context.payload.declared_size or 0)
     with _parts_of(context, directory) as parts:
-        status, metadata = store(context, parts, name, _part_version(context), algorithm=upload.algorithm)
+        status, metadata = store(context, parts, name, _part_revision(context), algorithm=upload.algorithm)
     headers = checksums.response_headers(metadata)
     headers.pop("x-amz-checksum-type", None)
     return Response(headers={"ETag": etag_of(status, metadata), **headers})
@@ -116,8 +116,8 @@ def upload_part_copy(context: Context) -> Response:
         selected = copied_range(context.request.headers.get("x-amz-copy-source-range"), source.metadata.size)
         metadata = _copied_metadata(context, source, selected, upload.algorithm)
         with _parts_of(context, directory) as parts:
-            ranges, version = source.ranges(selected), _part_version(context)
-            status = parts.compose(name, ranges, attributes=metadata.attributes(), version=version)
+            ranges, revision = source.ranges(selected), _part_revision(context)
+            status = parts.compose(name, ranges, attributes=metadata.attributes(), version=revision)
         result = fields(ETag=etag_of(status, metadata), LastModified=timestamp(status.mtime_ms))
         return document("CopyPartResult", result, fields(**checksums.response_fields(metadata)), headers=source.headers)
 
@@ -171,16 +171,16 @@ def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:
             attributes = _joined_metadata(context, upload, parts).attributes(upload.tags)
             ranges = [FileRange(paths.join(directory.path, part.path), part.version, 0, part.size) for part in parts]
             _check_size(context, sum(part.size for part in parts))
-            with write_condition(context) as version:
+            with write_condition(context) as revision:
                 if context.request.key.endswith("/"):
-                    status = context.bucket.put(context.request.key, b"", attributes=attributes, version=version)
+                    status = context.bucket.put(context.request.key, b"", attributes=attributes, version=revision)
                     remove_upload(context.client, _base(context), directory.path)
                     return status
                 return context.bucket.compose(
                     context.request.key,
                     ranges,
                     attributes=attributes,
-                    version=version,
+                    version=revision,
                     removed=directory.path if _may_change(context) else "",
                     lock=upload.lock_at(int(time.time() * 1000)),
                 )
@@ -352,7 +352,7 @@ def _requested_part(context: Context) -> str:
     return part_name(number)
 
 
-def _part_version(context: Context) -> int:
+def _part_revision(context: Context) -> int:
     return 0 if _may_change(context) else ABSENT
 
 

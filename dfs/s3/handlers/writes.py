@@ -46,8 +46,8 @@ ATTEMPTS_MAX: Final = 5  # of a copy whose source keeps changing
 def put_object(context: Context) -> Response:
     request = context.request
     headers, tags, lock = headers_to_store(request.headers), tags_to_store(request.headers), requested_lock(context)
-    with write_condition(context) as version:
-        status, metadata = store(context, context.bucket, request.key, version, headers, tags=tags, lock=lock)
+    with write_condition(context) as revision:
+        status, metadata = store(context, context.bucket, request.key, revision, headers, tags=tags, lock=lock)
     described = checksums.response_headers(metadata) | written_headers(context, status)
     return Response(headers={"ETag": etag_of(status, metadata), **described})
 
@@ -60,7 +60,7 @@ def store(
     context: Context,
     tree: ObjectTree,
     key: str,
-    version: int,
+    revision: int,
     headers: tuple[tuple[str, str], ...] = (),
     algorithm: str = "",
     *,
@@ -79,13 +79,13 @@ def store(
     if key.endswith("/"):
         if any(payload.pieces(BODY_SIZE_MAX)):
             raise S3Error("InvalidArgument", "A key that ends with a slash is a directory, so its body must be empty.")
-        return tree.put(key, b"", attributes=received().attributes(tags), version=version), received()
+        return tree.put(key, b"", attributes=received().attributes(tags), version=revision), received()
     if payload.declared_size is not None and payload.declared_size <= SMALL_SIZE:
         content = payload.read(SMALL_SIZE, algorithm=algorithm)
-        return tree.put(key, content, attributes=received().attributes(tags), version=version, lock=lock), received()
+        return tree.put(key, content, attributes=received().attributes(tags), version=revision, lock=lock), received()
     if (size := payload.declared_size or 0) <= BODY_SIZE_MAX:  # else `pieces` refuses it
-        check_put(context, tree, key, size, version)
-    writer = tree.create(key, version=version, buffer_size=BUFFER_SIZE, lock=lock)
+        check_put(context, tree, key, size, revision)
+    writer = tree.create(key, version=revision, buffer_size=BUFFER_SIZE, lock=lock)
     try:
         for piece in payload.pieces(BODY_SIZE_MAX, algorithm=algorithm):
             writer.write(piece)
@@ -97,22 +97,22 @@ def store(
     return writer.status, received()
 
 
-def check_put(context: Context, tree: ObjectTree, key: str, size: int, version: int) -> None:
+def check_put(context: Context, tree: ObjectTree, key: str, size: int, revision: int) -> None:
     """Raise the error that the commit of `size` bytes would raise now. Below `LEVEL_EFFECTS`, only find the bucket."""
     if not judges_effects(context):
         context.find()  # the masters refuse a key outside the access key's directory
         context.require_bucket()
         return
     core, depth = core_of(context.client), len(paths.split(tree.root))
-    core.ask(m.CheckPut(tree.path_of(key), depth, size, core.replication, version != ABSENT, max(0, version)), m.Done)
+    core.ask(m.CheckPut(tree.path_of(key), depth, size, core.replication, revision != ABSENT, max(0, revision)), m.Done)
 
 
 def judges_effects(context: Context) -> bool:
     return core_of(context.client).has_feature_level(LEVEL_EFFECTS)
 
 
-def unconditional_version(context: Context) -> int:
-    """Return the version for a write without conditions. The masters judge, and audit, whether it may replace.
+def unconditional_revision(context: Context) -> int:
+    """Return the revision for a write without conditions. The masters judge, and audit, whether it may replace.
 
     Without the write right, a directory must be put as absent, and below `LEVEL_EFFECTS` a file too.
     """
@@ -122,23 +122,23 @@ def unconditional_version(context: Context) -> int:
 
 @contextmanager
 def write_condition(context: Context) -> Iterator[int]:
-    """Evaluate the conditions of a write, and yield the version that its commit must find.
+    """Evaluate the conditions of a write, and yield the revision that its commit must find.
 
-    The masters check that version atomically with the commit, so of several competing requests only one succeeds.
+    The masters check that revision atomically with the commit, so of several competing requests only one succeeds.
     """
     protect_old_null(context)
     headers = context.request.headers
     is_conditional = "if-match" in headers or "if-none-match" in headers
-    version = unconditional_version(context)
+    revision = unconditional_revision(context)
     if is_conditional:
         current = context.find()
         check_write(headers, _etag(current))
-        version = version or (ABSENT if current is None else current.version)
+        revision = revision or (ABSENT if current is None else current.version)
     try:
-        yield version
+        yield revision
     except (AlreadyExists, Conflict):
-        current = context.find() if version else None
-        if version == (ABSENT if current is None else current.version) or not version:
+        current = context.find() if revision else None
+        if revision == (ABSENT if current is None else current.version) or not revision:
             raise  # the error has another cause
         if is_conditional:
             check_write(headers, _etag(current))
@@ -231,12 +231,12 @@ def copy_object(context: Context) -> Response:
                 "InvalidArgument", "A key that ends with a slash is a directory, so its source must be empty."
             )
         attributes = metadata.attributes(tags)
-        with write_condition(context) as version:
+        with write_condition(context) as revision:
             if metadata.size:
                 ranges = source.ranges(range(metadata.size))
-                status = context.bucket.compose(request.key, ranges, attributes=attributes, version=version, lock=lock)
+                status = context.bucket.compose(request.key, ranges, attributes=attributes, version=revision, lock=lock)
             else:
-                status = context.bucket.put(request.key, b"", attributes=attributes, version=version, lock=lock)
+                status = context.bucket.put(request.key, b"", attributes=attributes, version=revision, lock=lock)
         result = fields(ETag=etag_of(status, metadata), LastModified=timestamp(status.mtime_ms))
         result += fields(**checksums.response_fields(metadata))
         return document("CopyObjectResult", result, headers=written_headers(context, status) | source.headers)

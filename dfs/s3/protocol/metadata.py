@@ -23,7 +23,7 @@ def etag_of(status: FileStatus, metadata: Metadata) -> str:
     """Return the quoted ETag. One that is not the MD5 of the content has a dash, which tells clients so."""
     if metadata.md5:
         return f'"{metadata.etag_text()}"'
-    # The mtime is included because a cluster restored from a backup reuses version numbers.
+    # The mtime is included because a cluster restored from a backup reuses revision numbers.
     return f'"{pseudo_md5(status.version, status.size, status.mtime_us).hex()}-1"'
 
 

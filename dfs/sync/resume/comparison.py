@@ -12,7 +12,7 @@ from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import Located, patience_s
 from dfs.client.read.digests import digest_servers, request_digests
 from dfs.client.read.download import is_hole
-from dfs.client.read.revisions import FileVersion
+from dfs.client.read.revisions import FileRevision
 from dfs.errors import DfsError, Retry
 from dfs.net import messages as m
 from dfs.runtime.log import get_logger
@@ -27,7 +27,7 @@ ReadInto = Callable[[memoryview, int], None]  # fills a buffer with the bytes at
 log = get_logger(__name__)
 
 
-def compare(core: Core, remote: FileVersion, read: ReadInto, ranges: Iterable[range]) -> Iterator[tuple[range, bool]]:
+def compare(core: Core, remote: FileRevision, read: ReadInto, ranges: Iterable[range]) -> Iterator[tuple[range, bool]]:
     """Divide ranges of the sealed content into blocks, and yield in order whether each is equal in the local file.
 
     If no server returns digests, the blocks are read instead. An outage is therefore an error, and no difference.
@@ -49,7 +49,7 @@ def compare(core: Core, remote: FileVersion, read: ReadInto, ranges: Iterable[ra
             yield from blocks
 
 
-def _requests(remote: FileVersion, wanted: range) -> Iterator[tuple[Located, range]]:
+def _requests(remote: FileRevision, wanted: range) -> Iterator[tuple[Located, range]]:
     for window in _divided(wanted, LOOKUP_SIZE):
         for located, covered in remote.located_now(window):
             for part in _divided(covered, m.RANGES_SIZE_MAX):
@@ -71,7 +71,7 @@ def _server_digests(core: Core, located: Located, blocks: list[range]) -> tuple[
     return ()
 
 
-def _content(core: Core, remote: FileVersion, located: Located, part: range) -> memoryview:
+def _content(core: Core, remote: FileRevision, located: Located, part: range) -> memoryview:
     if is_hole(located.extent):
         return memoryview(bytes(len(part)))
     return memoryview(b"".join(core.download.stream(remote, part.start, part.stop)))

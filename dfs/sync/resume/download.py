@@ -21,7 +21,7 @@ from dfs.client.core import Core
 from dfs.client.local_files import NewFile, SharedFd, check_absent, is_special, local_error, settle
 from dfs.client.namespace import core_of
 from dfs.client.read.download import has_holes
-from dfs.client.read.revisions import FileVersion
+from dfs.client.read.revisions import FileRevision
 from dfs.client.write.pace import step_end_s
 from dfs.errors import LocalFileError
 from dfs.net.parts import FileStatus
@@ -58,11 +58,11 @@ def _download_resumably(transfer: Transfer, path: str, target: Path, *, overwrit
     core, progress = core_of(transfer.client), FileProgress(transfer)
     if not overwrite:
         check_absent(target)
-    version = core.download.current(path)
-    file = _PartialFile(target, _partial_mode(target, version.status if preserve else None))
+    revision = core.download.current(path)
+    file = _PartialFile(target, _partial_mode(target, revision.status if preserve else None))
     try:
         file.adopt()
-        status = core.download.restarting(version, partial(_complete, core, file, progress))
+        status = core.download.restarting(revision, partial(_complete, core, file, progress))
         if preserve:
             file.flush()  # as `settle` does, but an interruption during this long step leaves the file resumable
         file.publish(overwrite=overwrite)
@@ -79,21 +79,21 @@ def _partial_mode(target: Path, source: FileStatus | None) -> int:
     return 0o600 if replaces or (source is not None and source.mode) else PUBLIC_MODE
 
 
-def _complete(core: Core, file: _PartialFile, progress: FileProgress, version: FileVersion) -> None:
-    size = version.status.size
+def _complete(core: Core, file: _PartialFile, progress: FileProgress, revision: FileRevision) -> None:
+    size = revision.status.size
     progress.restart()
     if file.size == size:
-        missing = gaps(_equal_blocks(core, file, progress, version), size)
+        missing = gaps(_equal_blocks(core, file, progress, revision), size)
     else:
-        file.reserve(size, has_holes=has_holes(version))
+        file.reserve(size, has_holes=has_holes(revision))
         missing = [range(size)]
     for wanted in missing:
-        core.download.fetch(version, wanted, file.write, progress.moved)
+        core.download.fetch(revision, wanted, file.write, progress.moved)
 
 
-def _equal_blocks(core: Core, file: _PartialFile, progress: FileProgress, version: FileVersion) -> Iterator[range]:
+def _equal_blocks(core: Core, file: _PartialFile, progress: FileProgress, revision: FileRevision) -> Iterator[range]:
     """Yield the blocks that need no download, and clear the others, because a download does not write holes."""
-    for block, is_equal in compare(core, version, file.read_into, file.data(version.sealed_size)):
+    for block, is_equal in compare(core, revision, file.read_into, file.data(revision.sealed_size)):
         if is_equal:
             yield block
         else:

@@ -521,7 +521,7 @@ def test_a_get_whose_file_is_replaced_restarts_and_never_mixes(
     cluster: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Pages of two extents force a second Locate, and the file is replaced before it. No version is retained."""
-    monkeypatch.setattr("dfs.master.files.retained_extents.VERSIONS_MAX", 0)
+    monkeypatch.setattr("dfs.master.files.retained_extents.REVISIONS_MAX", 0)
     monkeypatch.setattr("dfs.net.messages.LOCATE_EXTENTS_MAX", 2)
     old, new = content(5 * CHUNK), content(4 * CHUNK + 9)
     got: list[int] = []
@@ -543,7 +543,7 @@ def test_a_read_whose_file_is_replaced_fails_rather_than_mixes(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dfs.net.messages.LOCATE_EXTENTS_MAX", 2)
-    monkeypatch.setattr("dfs.master.files.retained_extents.VERSIONS_MAX", 0)
+    monkeypatch.setattr("dfs.master.files.retained_extents.REVISIONS_MAX", 0)
     old = content(5 * CHUNK)
     with cluster.client(parallel=1) as client, cluster.client() as other:
         client.put(io.BytesIO(old), "/file")

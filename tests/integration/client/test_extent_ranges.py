@@ -11,7 +11,7 @@ import pytest
 from dfs.client.legacy import merging
 from dfs.client.parallel import Cancellation
 from dfs.errors import Conflict
-from dfs.master.files import retained_extents as file_versions
+from dfs.master.files import retained_extents
 from dfs.master.state.commands import ForgetGarbage
 from dfs.master.state.file_extents import extents_in
 from dfs.master.state.handlers.relocation import ChunkRange, RelocateExtents, SurveyedHolder
@@ -190,14 +190,14 @@ def test_reader_of_a_long_file_keeps_its_version(cluster, client, change):
 def test_reader_gets_conflict_once_its_version_is_gone(cluster, client, monkeypatch, reason):
     expected = appended(client, 30)
     if reason == "expired":
-        monkeypatch.setattr(file_versions, "RETAIN_S", 0)
+        monkeypatch.setattr(retained_extents, "RETAIN_S", 0)
     with client.open("/f") as file:
         client.write_at("/f", 100_000, os.urandom(50_000))
         if reason == "collected":
             collect_garbage(cluster)
             assert file.read_at(70_000, 30_000) == expected[70_000:100_000], "unchanged data stays readable"
         elif reason == "evicted":
-            monkeypatch.setattr(file_versions, "EXTENTS_MAX", 40)
+            monkeypatch.setattr(retained_extents, "EXTENTS_MAX", 40)
             client.open("/f").close()
         elif reason == "election":
             cluster.lead("m2")

@@ -683,7 +683,7 @@ def test_the_masters_store_exactly_what_the_mount_has_computed(cluster, admin, m
             with contextlib.suppress(errors.DfsError, OSError):
                 change_randomly(here, rng)
         here.client.write_back.flush()
-        assert not here.sender.rejections.versions
+        assert not here.sender.rejections.revisions
         assert not here.sender.rejections.marks
         known = {} if here.sender.delegate is None else dict(here.sender.delegate.view._statuses)
         for path, status in known.items():

@@ -23,7 +23,7 @@ from dfs.chunk.tails.open_tail import OpenTail
 from dfs.client.read import local_replicas as local_reads
 from dfs.client.read import requests as read_requests
 from dfs.errors import DfsError
-from dfs.master.files.retained_extents import FileVersions
+from dfs.master.files.retained_extents import RetainedExtents
 from dfs.master.proposals import ReadIndexQueue
 from dfs.master.raft_state import MasterState
 from dfs.master.service import MasterService
@@ -111,9 +111,9 @@ def _sealing_fence() -> contextlib.AbstractContextManager[Any]:
 
 def _version_pin() -> contextlib.AbstractContextManager[Any]:
     """Serve later Locate pages after a delay, ignoring the file version that the reader started with."""
-    find, handle = FileVersions.find, MasterService.handle
+    find, handle = RetainedExtents.find, MasterService.handle
 
-    def unpinned(self: FileVersions, message: Locate) -> ExtentsView:
+    def unpinned(self: RetainedExtents, message: Locate) -> ExtentsView:
         return find(self, replace(message, version=0))
 
     async def locate_late(self: MasterService, message: Message, context: RequestContext) -> Message:
@@ -122,7 +122,7 @@ def _version_pin() -> contextlib.AbstractContextManager[Any]:
         return await handle(self, message, context)
 
     stack = contextlib.ExitStack()
-    stack.enter_context(mock.patch.object(FileVersions, "find", unpinned))
+    stack.enter_context(mock.patch.object(RetainedExtents, "find", unpinned))
     stack.enter_context(mock.patch.object(MasterService, "handle", locate_late))
     return stack
 

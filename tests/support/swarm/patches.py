@@ -44,7 +44,7 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.master.state", "RELEASE_STEP_MAX"): (3,),
     ("dfs.master.state", "IMMEDIATE_COPY_MAX"): (2,),
     ("dfs.master.state", "BLOCK_MAX"): (4,),
-    ("dfs.master.files.retained_extents", "VERSIONS_MAX"): (4,),
+    ("dfs.master.files.retained_extents", "REVISIONS_MAX"): (4,),
     ("dfs.master.files.version_expiry", "STEP_MAX"): (7,),
     ("dfs.net", "SETTLE_US"): (500_000,),
     (CLIENTS, "CACHED_MAX"): (4, 50),

@@ -12,7 +12,7 @@ from dfs.client.legacy.merging import MERGE_SIZE_MAX, densest_run
 from dfs.client.plan import Located, located_in
 from dfs.client.read import extent_table
 from dfs.client.read.extent_table import ExtentTable
-from dfs.client.read.revisions import FileVersion
+from dfs.client.read.revisions import FileRevision
 from dfs.errors import Conflict, ProtocolError
 from dfs.net.messages import LocateReply
 from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
@@ -44,7 +44,7 @@ class Masters:
         return LocateReply(status, sum(self.lengths[:index]), extents, (SERVER,), has_more, (), first)
 
     def table(self) -> ExtentTable:
-        version = FileVersion(self, None, "/f", 10).open()
+        version = FileRevision(self, None, "/f", 10).open()
         return ExtentTable(located_in(version.first), version.page)
 
 

@@ -60,7 +60,7 @@ def restricted(parts: StateParts, key: m.KeyRecord, request: MessageT) -> Messag
 
 
 def _restricted_file(parts: StateParts, key: m.KeyRecord, file: PackedFile) -> PackedFile:
-    if file.attributes is None and (file.version > 0 or key.owner is None):  # with a version, None marks a repack
+    if file.attributes is None and (file.version > 0 or key.owner is None):  # with a revision, None marks a repack
         return file
     return replace(file, attributes=_restricted(parts, key, file))
 

@@ -83,12 +83,12 @@ class WorkingSets(dict[bytes, WorkingSet]):
         for inode in working.directories:
             self.watchers.setdefault(inode, set()).add(delegate)
 
-    def examine(self, delegate: bytes, directory: int, version: int) -> None:
-        """Prepare for a late change in a directory. If it was not watched, only its version shows other changes."""
+    def examine(self, delegate: bytes, directory: int, ctime_us: int) -> None:
+        """Prepare for a late change in a directory. If it was not watched, only its ctime shows other changes."""
         working = self[delegate]
         if directory not in working.directories:
             self.include(delegate, (directory,))
-            if version > working.revoked_us and directory in working.directories:
+            if ctime_us > working.revoked_us and directory in working.directories:
                 working.contested.add(directory)
 
     def record_removal(self, directory: int, name: str, sender: bytes) -> None:

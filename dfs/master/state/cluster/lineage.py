@@ -1,7 +1,7 @@
 """Where the replicated state came from, when it last changed, and the skips in its identifiers.
 
 A restore, an import or a rollback replaces the state with an older copy, while clients still hold inode numbers,
-versions and trash IDs of the lost state. Such an event cannot always be detected, but it always starts new master
+revisions and trash IDs of the lost state. Such an event cannot always be detected, but it always starts new master
 processes. Each master therefore skips all counters ahead the first time that it leads (docs/internals/recovery.md).
 
 Skipping only after a detected rollback would be too late, because clients reach the leader before the chunk servers do.
@@ -43,7 +43,7 @@ class Lineage:
         self.changed_ms = row.changed_ms  # the state clock at the last of them
         self.base_ms = row.base_ms  # `changed_ms` of the older copy that this incarnation began with
         self.gaps = row.gaps  # (base_ms, began_ms) of each earlier incarnation, oldest first
-        self.skipped = row.skipped  # the ranges of inode numbers and versions that skips have passed over
+        self.skipped = row.skipped  # the ranges of inode numbers and revisions that skips have passed over
         self.branches = row.branches  # (`change_count`, new counter) at each skip; see `StateSummary.branch_of`
         self.content_salt = row.content_salt  # see `content_id`; a restore keeps it
         self.rewrite_count = row.rewrite_count  # the changes that were made by compaction and erasure coding
@@ -71,7 +71,7 @@ class Lineage:
     def content_id(self, file: File) -> int:
         """Return the number that a file has in common with its copies in mirrors, until one of them is written.
 
-        The salt separates the numbers of different clusters, whose versions all start at the same value.
+        The salt separates the numbers of different clusters, whose revisions all start at the same value.
         """
         return file.attributes.origin or file.version ^ self.content_salt
 

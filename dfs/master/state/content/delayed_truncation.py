@@ -1,7 +1,7 @@
 """Computes the content of a file after a delayed truncation (`CommitFile.emptied_version`). Pure.
 
 A mount commits `> file` together with the data that follows it, so that other clients do not see an empty file. The
-truncation is nevertheless ordered at the time of the call: it removes the bytes of the emptied version, and none that
+truncation is nevertheless ordered at the time of the call: it removes the bytes of the emptied revision, and none that
 were stored since. Written bytes stay at their offsets, under the new data. Appended bytes follow both.
 
 Letting the last close win would lose the data that other clients have stored since the open. File delegations would
@@ -90,19 +90,19 @@ class Survivors:
         return size
 
 
-def survivors_of(edits: Edits, path: str, emptied_version: int, version: int, size: int) -> Survivors:
-    """Return what was stored between `emptied_version` and `version`, which has `size` bytes."""
-    later, version, size, steps = edits.trace(emptied_version, version, size, STEPS_MAX)
+def survivors_of(edits: Edits, path: str, emptied_revision: int, revision: int, size: int) -> Survivors:
+    """Return what was stored between `emptied_revision` and `revision`, which has `size` bytes."""
+    later, revision, size, steps = edits.trace(emptied_revision, revision, size, STEPS_MAX)
     if steps > STEPS_MAX:
         raise _too_late(path)
-    if version < emptied_version:
-        raise Conflict(f"{shown(path)} has never had version {emptied_version}")
-    if version > emptied_version:
-        if version < edits.first_version:
+    if revision < emptied_revision:
+        raise Conflict(f"{shown(path)} has never had version {emptied_revision}")
+    if revision > emptied_revision:
+        if revision < edits.first_revision:
             raise Unsupported(f"{shown(path)} was changed before the upgrade to feature level 5")
-        if edits.may_have_dropped(version):
+        if edits.may_have_dropped(revision):
             raise _too_late(path)
-        later.append((Edit(EditKind.WRITE, emptied_version, 0, ((0, size),), size), size))  # it replaced everything
+        later.append((Edit(EditKind.WRITE, emptied_revision, 0, ((0, size),), size), size))  # it replaced everything
         size = 0
     survivors = Survivors(size)
     for edit, size in reversed(later):

@@ -1,7 +1,7 @@
 """The most recent changes of parts of files, from which a delayed truncation or a retry learns what it must keep.
 
-Every command that gives a file a new version records an `Edit`, unless it replaces the whole content. Of a dropped
-edit one bit remains, so that its version is not taken for such a replacement.
+Every command that gives a file a new revision records an `Edit`, unless it replaces the whole content. Of a dropped
+edit one bit remains, so that its revision is not taken for such a replacement.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 
 EDITS_SIZE_MAX: Final = 4 * 1024 * 1024  # about 50,000 simple edits, which take 12 MB of memory
 _OVERHEAD: Final = 64  # what an edit counts towards that in addition to its encoded size
-BLOCK_VERSIONS: Final = 4096  # consecutive versions per block of the bitmap of dropped edits
+BLOCK_REVISIONS: Final = 4096  # consecutive revisions per block of the bitmap of dropped edits
 BLOCKS_MAX: Final = 2048  # 1 MiB
-_BLOCK_SIZE: Final = BLOCK_VERSIONS // 8
+_BLOCK_SIZE: Final = BLOCK_REVISIONS // 8
 
 
 class EditKind(enum.IntEnum):
@@ -31,7 +31,7 @@ class EditKind(enum.IntEnum):
 
 
 class Edit(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How a version was made from `old_version`."""
+    """How a revision was made from `old_version`."""
 
     kind: EditKind
     old_version: int
@@ -42,10 +42,10 @@ class Edit(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Trace(NamedTuple):
-    """The edits since `version`, which had `size` bytes. They are newest first, each with the size after it."""
+    """The edits since `revision`, which had `size` bytes. They are newest first, each with the size after it."""
 
     edits: list[tuple[Edit, int]]
-    version: int
+    revision: int
     size: int
     steps: int  # the edits, or their spans
 
@@ -56,53 +56,53 @@ _decode: Final = msgspec.msgpack.Decoder(Edit).decode
 
 class Edits:
     def __init__(self) -> None:
-        self.encoded: OrderedDict[int, bytes] = OrderedDict()  # by the version that each has made, oldest first
-        self.first_version = 0  # the next version when the cluster reached `LEVEL_EDITS`; 0 before that level
-        self.dropped: dict[int, int] = {}  # a bitmap of the versions whose edits were dropped, by block number
-        self.forgotten_version = 0  # the bitmap is complete only above this version
+        self.encoded: OrderedDict[int, bytes] = OrderedDict()  # by the revision that each has made, oldest first
+        self.first_revision = 0  # the next revision when the cluster reached `LEVEL_EDITS`; 0 before that level
+        self.dropped: dict[int, int] = {}  # a bitmap of the revisions whose edits were dropped, by block number
+        self.forgotten_revision = 0  # the bitmap is complete only above this revision
         self._size = 0
 
-    def get(self, version: int) -> Edit | None:
-        return None if (encoded := self.encoded.get(version)) is None else _decode(encoded)
+    def get(self, revision: int) -> Edit | None:
+        return None if (encoded := self.encoded.get(revision)) is None else _decode(encoded)
 
-    def trace(self, old_version: int, version: int, size: int, steps_max: int) -> Trace:
-        """Go back from `version`, which has `size` bytes, until `old_version`, a missing edit or too many steps."""
+    def trace(self, old_revision: int, revision: int, size: int, steps_max: int) -> Trace:
+        """Go back from `revision`, which has `size` bytes, until `old_revision`, a missing edit or too many steps."""
         found: list[tuple[Edit, int]] = []
         steps = 0
-        while version > old_version and steps <= steps_max and (edit := self.get(version)) is not None:
+        while revision > old_revision and steps <= steps_max and (edit := self.get(revision)) is not None:
             found.append((edit, size))
-            version, size, steps = edit.old_version, edit.old_size, steps + max(1, len(edit.written))
-        return Trace(found, version, size, steps)
+            revision, size, steps = edit.old_version, edit.old_size, steps + max(1, len(edit.written))
+        return Trace(found, revision, size, steps)
 
-    def record(self, version: int, edit: Edit) -> None:
-        if not self.first_version:
+    def record(self, revision: int, edit: Edit) -> None:
+        if not self.first_revision:
             return
-        self.encoded[version] = encoded = _encode(edit)
+        self.encoded[revision] = encoded = _encode(edit)
         self._size += _OVERHEAD + len(encoded)
         while self._size > EDITS_SIZE_MAX:
             oldest, encoded = self.encoded.popitem(last=False)
             self._size -= _OVERHEAD + len(encoded)
             self._mark_dropped(oldest)
 
-    def _mark_dropped(self, version: int) -> None:
-        if version <= self.forgotten_version:
+    def _mark_dropped(self, revision: int) -> None:
+        if revision <= self.forgotten_revision:
             return
-        block, bit = divmod(version, BLOCK_VERSIONS)
+        block, bit = divmod(revision, BLOCK_REVISIONS)
         self.dropped[block] = self.dropped.get(block, 0) | 1 << bit
         if len(self.dropped) > BLOCKS_MAX:
             del self.dropped[lowest := min(self.dropped)]
-            self.forgotten_version = (lowest + 1) * BLOCK_VERSIONS - 1
+            self.forgotten_revision = (lowest + 1) * BLOCK_REVISIONS - 1
 
-    def may_have_dropped(self, version: int) -> bool:
-        block, bit = divmod(version, BLOCK_VERSIONS)
-        return version <= self.forgotten_version or bool(self.dropped.get(block, 0) >> bit & 1)
+    def may_have_dropped(self, revision: int) -> bool:
+        block, bit = divmod(revision, BLOCK_REVISIONS)
+        return revision <= self.forgotten_revision or bool(self.dropped.get(block, 0) >> bit & 1)
 
     def restore(self, row: EditRow) -> None:
-        require(self.first_version > 0 and row.version not in self.encoded, "an edit is misplaced or repeated")
+        require(self.first_revision > 0 and row.version not in self.encoded, "an edit is misplaced or repeated")
         self.record(row.version, _decode(row.edit))
 
     def restore_bounds(self, row: EditBoundsRow) -> None:
-        self.first_version, self.forgotten_version = row.first_version, row.forgotten_version
+        self.first_revision, self.forgotten_revision = row.first_version, row.forgotten_version
 
     def dropped_rows(self) -> Iterator[tuple[int, DroppedEditsRow]]:
         for block, bits in sorted(self.dropped.items()):
@@ -149,7 +149,7 @@ EDIT_BOUNDS: Final = Table[Edits, EditBoundsRow](
     piece=EditBoundsRows,
     export_name="edit_bounds",
     export_fields={},
-    rows=lambda it: [(24, EditBoundsRow(it.first_version, it.forgotten_version))] if it.first_version else [],
+    rows=lambda it: [(24, EditBoundsRow(it.first_revision, it.forgotten_revision))] if it.first_revision else [],
     restore=Edits.restore_bounds,
     check_invariants=Edits.check_invariants,
     on_restore=UNCHANGED,
@@ -161,7 +161,7 @@ EDITS: Final = Table[Edits, EditRow](
     piece=EditRows,
     export_name="edit",
     export_fields={"edit": hex_field("edit")},
-    rows=lambda it: ((16 + len(edit), EditRow(version, edit)) for version, edit in it.encoded.items()),
+    rows=lambda it: ((16 + len(edit), EditRow(revision, edit)) for revision, edit in it.encoded.items()),
     restore=Edits.restore,
     check_invariants=Edits.check_invariants,
     on_restore=UNCHANGED,

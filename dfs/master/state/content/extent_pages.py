@@ -70,11 +70,11 @@ class PageTable:
             return self._pages[extents.PAGED.unpack(packed)[0]]
         return extent_tree.leaf(extents.expand(packed, size))
 
-    def store(self, root: Page, replication: int, chunks: ChunkReferences, layout_version: int = 0) -> bytes:
+    def store(self, root: Page, replication: int, chunks: ChunkReferences, layout_revision: int = 0) -> bytes:
         """Store the new pages of a tree, add a file's reference to it, and return that file's extent list."""
         self._store(root, replication, chunks)
         self._count(root, replication, 1)
-        return extents.PAGED.pack(root.number, root.count, layout_version)
+        return extents.PAGED.pack(root.number, root.count, layout_revision)
 
     def _store(self, page: Page, replication: int, chunks: ChunkReferences) -> None:
         if not page.number:
@@ -100,7 +100,7 @@ class PageTable:
         """Give the leaf of an exclusive path new records of the same total size, and return the file's extent list.
 
         Each page is replaced by a copy that takes over its number and references, so a reader that holds the old root
-        still sees the old version. The caller updates the references of the chunks that were added or removed.
+        still sees the old revision. The caller updates the references of the chunks that were added or removed.
         """
         old = path[-1]
         added = extents.count(records) - old.count

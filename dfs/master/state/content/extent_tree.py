@@ -1,6 +1,6 @@
 """A long extent list as an immutable B-tree of pages. Pure.
 
-A page stores lengths, not file offsets, so any subtree can be shared by other versions and other files, at any offset.
+A page stores lengths, not file offsets, so any subtree can be shared by other revisions and other files, at any offset.
 Every change has two steps: `cut` splits existing lists into extents and whole subtrees, and `build` joins such pieces
 into a new tree. Replacing a small range thus creates one page per level, and concatenation takes O(log extents).
 """

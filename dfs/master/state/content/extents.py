@@ -8,7 +8,7 @@ A list has one of four forms:
 - `RECORD`s in file order. Each stores the file offset at which its extent *ends*, so no lookup has to sum lengths.
 - `PAGED`, a reference to a tree of pages (dfs.master.state.file_extents). The other three forms are *flat*.
 
-Only `count`, `weight`, `is_paged` and `layout_version` accept a paged list.
+Only `count`, `weight`, `is_paged` and `layout_revision` accept a paged list.
 
 A record with the handle `HOLE` has no chunk and reads as zeros.
 """
@@ -26,7 +26,7 @@ EMPTY = b""
 EXTENTS_MAX = 262_144  # per flat list: 7 MiB when packed, or 16 TiB of data in 64 MiB chunks
 HOLE = ChunkHandle(bytes(ID_SIZE))  # never allocated to a chunk
 RECORD = struct.Struct("<16sIQ")  # handle, offset in the chunk, end offset in the file
-PAGED = struct.Struct("<QQQ")  # number of the root page, extent count, layout version
+PAGED = struct.Struct("<QQQ")  # number of the root page, extent count, layout revision
 Packable: TypeAlias = tuple[ChunkHandle, int, int]  # handle, offset in the chunk, length; an `Extent` qualifies
 _END = struct.Struct("<Q")
 
@@ -57,10 +57,10 @@ def weight(packed: bytes) -> int:
     return 1 if is_paged(packed) else count(packed)
 
 
-def layout_version(packed: bytes) -> int:
-    """Return the ID that a list got when compaction last changed its extents but not the file's version, or 0.
+def layout_revision(packed: bytes) -> int:
+    """Return the ID that a list got when compaction last changed its extents but not the file's revision, or 0.
 
-    Clients that page by extent index see it as the file's version (dfs.master.files.retained_extents).
+    Clients that page by extent index see it as the file's revision (dfs.master.files.retained_extents).
     """
     return int(PAGED.unpack(packed)[2]) if is_paged(packed) else 0
 

@@ -46,7 +46,7 @@ class GroupTable:
     def __init__(self) -> None:
         self._groups: dict[ChunkHandle, Group] = {}
         self._shapes: dict[tuple[Code, tuple[Slot, ...]], Shape] = {}
-        self.version = object()  # replaced by every change
+        self.change_token = object()  # replaced by every change
         self.parity_size = 0  # of all replicas
         self.weakening_count = 0  # of lost replicas and raised replication factors; not part of the replicated state
 
@@ -71,7 +71,7 @@ class GroupTable:
 
     def count(self, group: Group, members: list[tuple[Slot, int]], sign: int) -> None:
         """Add a group to its shape, or subtract it if `sign` is -1. `members` has the slot and length of each."""
-        self.version = object()
+        self.change_token = object()
         self.parity_size += sign * sum([len(slot.servers) * size for slot, size in members[-group.code.parity_count :]])
         slots, lengths = zip(*sorted(members), strict=True)
         shape = self._shapes.get((group.code, slots))

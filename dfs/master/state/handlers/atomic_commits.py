@@ -1,6 +1,6 @@
 """The handler for `CommitTogether`, which commits many files atomically.
 
-All paths, versions and the combined quota use are validated before any change. The files are then committed by
+All paths, revisions and the combined quota use are validated before any change. The files are then committed by
 `commit_many`, in which none of them can fail any more.
 """
 

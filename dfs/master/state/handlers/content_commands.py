@@ -26,7 +26,7 @@ from dfs.master.state.handlers.new_content import (
     pack_new,
     require_unreserved,
 )
-from dfs.master.state.handlers.preconditions import require_version
+from dfs.master.state.handlers.preconditions import require_revision
 from dfs.master.state.handlers.tree_commands import check_subtree, existing, modification_us, rest_ns, stat_reply
 from dfs.master.state.implicit_directories import mark_implicit, require_root
 from dfs.master.state.legacy.level1_errors import stored_text
@@ -118,13 +118,13 @@ def _commit_in_place(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     if command.version <= 0 or command.emptied_version < 0 or command.root_depth is not None or command.mtime_ms:
         raise InvalidArgument("accepts_later and emptied_version need a version, and exclude root_depth and mtime_ms")
     resolved, file = existing_file(parts, command.path)
-    require_version(parts, command, file)
+    require_revision(parts, command, file)
     content = check_content(parts, command.chunks, command.extents)
     if not command.emptied_version:
         _replace_from(parts, command, resolved, 0, content.extents, content.size)
         return stat_reply(resolved)
     if lineage.is_lost(parts, command.emptied_version):
-        raise Conflict(error_texts.VERSION_GONE(path=shown(command.path), version=command.emptied_version))
+        raise Conflict(error_texts.REVISION_GONE(path=shown(command.path), version=command.emptied_version))
     kept = survivors_of(parts.edits, command.path, command.emptied_version, file.version, file.size)
     written = tuple(Spans(span for span, _ in data_spans(content.extents)))
     end = kept.admit(written, content.size)
@@ -298,13 +298,13 @@ def resolve_file(
     parts: StateParts,
     command: m.CommitFile | m.CommitMany | m.CommitTogether | m.ComposeFile,
     path: str,
-    version: int = 0,
+    revision: int = 0,
     *,
     is_costly: bool = False,
 ) -> ResolvedPath:
-    """Resolve the path of a file to create or replace, checking the overwrite flag or the expected `version`.
+    """Resolve the path of a file to create or replace, checking the overwrite flag or the expected `revision`.
 
-    With a version the file is updated in place, under all of its names. Without one, or for an object, only this name
+    With a revision the file is updated in place, under all of its names. Without one, or for an object, only this name
     is replaced, so that `put -f` does not overwrite the other hard links of a `cp -al` backup.
 
     `is_costly` means that the command has reached its limit on hard link updates. The file's other names are then not
@@ -320,16 +320,16 @@ def resolve_file(
         raise IsADirectory(f"{shown(path)} is a directory")
     if old is not None:
         require_content(path, old)
-    if version == m.ABSENT and isinstance(command, m.CommitTogether):
+    if revision == m.ABSENT and isinstance(command, m.CommitTogether):
         if old is not None:
             raise AlreadyExists(error_texts.ALREADY_EXISTS(path=shown(path)))
-    elif version:
-        if old is None or not file_extents.has_version(old, version):
-            raise Conflict(error_texts.VERSION_GONE(path=shown(path), version=version))
+    elif revision:
+        if old is None or not file_extents.has_revision(old, revision):
+            raise Conflict(error_texts.REVISION_GONE(path=shown(path), version=revision))
     elif old is not None and not command.overwrite:
         raise AlreadyExists(error_texts.NEEDS_OVERWRITE(path=shown(path)))
     is_linked = bool(resolved.aliases) or (is_costly and old is not None and old.link_count > 1)
-    is_in_place = bool(version) and (root_depth is None or parts.level < LEVEL_OBJECT_LINKS)
+    is_in_place = bool(revision) and (root_depth is None or parts.level < LEVEL_OBJECT_LINKS)
     if is_linked and is_costly and is_in_place:
         raise too_many_links(path)
     resolved.breaks_link = is_linked and not is_in_place and not is_detached(resolved.path)

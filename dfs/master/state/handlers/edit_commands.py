@@ -24,7 +24,7 @@ from dfs.master.state.handlers.content_commands import (
     too_many_links,
 )
 from dfs.master.state.handlers.new_content import add_chunks, add_unreferenced, check_content, pack_new
-from dfs.master.state.handlers.preconditions import require_version
+from dfs.master.state.handlers.preconditions import require_revision
 from dfs.master.state.handlers.tree_commands import require_expected, stat_reply
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, Since, mutation
@@ -62,7 +62,7 @@ def _write(
     *,
     keeps_times: bool = False,
 ) -> None:
-    """Give a file a new version in which `pieces` replace the byte range `span`. An `mtime_ns` of 0 means now."""
+    """Give a file a new revision in which `pieces` replace the byte range `span`. An `mtime_ns` of 0 means now."""
     assert isinstance(resolved.node, File), "cannot set the content of a directory"
     content = copy(resolved.node)
     file_extents.replace_range(parts, content, *span, pieces)
@@ -156,7 +156,7 @@ def _range_effects(parts: StateParts, _sent: m.Message, found: m.Truncate | m.Wr
 def truncate(parts: StateParts, command: m.Truncate) -> m.StatReply:
     """Shorten a file, or extend it with a hole. Truncated content is released immediately."""
     resolved, file = existing_file(parts, command.path)
-    require_version(parts, command, file)
+    require_revision(parts, command, file)
     _check_time(command)
     if command.size > file.size and parts.level >= LEVEL_HOLES:
         return _extend_with_hole(parts, command, resolved, file)
@@ -195,7 +195,7 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
 def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
     """Overwrite a byte range with new extents. O(log extents + new extents) for a paged list."""
     resolved, file = existing_file(parts, command.path)
-    require_version(parts, command, file)
+    require_revision(parts, command, file)
     _check_time(command)
     gap = max(0, command.offset - file.size) if parts.level >= LEVEL_HOLES else 0
     if not 0 <= command.offset <= file.size + gap:

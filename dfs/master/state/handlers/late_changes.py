@@ -57,7 +57,7 @@ def is_as_expected(parts: StateParts, delegate: bytes, path: str, expected: m.Ex
     node, directory = effects.find(parts, path), effects.find(parts, paths.parent(path))
     inode = expected.directory and (0 if directory is None else directory.inode)
     if (working := parts.delegates.working_sets.get(delegate)) is not None:
-        for one in directory, node:  # before this change gives them a new version
+        for one in directory, node:  # before this change gives them a new ctime
             if isinstance(one, Directory):
                 parts.delegates.working_sets.examine(delegate, one.inode, one.ctime_us)
         entry = inode, paths.basename(path)
@@ -65,9 +65,9 @@ def is_as_expected(parts: StateParts, delegate: bytes, path: str, expected: m.Ex
             return False
     if node is None:
         return expected == m.Expected(directory=inode)
-    attributes, version = node.attributes, node.version if isinstance(node, File) else 0
-    version = expected.version if is_merged else version
-    return expected == m.Expected(node.inode, version, attributes.mode, attributes.uid, attributes.gid, inode)
+    attributes, revision = node.attributes, node.version if isinstance(node, File) else 0
+    revision = expected.version if is_merged else revision
+    return expected == m.Expected(node.inode, revision, attributes.mode, attributes.uid, attributes.gid, inode)
 
 
 def record_removals(parts: StateParts, sender: bytes) -> None:

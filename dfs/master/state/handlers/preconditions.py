@@ -11,11 +11,11 @@ from dfs.net import messages as m
 from dfs.paths import shown
 
 
-def require_version(parts: StateParts, command: m.CommitFile | m.Truncate | m.WriteRange, file: File) -> None:
-    """Raise `Conflict` unless a command accepts the current version of a file."""
-    if not command.version or file_extents.has_version(file, command.version):
+def require_revision(parts: StateParts, command: m.CommitFile | m.Truncate | m.WriteRange, file: File) -> None:
+    """Raise `Conflict` unless a command accepts the current revision of a file."""
+    if not command.version or file_extents.has_revision(file, command.version):
         return
     if not (command.accepts_later and 0 < command.version < file.version) or lineage.is_lost(parts, command.version):
         raise Conflict(
-            error_texts.VERSION_DIFFERS(path=shown(command.path), expected=command.version, version=file.version)
+            error_texts.REVISION_DIFFERS(path=shown(command.path), expected=command.version, version=file.version)
         )

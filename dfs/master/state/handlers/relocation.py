@@ -1,8 +1,8 @@
 """The command that commits compaction: repoint extents from old chunks to a chunk that holds a copy of their bytes.
 
 Chunks are immutable, so repointing an extent to a copy of its bytes is correct in any file, at any offset and at any
-time. The command therefore needs no version check. Data that a writer has replaced meanwhile no longer points into a
-copied range and is left alone. Records are changed in place, also where snapshots share them, and keep their version
+time. The command therefore needs no revision check. Data that a writer has replaced meanwhile no longer points into a
+copied range and is left alone. Records are changed in place, also where snapshots share them, and keep their revision
 and times.
 """
 

@@ -1,7 +1,7 @@
 """The command that raises the replication factor of retained files: in snapshots, the trash and the unlinked list.
 
 It works in bounded steps, like dfs.master.state.handlers.tree_steps. The trash comes before the unlinked list, to which
-its entries move when they expire. Only the factor of a file changes, not its content, times or version.
+its entries move when they expire. Only the factor of a file changes, not its content, times or revision.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.detached import TRASH_MARK, UNLINKED_MARK
 from dfs.master.state.tree.file_walk import entries_after
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below, stored_size_of
-from dfs.master.state.tree.snapshot_replication import FactorRaise, Names, versions_after
+from dfs.master.state.tree.snapshot_replication import FactorRaise, Names, paths_after
 from dfs.master.state.tree.trash import Trashed
 from dfs.master.state.tree.unlinked import Unlinked
 from dfs.net import messages as m
@@ -136,7 +136,7 @@ class _Step:
         roots = snapshots.roots_of(directory, *inner[:1])
         after = tuple(self.after.split("/")) if is_begun and self.after else top
         entries: Iterator[tuple[Names, list[Node]]]
-        entries = takewhile(lambda it: it[0][: len(top)] == top, versions_after(roots, after))
+        entries = takewhile(lambda it: it[0][: len(top)] == top, paths_after(roots, after))
         if not is_begun:
             entries = chain([(top, [node for root in roots if (node := node_below(root, top))])], entries)
         batch: defaultdict[Names, list[str]] = defaultdict(list)

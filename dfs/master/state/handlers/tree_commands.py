@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dfs import errors
 from dfs.master.state import error_texts
 from dfs.master.state.content import extents
-from dfs.master.state.file_extents import has_version
+from dfs.master.state.file_extents import has_revision
 from dfs.master.state.implicit_directories import mark_implicit
 from dfs.master.state.operations import effects, identities
 from dfs.master.state.operations.declarations import Change, Since, mutation
@@ -469,12 +469,12 @@ def rest_ns(new: NewAttributes | None) -> int:
     return 0 if new is None or new.mtime_us in (None, TIME_NOW) else NANOSECONDS[new.mtime_rest_ns % 1000]
 
 
-def require_expected(path: str, node: Node, inode: int, version: int) -> None:
-    """Raise `Conflict` unless a node has the expected inode and version. An expected value of 0 matches anything."""
+def require_expected(path: str, node: Node, inode: int, revision: int) -> None:
+    """Raise `Conflict` unless a node has the expected inode and revision. An expected value of 0 matches anything."""
     if inode not in (0, node.inode):
         raise errors.Conflict(f"{shown(path)} was replaced: expected inode {inode}, found {node.inode}")
-    if version and not (isinstance(node, File) and has_version(node, version)):
-        raise errors.Conflict(error_texts.VERSION_GONE(path=shown(path), version=version))
+    if revision and not (isinstance(node, File) and has_revision(node, revision)):
+        raise errors.Conflict(error_texts.REVISION_GONE(path=shown(path), version=revision))
 
 
 def check_subtree(node: Node, path: str) -> None:

@@ -226,7 +226,7 @@ def _apply(
     number = change.number if change.is_creation or change.is_write else None
     if number is not None and not any(start <= number < end for start, end in delegate.numbers):
         raise InvalidArgument(f"the number {number} is not reserved for this mount")
-    if is_merged := may_merge and late_changes.is_merged(parts, change):  # it gets the current time and a new version
+    if is_merged := may_merge and late_changes.is_merged(parts, change):  # it gets the current time and a new revision
         change, number = replace(change, attributes=None), None
     parts.begin_change()
     allowance, now_us, replication = (delegate.names, delegate.size), parts.now_us, parts.replication

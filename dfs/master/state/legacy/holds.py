@@ -7,8 +7,8 @@ A hold lasts at least seven days, and a client that keeps reading renews it with
 anything but a record append changes the content. `dfs admin finish-upgrade` holds every file, because any may be open.
 Compaction on request and the salvage of a damaged chunk ignore holds.
 
-The layout version (dfs.master.state.content.extents) then gives such a reader `Conflict`, so that it never mixes two
-lists. A file that has one extent before and after gets no layout version, and keeps its compact form. Its reader fails
+The layout revision (dfs.master.state.content.extents) then gives such a reader `Conflict`, so that it never mixes two
+lists. A file that has one extent before and after gets no layout revision, and keeps its compact form. Its reader fails
 once the old chunk is unreadable, and must open the file again.
 """
 
@@ -27,7 +27,7 @@ ALL_FILES: Final = 0  # in place of an inode
 
 
 class HoldTable:
-    """The holds by inode. Each covers the versions up to its own; versions increase across all files."""
+    """The holds by inode. Each covers the revisions up to its own; revisions increase across all files."""
 
     def __init__(self) -> None:
         self._holds: dict[int, HoldRow] = {}  # least recently renewed first
@@ -35,10 +35,10 @@ class HoldTable:
     def __len__(self) -> int:
         return len(self._holds)
 
-    def until_ms(self, inode: int, version: int) -> int:
-        """Return the time until which a version of a file is held, or 0."""
+    def until_ms(self, inode: int, revision: int) -> int:
+        """Return the time until which a revision of a file is held, or 0."""
         holds = self._holds.get(inode), self._holds.get(ALL_FILES)
-        return max([hold.until_ms for hold in holds if hold is not None and version <= hold.version], default=0)
+        return max([hold.until_ms for hold in holds if hold is not None and revision <= hold.version], default=0)
 
     def add(self, hold: HoldRow) -> None:
         old = self._holds.pop(hold.inode, hold)
@@ -62,7 +62,7 @@ class HoldTable:
 
 
 class HoldRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Background compaction skips the versions of a file up to `version`. Inode 0 stands for every file."""
+    """Background compaction skips the revisions of a file up to `version`. Inode 0 stands for every file."""
 
     inode: int
     version: int

@@ -26,8 +26,8 @@ LEVEL_1_TEXTS: Final[dict[Template, str]] = {
     error_texts.NOT_EMPTY: "{path} is not empty; rm -r removes it with all that is in it",
     error_texts.REMOVING_DIRECTORY: "{path} is a directory; rm -r removes it with all that is in it",
     error_texts.COPYING_DIRECTORY: "{path} is a directory; cp -r copies it with all that is in it",
-    error_texts.VERSION_GONE: "{path} changed: it has no longer version {version}",
-    error_texts.VERSION_DIFFERS: "{path} changed: it has version {version}, {expected} was expected; look again",
+    error_texts.REVISION_GONE: "{path} changed: it has no longer version {version}",
+    error_texts.REVISION_DIFFERS: "{path} changed: it has version {version}, {expected} was expected; look again",
     error_texts.SUBTREE_TOO_LARGE: (
         "{path} holds {file_count} files and {directory_count} directories, more than the {limit} that one command "
         "may touch; do it for its subdirectories one by one"

@@ -1,4 +1,4 @@
-"""The versions of the directories in which a mutation works, for its `VersionedReply`. Nothing here fails."""
+"""The ctimes of the directories in which a mutation works, for its `VersionedReply`. Nothing here fails."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ class StartDirectory(NamedTuple):
 
     inode: int
     names: tuple[str, ...]
-    version: int
+    ctime_us: int
 
-    def versions(self, parts: StateParts) -> tuple[int, int, int]:
-        """Return the inode, its earlier version, and its current one; 0 if it is no longer at its path."""
+    def ctimes(self, parts: StateParts) -> tuple[int, int, int]:
+        """Return the inode, its earlier ctime, and its current one; 0 if it is no longer at its path."""
         node = node_below(parts.namespace.root, self.names)
-        return self.inode, self.version, node.ctime_us if node is not None and node.inode == self.inode else 0
+        return self.inode, self.ctime_us, node.ctime_us if node is not None and node.inode == self.inode else 0
 
 
 def start_directories(parts: StateParts, command: m.Mutation, key: m.KeyRecord | None) -> list[StartDirectory]:

@@ -65,8 +65,8 @@ def _resolved(parts: StateParts, message: MessageT, within: Subtree | None) -> M
             found = tuple([_item_followed(parts, message, lookup, item, within) for item in value])
         if found != value:
             changes[field] = found
-    if changes and isinstance(message, m.CommitFile) and (version := _implied_version(parts, message, changes["path"])):
-        changes["version"] = version
+    if changes and isinstance(message, m.CommitFile) and (number := _implied_revision(parts, message, changes["path"])):
+        changes["version"] = number
     return msgspec.structs.replace(message, **changes) if changes else message
 
 
@@ -79,10 +79,10 @@ def _object_paths(message: m.Message) -> Iterator[str]:
             yield value
 
 
-def _implied_version(parts: StateParts, message: m.CommitFile, path: str) -> int:
-    """Return the version to expect when a commit overwrites a file addressed by inode, or 0 for other commits.
+def _implied_revision(parts: StateParts, message: m.CommitFile, path: str) -> int:
+    """Return the revision to expect when a commit overwrites a file addressed by inode, or 0 for other commits.
 
-    A commit with a version updates the file in place, under all of its hard links.
+    A commit with a revision updates the file in place, under all of its hard links.
     """
     if message.version or not message.overwrite or parts.level < LEVEL_INODES:
         return 0

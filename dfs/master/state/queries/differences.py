@@ -164,8 +164,8 @@ def diff_file(parts: StateParts, query: m.DiffFile) -> m.DiffFileReply:
     return m.DiffFileReply(tuple(found), offset if offset < new.size else None)
 
 
-def _extents(parts: StateParts, path: str, version: int) -> extent_tree.Page:
+def _extents(parts: StateParts, path: str, revision: int) -> extent_tree.Page:
     file = regular_file(parts, path)
-    if file.version != version:
-        raise Conflict(f"{shown(path)} changed: expected version {version}, found {file.version}; compare it again")
+    if file.version != revision:
+        raise Conflict(f"{shown(path)} changed: expected version {revision}, found {file.version}; compare it again")
     return parts.chunks.pages.root(file.extents, file.size)

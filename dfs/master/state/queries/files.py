@@ -20,11 +20,11 @@ from dfs.paths import shown
 
 
 def is_held(parts: StateParts, file: File) -> bool:
-    """Whether a file has a held version, or extends one by record appends. Any other change invalidates its readers."""
+    """Whether a file has a held revision, or extends one by record appends. Other changes invalidate its readers."""
     if not parts.holds:
         return False
     history = parts.tails.histories.get(file.inode)
-    oldest = history.versions[0] if history is not None and file.version in history.versions else file.version
+    oldest = history.revisions[0] if history is not None and file.version in history.revisions else file.version
     return parts.holds.until_ms(file.inode, oldest) > parts.clock_ms
 
 
@@ -45,15 +45,15 @@ def regular_file(parts: StateParts, path: str) -> File:
     return node
 
 
-def extent_window(parts: StateParts, path: str, first_extent: int, count: int, version: int) -> ExtentsView:
-    """Return up to `count` extents of a file from index `first_extent`; `version` 0 accepts any version."""
+def extent_window(parts: StateParts, path: str, first_extent: int, count: int, revision: int) -> ExtentsView:
+    """Return up to `count` extents of a file from index `first_extent`; `revision` 0 accepts any revision."""
     check_limit(count, m.LOCATE_EXTENTS_MAX)
     if first_extent < 0:
         raise errors.InvalidArgument(f"extent index must not be negative, got {first_extent}")
     node = regular_file(parts, path)
-    if version and not parts.tails.is_prefix(node, version):
+    if revision and not parts.tails.is_prefix(node, revision):
         raise errors.Conflict(
-            f"{shown(path)} changed: expected version {version}, found {node.version}; read it again from the start"
+            f"{shown(path)} changed: expected version {revision}, found {node.version}; read it again from the start"
         )
     first_offset, found = extent_tree.window(parts.chunks.pages.root(node.extents, node.size), first_extent, count)
     has_more = first_extent + count < extents.count(node.extents)

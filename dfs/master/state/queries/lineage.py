@@ -7,9 +7,9 @@ from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 
 
-def is_lost(parts: StateParts, version: int) -> bool:
-    """Return whether a version that a client has seen was issued by a state that this one has replaced."""
-    return version >= parts.namespace.next_id or any(start <= version < end for start, end in parts.lineage.skipped)
+def is_lost(parts: StateParts, revision: int) -> bool:
+    """Return whether a revision that a client has seen was issued by a state that this one has replaced."""
+    return revision >= parts.namespace.next_id or any(start <= revision < end for start, end in parts.lineage.skipped)
 
 
 def summarize(parts: StateParts, origin_ms: int = 0) -> m.StateSummary:

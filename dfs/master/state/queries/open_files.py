@@ -29,9 +29,9 @@ def check_version(parts: StateParts, message: m.CheckVersion) -> m.VersionCheck:
 
 def summarize_edits(parts: StateParts, query: m.SummarizeEdits) -> m.EditSummary:
     file = regular_file(parts, query.path)
-    edits, version, _, steps = parts.edits.trace(query.version, file.version, file.size, STEPS_MAX)
+    edits, revision, _, steps = parts.edits.trace(query.version, file.version, file.size, STEPS_MAX)
     is_emptied = any(edit.kind is EditKind.DELAYED_TRUNCATION for edit, _ in edits)
-    if is_emptied or version != query.version or steps > STEPS_MAX:
+    if is_emptied or revision != query.version or steps > STEPS_MAX:
         return m.EditSummary(min_size=0)
     written = [span for edit, _ in edits for span in edit.written]
     written += [(edit.old_size, size) for edit, size in edits if edit.kind is EditKind.APPEND]

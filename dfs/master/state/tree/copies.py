@@ -2,7 +2,7 @@
 
 An ordinary copy has the current time, inherits from its directory, and makes each name a separate file. A preserving
 copy keeps the modification times, the attributes and the hard links among the names that one command copies. The ctime
-and the version of a copy are always new, because caches and lifecycle rules rely on them.
+and the revision of a copy are always new, because caches and lifecycle rules rely on them.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ from dfs.paths import (
 )
 from dfs.rules.inheritance import Inheritance
 
-FIRST_ID = 2  # the first inode or version number to be allocated; the root has inode 1
+FIRST_ID = 2  # the first inode or revision number to be allocated; the root has inode 1
 _NAMES_EXAMINED = 8  # by `unlinked_name`, whose cost must not grow with the number of hard links
 
 
@@ -121,7 +121,7 @@ class Namespace:
         self.trash = Trash()
         self.unlinked = UnlinkedList()
         self.tails = TailTable()
-        self.next_id = FIRST_ID  # one counter for inodes and versions, so that new content never reuses a version
+        self.next_id = FIRST_ID  # one counter for inodes and revisions, so that new content never reuses a revision
         self.reserved_id: int | None = None  # while set, it takes the place of the next number
         self.index: InodeIndex | None = None  # None before feature level 3
         self.adopt: Callable[[Directory, str, Node], None] | None = None  # set while the index is being built
@@ -511,7 +511,7 @@ class Namespace:
     # --- files
 
     def create_file(self, resolved: ResolvedPath, file: File, now_us: int) -> None:
-        """Insert a new file at a vacant path and allocate its inode number, which is also its first version."""
+        """Insert a new file at a vacant path and allocate its inode number, which is also its first revision."""
         self.link(resolved, file, now_us)
         file.version = file.inode
 

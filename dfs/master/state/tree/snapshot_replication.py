@@ -24,7 +24,7 @@ from dfs.net.attributes import with_replication
 Names: TypeAlias = tuple[str, ...]  # the components of a path, relative to the root of each snapshot
 
 
-def versions_after(roots: Sequence[Directory], after: Names) -> Iterator[tuple[Names, list[Node]]]:
+def paths_after(roots: Sequence[Directory], after: Names) -> Iterator[tuple[Names, list[Node]]]:
     """Yield each path that follows `after` in any of the trees, in depth-first order, with its nodes.
 
     Entries that trees share as a whole are read once. The trees must not change during iteration.

@@ -1,7 +1,7 @@
 """The replicated state that makes record append exactly-once (docs/internals/record-append.md).
 
 A *tail* is the open chunk at the end of a file that receives appended records. This table tracks the open tails, the
-last sequence number of each appender, and the older versions of each file that are prefixes of its current content.
+last sequence number of each appender, and the older revisions of each file that are prefixes of its current content.
 
 Tails are keyed by path. A command that moves or replaces a path is refused until all tails at or below it are sealed.
 The tail of a file with hard links is registered under all of its names.
@@ -26,16 +26,16 @@ from dfs.paths import INODE_MARK, ROOT, is_below, parent, shown
 from dfs.rules.ids import ChunkHandle, ServerId
 
 OPEN_TAILS_MAX = 10_000  # files being appended to concurrently
-VERSIONS_MAX = 64  # prefix versions kept per file; a reader of one of them can continue during appends
+REVISIONS_MAX = 64  # prefix revisions kept per file; a reader of one of them can continue during appends
 APPENDERS_MAX = 200_000  # appenders across all files
-IDLE_HISTORIES_MAX = 10_000  # files without appenders whose prefix versions are still kept for readers
+IDLE_HISTORIES_MAX = 10_000  # files without appenders whose prefix revisions are still kept for readers
 
 
 class TailRecord(NamedTuple):
     """The unsealed record-append chunk of the file at `path`.
 
     `servers` is its replication chain, head first. `reserved` is the number of bytes that it reserves in quotas.
-    `serial` comes from the counter of versions, so that `lineage.is_lost` applies to it; 0 below `LEVEL_ID_SKIPS`.
+    `serial` comes from the counter of revisions, so that `lineage.is_lost` applies to it; 0 below `LEVEL_ID_SKIPS`.
     """
 
     path: str
@@ -56,12 +56,12 @@ class AppenderRecord(msgspec.Struct, gc=False):
 
 @dataclass(slots=True)
 class History:
-    """A file's record-append clients and recent versions. The content of each version is a prefix of the next.
+    """A file's record-append clients and recent revisions. The content of each revision is a prefix of the next.
 
-    A snapshot restore can bring back an older version of the inode. Appending to it discards the later versions.
+    A snapshot restore can bring back an older revision of the inode. Appending to it discards the later revisions.
     """
 
-    versions: tuple[int, ...] = ()
+    revisions: tuple[int, ...] = ()
     appenders: OrderedDict[bytes, AppenderRecord] = field(default_factory=OrderedDict)  # least recently active first
 
 
@@ -217,18 +217,18 @@ class TailTable:
             )
 
     def appended(self, inode: int, before: int, after: int) -> None:
-        """Record that version `after` of a file is version `before` plus appended records."""
+        """Record that revision `after` of a file is revision `before` plus appended records."""
         history = self.histories[inode]
-        versions = history.versions
-        known = versions[: versions.index(before) + 1] if before in versions else (before,)
-        history.versions = (*known[-VERSIONS_MAX + 1 :], after)
+        revisions = history.revisions
+        known = revisions[: revisions.index(before) + 1] if before in revisions else (before,)
+        history.revisions = (*known[-REVISIONS_MAX + 1 :], after)
 
-    def is_prefix(self, file: File, version: int) -> bool:
-        """Whether `version` is the file's current version or a known prefix of it."""
-        if version == file.version:
+    def is_prefix(self, file: File, revision: int) -> bool:
+        """Whether `revision` is the file's current revision or a known prefix of it."""
+        if revision == file.version:
             return True
         history = self.histories.get(file.inode)
-        return history is not None and history.versions[-1:] == (file.version,) and version in history.versions
+        return history is not None and history.revisions[-1:] == (file.version,) and revision in history.revisions
 
     def has_idle_appenders(self, idle_ms: int, now_ms: int) -> bool:
         return any(self._has_idle_appender(history, idle_ms, now_ms) for history in self.histories.values())
@@ -262,9 +262,9 @@ class TailTable:
         self._open[path] = self._open[path]._replace(serial=serial)
 
     def restore_history(
-        self, inode: int, versions: tuple[int, ...], appenders: Iterable[tuple[bytes, AppenderRecord]]
+        self, inode: int, revisions: tuple[int, ...], appenders: Iterable[tuple[bytes, AppenderRecord]]
     ) -> None:
-        history = self.histories.setdefault(inode, History(versions))
+        history = self.histories.setdefault(inode, History(revisions))
         for appender, item in appenders:
             history.appenders[appender] = item
             self._appender_count += 1
@@ -366,9 +366,9 @@ def _restore_serial(tails: TailTable, row: TailSerialRow) -> None:
 def _appender_rows(tails: TailTable) -> Iterator[tuple[int, AppenderRow]]:
     for inode, history in tails.histories.items():
         if not history.appenders:
-            yield 48, AppenderRow(inode, history.versions, b"", 0, (), 0)
+            yield 48, AppenderRow(inode, history.revisions, b"", 0, (), 0)
         for appender, item in history.appenders.items():
-            row = AppenderRow(inode, history.versions, appender, item.last_sequence, item.offsets, item.used_ms)
+            row = AppenderRow(inode, history.revisions, appender, item.last_sequence, item.offsets, item.used_ms)
             yield 64 + 9 * len(item.offsets), row
 
 

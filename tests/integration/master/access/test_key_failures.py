@@ -23,7 +23,7 @@ from dfs.client.write import upload
 from dfs.errors import AuthenticationFailed, NotFound, Overloaded, TokenInvalid
 from dfs.master.access import control as access_control
 from dfs.master.access import grants as key_grants
-from dfs.master.files import retained_extents as file_versions
+from dfs.master.files import retained_extents
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
@@ -153,8 +153,8 @@ def test_token_is_renewed_for_a_file_that_changed_while_it_was_open(team: DfsCli
 
 
 def test_versions_retained_for_keys_have_their_own_limit(team: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_versions, "RENEWABLE_MAX", 2)
-    monkeypatch.setattr(file_versions, "VERSIONS_MAX", 1)
+    monkeypatch.setattr(retained_extents, "RENEWABLE_MAX", 2)
+    monkeypatch.setattr(retained_extents, "REVISIONS_MAX", 1)
     with pytest.MonkeyPatch.context() as patch:
         issue_expired_tokens(patch)
         oldest, newer, newest = map(team.open, FILES)

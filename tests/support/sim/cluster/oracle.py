@@ -240,9 +240,9 @@ class Oracle:
     def task(self, node: SimMaster, name: str) -> Iterator[None]:
         """Check the status after a survey of the erasure groups that nothing has outdated."""
         cluster, began = self._cluster, self._cluster.now
-        version = cluster.chunks.groups.version
+        token = cluster.chunks.groups.change_token
         yield
-        if name == "groups" and node is cluster.leader and version is cluster.chunks.groups.version:
+        if name == "groups" and node is cluster.leader and token is cluster.chunks.groups.change_token:
             sessions, survey = node.master.reports.sessions, node.master.monitor.groups
             is_known = (
                 self.protection.is_known_dead(it) or sessions.is_confirmed(it.server_id) for it in cluster.servers

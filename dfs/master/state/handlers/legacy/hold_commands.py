@@ -11,7 +11,7 @@ from dfs.rules.feature_level import LEVEL_COMPACTION
 
 
 def hold_all(parts: StateParts, until_ms: int) -> None:
-    """Hold the current version of every file."""
+    """Hold the current revision of every file."""
     parts.holds.add(HoldRow(ALL_FILES, parts.namespace.next_id - 1, until_ms))
 
 

@@ -59,7 +59,7 @@ def test_later_bytes_keep_their_order_and_only_new_data_replaces_them(monkeypatc
     rng = Random(seed)
     for _ in range(1000):
         content, edits = data(1, rng.choice([0, 2, 4])), Edits()
-        edits.first_version = 1
+        edits.first_revision = 1
         for version in range(1, 10):
             content, edit = change(rng, edits, content, version)
             edits.record(version + 1, edit)

@@ -14,18 +14,18 @@ EDIT = Edit(EditKind.APPEND, 1, 0)
 def edits(monkeypatch):
     monkeypatch.setattr(module, "EDITS_SIZE_MAX", 0)
     made = Edits()
-    made.first_version = 1
+    made.first_revision = 1
     return made
 
 
 @pytest.mark.parametrize("blocks_max", [0, 2, 5])
 def test_a_dropped_edit_is_never_taken_for_a_put(edits, monkeypatch, blocks_max):
     monkeypatch.setattr(module, "BLOCKS_MAX", blocks_max)
-    versions = range(1, 5 * module.BLOCK_VERSIONS)
+    versions = range(1, 5 * module.BLOCK_REVISIONS)
     edited = Random(1).sample(versions, 5000)  # write-back uses versions out of order
     for version in edited:
         edits.record(version, EDIT)
-    unknown = range(1, (5 - blocks_max) * module.BLOCK_VERSIONS)
+    unknown = range(1, (5 - blocks_max) * module.BLOCK_REVISIONS)
     assert set(filter(edits.may_have_dropped, versions)) == {*edited, *unknown}
     assert len(edits.dropped) == blocks_max
 

@@ -81,9 +81,9 @@ class State(Master):
         return server not in self.state.parts.chunks.view(self.x).servers
 
     def refuses(self, command):
-        before = self.chunks.groups.version, len(self.chunks)
+        before = self.chunks.groups.change_token, len(self.chunks)
         reply = self.apply(command)
-        return isinstance(reply, m.ErrorReply) and (self.chunks.groups.version, len(self.chunks)) == before
+        return isinstance(reply, m.ErrorReply) and (self.chunks.groups.change_token, len(self.chunks)) == before
 
 
 # --- TrimReplicas
@@ -353,11 +353,11 @@ def test_no_command_of_a_careless_leader_weakens_a_chunk():
             change_environment(state, rng)
             proposed.append(arbitrary_command(state, rng))
             command = proposed[-1] if rng.random() < 0.8 else rng.choice(proposed[-20:])
-            before, version = server_losses(chunks, chunks), chunks.groups.version
+            before, token = server_losses(chunks, chunks), chunks.groups.change_token
             views = {handle: chunks.view(handle) for handle in before}
             restorable = server_losses(state.backup.parts.chunks, chunks)
             state.apply(command)
-            effects[type(command)] += version is not chunks.groups.version
+            effects[type(command)] += token is not chunks.groups.change_token
             for handle, losses in server_losses(chunks, chunks).items():
                 promised, group = factor_of(chunks, handle) - 1, chunks.group_of(handle)
                 if group and chunks.view(handle) == views[handle]:  # other members promise no more than the code does
