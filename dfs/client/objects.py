@@ -229,8 +229,9 @@ class ObjectTree:
         versions: list[KeyVersion] = []
         prefixes: list[str] = []
         while path and start is not None and (room := limit + 1 - len(versions) - len(prefixes)) > 0:
-            fields = prefix[len(above) :], start, delimiter, min(room, m.OBJECTS_PAGE_MAX), hidden, self._core.stale_ms
-            request = m.ListVersions(path, self._depth, *fields, True, after_id, is_exact)
+            inner, count, stale_ms = prefix[len(above) :], min(room, m.OBJECTS_PAGE_MAX), self._core.stale_ms
+            request = m.ListVersions(path, self._depth, inner, start, delimiter, count, hidden, stale_ms)
+            request = replace(request, with_tails=True, after_id=after_id, is_exact=is_exact)
             reply = self._sealed_page(request, m.ListVersionsReply)
             for entry, is_latest in zip(reply.entries, reply.latest, strict=True):
                 versions.append(KeyVersion(above + entry.path, entry, stamp_of(entry), is_latest))
@@ -345,9 +346,9 @@ class ObjectTree:
         gives `NotPermitted`. `bypass` overrides the governance mode, for which an access key needs the govern right.
         """
         self._require_versions()
-        fields = tuple(entries), self._depth, skip_trash, bypass
+        request = m.DeleteVersions(NO_CALL, tuple(entries), self._depth, skip_trash, bypass)
         try:
-            reply = self._core.change(lambda call: m.DeleteVersions(call, *fields), m.DeleteVersionsReply)
+            reply = self._core.change(lambda call: replace(request, call=call), m.DeleteVersionsReply)
         except (AccessDenied, InvalidName) as error:  # one entry has caused the refusal of the whole request
             if len(entries) <= 1:
                 return [error] * len(entries)
@@ -370,8 +371,9 @@ class ObjectTree:
         Raise `NotPermitted` if that weakens its lock. `bypass` permits it for a legal hold and the governance mode.
         """
         self._require_versions()
-        fields = self.path_of(key), self._depth, version_id, retention, is_held, tuple(xattrs), bypass
-        return self._core.change(lambda call: m.ChangeVersion(call, *fields), m.StatReply).status
+        path, depth = self.path_of(key), self._depth
+        request = m.ChangeVersion(NO_CALL, path, depth, version_id, retention, is_held, tuple(xattrs), bypass)
+        return self._core.change(lambda call: replace(request, call=call), m.StatReply).status
 
     def remove(self, *, hidden: str = "") -> None:
         """Permanently delete the root, atomically, if it has no files and no directories that were stored with `put`.

@@ -273,9 +273,9 @@ class Expiry:
             m.DeletedVersion(paths.join(bucket.path, key), status.version, False, stamp.version_id, status.ctime_us)
             for key, status, stamp, _ in expired
         )
-        fields = entries, len(paths.split(bucket.path)), self._settings.skip_trash
+        depth, skip_trash = len(paths.split(bucket.path)), self._settings.skip_trash
         reply = core_of(client).change(
-            lambda call: m.DeleteVersions(call, *fields, only_old=True, rules=bucket.stored_rules),
+            lambda call: m.DeleteVersions(call, entries, depth, skip_trash, only_old=True, rules=bucket.stored_rules),
             m.DeleteVersionsReply,
         )
         # A version may have been locked since the listing, and those of a mirror expire at its source.

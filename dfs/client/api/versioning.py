@@ -60,9 +60,12 @@ class Versioning:
             if allow_compliance_days:  # a leader of release 0.6 would ignore it
                 raise versions_unsupported("limits on compliance mode", LEVEL_CONSENT)
             allow_compliance_days = None
-        fields = paths.normalise(path), state, keep_s, keep_count, enable_locks, retention, bypass, inode
+        path = paths.normalise(path)
         return self._core.change(
-            lambda call: m.SetVersioning(call, *fields, allow_compliance_days), m.ListVersioningReply
+            lambda call: m.SetVersioning(
+                call, path, state, keep_s, keep_count, enable_locks, retention, bypass, inode, allow_compliance_days
+            ),
+            m.ListVersioningReply,
         ).entries[0]
 
     def lock(self, path: AnyPath, retention: m.DefaultRetention | None = None, *, bypass: bool = False) -> LockReport:

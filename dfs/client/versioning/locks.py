@@ -82,9 +82,11 @@ def _change_lock(
         return path, NotPermitted(
             f"{paths.shown(path)} is locked in governance mode; changing its mode needs --bypass-governance"
         )
-    fields = path, 0, stamp.version_id, (wanted.mode, wanted.until_ms)
+    retention = wanted.mode, wanted.until_ms
     try:
-        core_of(client).change(lambda call: m.ChangeVersion(call, *fields, bypass=changes_mode), m.StatReply)
+        core_of(client).change(
+            lambda call: m.ChangeVersion(call, path, 0, stamp.version_id, retention, bypass=changes_mode), m.StatReply
+        )
     except (NotFound, NotPermitted) as error:
         return path, error
     return None

@@ -31,11 +31,11 @@ from dfs.rules.partial_names import is_in_saved_upload
 def versioning_status(parts: StateParts, path: str) -> m.VersioningStatus:
     if (history := history_of(parts.keeper.node(path))) is None:
         return m.VersioningStatus(path, m.VersioningSettings())
-    usage = history.file_count, count_nodes(history), saturated(history.size), saturated(history.stored_size)
+    settings, is_mirrored = settings_of(history), parts.versioned[path]
+    count, names = history.file_count, count_nodes(history)
+    size, stored_size = saturated(history.size), saturated(history.stored_size)
     consent_days = consent_days_of(history) if parts.level >= LEVEL_CONSENT else 0
-    return m.VersioningStatus(
-        path, settings_of(history), parts.versioned[path], *usage, allow_compliance_days=consent_days
-    )
+    return m.VersioningStatus(path, settings, is_mirrored, count, names, size, stored_size, consent_days)
 
 
 def list_versioning(parts: StateParts, query: m.ListVersioning) -> m.ListVersioningReply:
@@ -54,8 +54,8 @@ def list_versions(parts: StateParts, request: m.ListVersions) -> m.ListVersionsR
     start: str | None = max(request.start, request.prefix)
     while start is not None and not page.is_full:
         start = page.fill(root, start)
-    found = statuses_of(page.entries), tuple(page.prefixes), start, page.open_tails(parts)
-    return m.ListVersionsReply(*found, tuple(page.latest), page.after_id)
+    entries, tails = statuses_of(page.entries), page.open_tails(parts)
+    return m.ListVersionsReply(entries, tuple(page.prefixes), start, tails, tuple(page.latest), page.after_id)
 
 
 class _VersionPage(Page[m.ListVersions]):
@@ -135,16 +135,23 @@ def _walk(root: Name, start: str, hidden: str) -> Iterator[tuple[str, Name]]:
 
 def _children(directory: Name, start: str) -> Iterator[tuple[str, Name]]:
     """Yield, in key order, the entries of a directory that can have keys from the relative key `start` on."""
+    # The key "a/" follows "a.txt", so the key of a directory waits for the names that extend its name.
+    waiting: list[tuple[str, Name]] = []  # the last has the least key
+    for text in _names_from(directory, start):
+        while waiting and waiting[-1][0] < text:
+            yield waiting.pop()
+        yield text, (name := directory.below((text,)))
+        if isinstance(name.live, Directory) or (name.past is not None and name.past.directory_count):
+            waiting.append((text + "/", name))
+    yield from reversed(waiting)
+
+
+def _names_from(directory: Name, start: str) -> Iterator[str]:
+    """Yield, in order, the names in the live tree or the history whose keys can be `start` or follow it."""
     first, slash, _ = start.partition("/")
-    ends = range(1, 1 + min(len(first), NAME_SIZE_MAX)) if not first.startswith(HISTORY_MARK) else ()
+    if not first.startswith(HISTORY_MARK):
+        for end in range(1, 1 + min(len(first), NAME_SIZE_MAX)):
+            if end == len(first) or first[end] < "/":  # as a directory, this prefix does not sort before `first`
+                yield first[:end]
     sides = [unmarked_entries(it, first + slash) for it in directory.entered() if isinstance(it, Directory)]
-    following = (name for name, _ in groupby(heapq.merge(*sides, key=itemgetter(0)), itemgetter(0)))
-    held: list[tuple[str, Name]] = []  # each name extends the one before it, so the last has the least keys
-    for names in (first[:end] for end in ends if end == len(first) or first[end] < "/"), following:
-        for text in names:
-            while held and held[-1][0] < text:
-                yield held.pop()
-            yield text, (name := directory.below((text,)))
-            if isinstance(name.live, Directory) or (name.past is not None and name.past.directory_count):
-                held.append((text + "/", name))
-    yield from reversed(held)
+    yield from (text for text, _ in groupby(heapq.merge(*sides, key=itemgetter(0)), itemgetter(0)))

@@ -157,22 +157,25 @@ class Keeper(NamedTuple):
         old = stored_stamp(file.attributes.xattrs)
         is_shared = file.link_count > 1 and not self.namespace.sharing.stamps_names
         links = self.namespace.paths_of(file.inode) if is_shared else [path]
-        names = {name: root for name in links if (root := self.roots.governing(name))}
-        if not names and old is not None:
-            self.set_stamp(self.namespace.force(path, with_aliases=is_shared), None, NO_ORIGIN)
-        if path not in names:
+        roots = {name: root for name in links if (root := self.roots.governing(name))}  # by versioned name
+        if path not in roots:
+            if not roots and old is not None:
+                self.set_stamp(self.namespace.force(path, with_aliases=is_shared), None, NO_ORIGIN)
             return
-        if len(names) > 1 and old is not None and old.time_us >= _after(self.past(path), self.now_us):
+        if len(roots) > 1 and old is not None and old.time_us >= _after(self.past(path), self.now_us):
             return  # this command has stamped it under another name
-        for name in names:
+        for name in roots:
             if name not in changed and not any(is_below(name, one) for one in changed):
                 self.keep(name, self.copy_to_keep(name, file, Effect.PUT))
-        settings = [self.settings(root) for root in names.values()]
+        settings = [self.settings(root) for root in roots.values()]
         if not lock.mode:
-            defaults = [rule.default_lock(it.retention, self.now_us // 1000) for it in settings]
-            lock = replace(max(defaults, key=lambda it: (it.mode, it.until_ms)), is_held=lock.is_held)
-        stamp = self._next_stamp(names, settings)._replace(written=written, lock=lock, since_us=since_us)
+            lock = replace(self._strongest_default_lock(settings), is_held=lock.is_held)
+        stamp = self._next_stamp(roots, settings)._replace(written=written, lock=lock, since_us=since_us)
         self.set_stamp(self.namespace.force(path, with_aliases=is_shared), stamp, origin)
+
+    def _strongest_default_lock(self, settings: Collection[VersioningSettings]) -> VersionLock:
+        defaults = [rule.default_lock(it.retention, self.now_us // 1000) for it in settings]
+        return max(defaults, key=lambda lock: (lock.mode, lock.until_ms))
 
     def set_stamp(self, resolved: ResolvedPath, stamp: Stamp | None, origin: NameOrigin | None = None) -> None:
         node = resolved.node

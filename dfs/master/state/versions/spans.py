@@ -94,5 +94,5 @@ def merged(spans: Sequence[Span], kind: PastKind, above: str = "") -> Span:
     """Return one gap that covers the times and paths of all spans. Its path begins with `above`."""
     levels = zip(*(it.path.split("/") for it in spans), strict=False)
     common = "/".join(names[0] for names in takewhile(lambda names: len(set(names)) == 1, levels))
-    period = min(it.since_us for it in spans), max(it.until_us for it in spans)
-    return Span(kind, *period, above + common, spans[0].stamp_us if len(spans) == 1 else 0)
+    since_us, until_us = min(it.since_us for it in spans), max(it.until_us for it in spans)
+    return Span(kind, since_us, until_us, above + common, spans[0].stamp_us if len(spans) == 1 else 0)
