@@ -225,7 +225,7 @@ class RemotePath(click.ParamType):  # type: ignore[type-arg]
             name, is_directory = entry.path, entry.kind is Kind.DIRECTORY
             is_hidden = (name.startswith(".") and not prefix) or (self._directories_only and not is_directory)
             if name.startswith(prefix) and not is_hidden and is_plain(name):
-                yield CompletionItem(f"{directory}{slash}{name}{'/' * is_directory}")
+                yield CompletionItem(f"{directory}{slash}{name}{'/' if is_directory else ''}")
 
 
 class TransferPath(RemotePath):

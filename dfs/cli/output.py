@@ -148,7 +148,8 @@ def size_column(size: int, *, human: bool) -> str:
 
 def local_time(time_ms: int, *, with_seconds: bool = False) -> str:
     """Format a timestamp in the local time zone, by default to the minute."""
-    return time.strftime("%Y-%m-%d %H:%M" + ":%S" * with_seconds, calendar_time(time_ms / 1000, is_local=True))
+    form = "%Y-%m-%d %H:%M:%S" if with_seconds else "%Y-%m-%d %H:%M"
+    return time.strftime(form, calendar_time(time_ms / 1000, is_local=True))
 
 
 def terminal_width(stream: TextIO) -> int | None:

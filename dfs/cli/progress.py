@@ -40,7 +40,7 @@ class Figures(NamedTuple):
         """Return as many of the figures as fit, omitting the least useful first."""
         size, percent, left = size_text(self.done), "", ""
         if self.total is not None:
-            size += f" of {size_text(max(self.done, self.total))}{'+' * self.is_counting}"
+            size += f" of {size_text(max(self.done, self.total))}{'+' if self.is_counting else ''}"
         if self.total and self.fraction is not None:
             percent = f"{int(self.fraction * 100)}%"
             if self.speed and self.done < self.total:

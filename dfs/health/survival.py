@@ -90,8 +90,8 @@ def survival(seen: Observation) -> Survival:
     elif metadata is None:
         text = sentences = ""
     else:
-        text = "each chunk has one copy; " * has_singles + _summary("the metadata", survived, fatal)
-        sentences = "Each chunk has one copy. " * has_singles + _sentences("the metadata", survived, fatal)
+        text = ("each chunk has one copy; " if has_singles else "") + _summary("the metadata", survived, fatal)
+        sentences = ("Each chunk has one copy. " if has_singles else "") + _sentences("the metadata", survived, fatal)
     if cluster.level < LEVEL_MACHINES and held and text:  # the masters know neither kernels nor disks yet
         doubt = "servers that share a machine may go unnoticed until the upgrade is finished"
         text, sentences, machines = f"{text} ({doubt})", f"{sentences} {doubt.capitalize()}.", None

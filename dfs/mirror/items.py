@@ -84,7 +84,7 @@ class Divider:
         draft, start, earlier = self.drafts.take(write)
         runs = self._runs(write, path, start, [*earlier, *self._present_version(write)])
         limits = EXTENTS_PER_CHANGE, self.batch_size
-        groups = grouped(runs, lambda run: (1, len(run.span) * (run.number == DATA)), limits)
+        groups = grouped(runs, lambda run: (1, len(run.span) if run.number == DATA else 0), limits)
         for own in groups if status.extent_count else [[]]:
             is_first, is_last = not own or not own[0].span.start, not own or own[-1].span.stop == status.size
             if is_first and not is_last:

@@ -62,7 +62,7 @@ class Omissions:
     def recorded(self) -> tuple[m.MissingEntry, ...]:
         """Return the first entries, as many as a snapshot can record."""
         entries = [
-            m.MissingEntry(_shortened(path), error.message[: _TEXT_MAX * (number < _REASONS_MAX)])
+            m.MissingEntry(_shortened(path), error.message[:_TEXT_MAX] if number < _REASONS_MAX else "")
             for number, (path, error) in enumerate(self.errors.items())
         ]
         sizes = accumulate(entry.size for entry in entries)

@@ -209,7 +209,7 @@ class _Puller:
             self._events.omitted(m.reported_path(path), error.message)
         failed = set(map(m.reported_path, self._omissions.errors))
         copied = sum(failed.isdisjoint(prefixes(path)) for path in result.differences)
-        repaired = f"; {copied} differed at the target, and were copied again" * bool(copied)
+        repaired = f"; {copied} differed at the target, and were copied again" if copied else ""
         if self._omissions.errors:
             raise summary(self._omissions.errors, "pull", f"snapshot {result.snapshot!r} has everything else{repaired}")
         if unverified:

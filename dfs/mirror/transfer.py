@@ -185,7 +185,8 @@ class Transfer:
                 error = omissions.cause(item.change.source) or m.ErrorReply(failure.code, failure.text).error()
                 omissions.add(item.owner, error)
                 self.checks_quotas = True
-                refused += [item.change.source] * (item.change.action is m.PullAction.FILE and bool(item.change.source))
+                if item.change.action is m.PullAction.FILE and item.change.source:
+                    refused.append(item.change.source)
         if refused:  # their drafts would take the room of other files
             self._commit([_Stored(edit_item(removal(draft), None)) for draft in refused], ())
 

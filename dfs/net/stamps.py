@@ -91,7 +91,8 @@ class Stamp(NamedTuple):
         return NULL_ID if self.is_null else f"{self.time_us:016x}"
 
     def encode(self) -> bytes:
-        flags = self.written | _NULL * self.is_null | _MARKER * self.is_marker | _HAS_SINCE * bool(self.since_us)
+        flags = self.written | (_NULL if self.is_null else 0) | (_MARKER if self.is_marker else 0)
+        flags |= _HAS_SINCE if self.since_us else 0
         head, lock = _HEAD.pack(self.time_us, flags) + (_SINCE.pack(self.since_us) if self.since_us else b""), self.lock
         return head if lock == UNLOCKED else head + _LOCK.pack(lock.mode, lock.until_ms, lock.is_held)
 

@@ -136,7 +136,7 @@ def machines_of(boot_ids: Mapping[str, str]) -> dict[str, str]:
     """
     hosts = {address: _host(address) for address in boot_ids}
     joined = _joined(
-        {address: [hosts[address], *[(boot_id,)] * bool(boot_id)] for address, boot_id in boot_ids.items()}
+        {address: [host, (boot_ids[address],)] if boot_ids[address] else [host] for address, host in hosts.items()}
     )
     return {address: hosts[first] for address, first in joined.items()}
 

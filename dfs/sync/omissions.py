@@ -103,5 +103,5 @@ class Omissions:
         if not kinds:
             return ""
         listed = " and ".join(filter(None, (", ".join(kinds[:-1]), kinds[-1])))
-        flags = "X" * (kinds != [_ACLS]) + "A" * (_ACLS in kinds)
+        flags = ("X" if kinds != [_ACLS] else "") + ("A" if _ACLS in kinds else "")
         return f"note: not copied: {listed}; add -{flags} to copy them"

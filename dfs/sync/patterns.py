@@ -214,7 +214,8 @@ def _translate_class(pattern: str, position: int) -> tuple[str, int] | None:
     members: list[str] = []
     while match := _CLASS_MEMBER.match(pattern, position):
         if members and pattern[position] == "]":
-            return f"(?!/)(?-i:[{'^' * is_negated}{''.join(members)}])", position + 1  # a class never ignores case
+            negation = "^" if is_negated else ""
+            return f"(?!/)(?-i:[{negation}{''.join(members)}])", position + 1  # a class never ignores case
         position = match.end()
         if match["first"] is not None:
             first = match["first"][-1]

@@ -44,4 +44,4 @@ class StepReport:
     def change(self, action: str, path: str, *, is_directory: bool) -> None:
         if self._is_verbose and path not in self._listed:
             self._listed.add(path)
-            self._transfer.reporter.planned(action, f"{path or '.'}{'/' * is_directory}")
+            self._transfer.reporter.planned(action, f"{path or '.'}{'/' if is_directory else ''}")

@@ -25,7 +25,8 @@ def calendar_time(seconds: float, *, is_local: bool) -> time.struct_time:
     except OSError:
         from datetime import UTC, datetime, timedelta  # noqa: PLC0415 - seldom needed
 
-        return (datetime.fromtimestamp(0, UTC) + timedelta(seconds=seconds - is_local * time.timezone)).timetuple()
+        offset_s = time.timezone if is_local else 0
+        return (datetime.fromtimestamp(0, UTC) + timedelta(seconds=seconds - offset_s)).timetuple()
 
 
 def boot_s() -> float:

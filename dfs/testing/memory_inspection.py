@@ -53,7 +53,7 @@ class MemoryInspection:
     def survey(
         self, path: str, *, with_tokens: bool = False, with_tails: bool = False, page_size: int = 0
     ) -> Iterator[SurveyFilesReply]:
-        self.check("survey" + " with tokens" * with_tokens + " and tails" * with_tails, path)
+        self.check("survey" + (" with tokens" if with_tokens else "") + (" and tails" if with_tails else ""), path)
         below = path.rstrip("/") + "/"
         files = sorted(file for file in self.files() if file[0] == path or file[0].startswith(below))
         if not files and path != "/":

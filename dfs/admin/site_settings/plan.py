@@ -331,7 +331,7 @@ def _deletions(rules: Collection[lifecycle.Rule]) -> Iterator[str]:
             when = f"from {utc_time(rule.date_ms)[:10]} on" if rule.date_ms else f"after {count_text(rule.days, 'day')}"
             yield f"DELETES {files} {when} (rule {rule.id!r})"
         if rule.noncurrent_days:
-            beyond = f" beyond the newest {rule.noncurrent_count}" * bool(rule.noncurrent_count)
+            beyond = f" beyond the newest {rule.noncurrent_count}" if rule.noncurrent_count else ""
             when = f"after {count_text(rule.noncurrent_days, 'day')}{beyond}"
             yield f"DELETES unlocked old versions{under} {when} (rule {rule.id!r})"
         if rule.upload_days:

@@ -55,7 +55,7 @@ def versioning_text(saved: Versioning) -> str:
     facts = (
         saved.state,
         expiry and f"expiry {expiry}",
-        "object lock" * saved.object_lock,
+        "object lock" if saved.object_lock else "",
         retention,
         _consent_text(saved),
     )

@@ -95,7 +95,7 @@ def maintenance(cli: Cli, switch: str, name: str, duration_s: float, as_json: bo
         output.message(f"{reply.name} is in maintenance until {output.local_time(reply.until_ms)}")
         if reply.single_count:
             chunks = output.count_text(reply.single_count, "chunk")
-            coded = ", or a member that their erasure group cannot spare" * _has_groups(cli)
+            coded = ", or a member that their erasure group cannot spare" if _has_groups(cli) else ""
             output.message(
                 f"{chunks} will be unreadable while this server is down: it has the only live replica{coded}"
             )
@@ -118,7 +118,8 @@ def remove(cli: Cli, name: str, is_forced: bool, as_json: bool) -> None:
         output.print_json(asdict(reply))
         return
     lost = output.count_text(reply.lost_count, "chunk has", "chunks have")
-    end = f"; {lost} no replica now{' and cannot be decoded' * _has_groups(cli)}" if reply.lost_count else ""
+    coded = " and cannot be decoded" if reply.lost_count and _has_groups(cli) else ""
+    end = f"; {lost} no replica now{coded}" if reply.lost_count else ""
     output.message(f"removed {reply.name} and {output.count_text(reply.replica_count, 'replica')}{end}")
 
 

@@ -183,7 +183,7 @@ class _Printer:
     def _chunk_text(self, verdict: ChunkVerdict, length: int) -> str:
         chunk = verdict.chunk
         what = "being appended to" if chunk.is_open else f"len={length} crc={chunk.crc:08x}"
-        what += " inline" * chunk.is_inline
+        what += " inline" if chunk.is_inline else ""
         text = f"{chunk.handle.hex()} {what} live={verdict.good_count} goal={chunk.goal}"
         if (group := verdict.group) is not None:
             text += f" code={group.code} server_losses={group.server_losses} rack_losses={group.rack_losses}"

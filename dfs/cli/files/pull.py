@@ -269,7 +269,7 @@ def promote_command(cli: Cli, directory: str, as_json: bool) -> None:
         cli.warn_once(f"the mirror also has a newer snapshot, which the source had removed; to use it: {command}")
     if done.missing_count:
         count, names = output.count_text(done.missing_count, "entry is", "entries are"), map(paths.shown, done.missing)
-        more = ", and others" * (done.missing_count > len(done.missing))
+        more = ", and others" if done.missing_count > len(done.missing) else ""
         cli.warn_once(f"{count} missing or out of date: {', '.join(names)}{more}")
     if done.is_suspect:
         command = f"dfs fsck --verify {shell_quote(path)}"

@@ -57,7 +57,8 @@ def _with_headers(cli: Cli, paths: tuple[str, ...], failures: Failures, quiet: b
     found = list(operands(cli, paths, failures))
     for index, operand in enumerate(found):
         if len(found) > 1 and not quiet:
-            sys.stdout.buffer.write(encode_name(f"{chr(10) * (index > 0)}==> {operand.shown} <==\n"))
+            separator = "\n" if index else ""
+            sys.stdout.buffer.write(encode_name(f"{separator}==> {operand.shown} <==\n"))
         yield operand
 
 

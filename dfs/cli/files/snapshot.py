@@ -231,7 +231,8 @@ def snapshot_diff(
         path = output.display(change.path) + ("/" if change.entry_kind is Kind.DIRECTORY else "")
         source = f"{output.display(change.source)} -> " if change.source else ""
         output.line(f"{_SIGNS[change.kind]}  {source}{path}")
-        output.lines(f"     {it.length} bytes at {it.offset}{' (hole)' * it.is_hole}" for it in ranges_of(change) or ())
+        ranges = ranges_of(change) or ()
+        output.lines(f"     {it.length} bytes at {it.offset}{' (hole)' if it.is_hole else ''}" for it in ranges)
 
 
 def _print_paths(found: Iterable[str], is_raw: bool, as_json: bool) -> None:

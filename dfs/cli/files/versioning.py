@@ -192,12 +192,13 @@ def _whole_days(option: str, duration_s: float, days_min: int) -> int:
 
 def _settings_text(root: VersioningStatus) -> str:
     settings, retention = root.settings, root.settings.retention
-    clauses = [f"versioning is {settings.state.name.lower()}{' at the source of this mirror' * root.is_mirrored}"]
+    where = " at the source of this mirror" if root.is_mirrored else ""
+    clauses = [f"versioning is {settings.state.name.lower()}{where}"]
     days, rest = divmod(settings.keep_s * 1000, DAY_MS)
     age = output.duration_text(settings.keep_s) if rest else count_text(days, "day")
     newest = f"the newest {settings.keep_count} of each file"
     if settings.keep_s:
-        clauses.append(f"old versions expire after {age}{f', except {newest}' * bool(settings.keep_count)}")
+        clauses.append(f"old versions expire after {age}{f', except {newest}' if settings.keep_count else ''}")
     elif settings.state is not VersioningState.OFF:
         clauses.append(f"old versions expire, except {newest}" if settings.keep_count else "no expiry is set")
     if retention.mode:
@@ -278,7 +279,7 @@ def _state_text(version: Version) -> str:
     lock = version.stamp.lock
     state = "deleted" if version.is_marker else "current" if version.is_latest else "old"
     until = f", locked until {output.local_time(lock.until_ms)}" if lock.mode else ""
-    return f"{state}{until}{', legal hold' * lock.is_held}"
+    return f"{state}{until}{', legal hold' if lock.is_held else ''}"
 
 
 @versions_command.command("restore", cls=Command)
@@ -349,7 +350,7 @@ def _require_single(cli: Cli, path: str) -> None:
     if is_tree:
         deleted = deleted_below_text(cli.client, path)
         raise click.UsageError(
-            f"{path!r} is a directory; add --at TIME to restore its files{f', or {deleted}' * bool(deleted)}"
+            f"{path!r} is a directory; add --at TIME to restore its files{f', or {deleted}' if deleted else ''}"
         )
 
 
@@ -365,7 +366,7 @@ def _listing_hint(cli: Cli, path: str) -> Iterator[None]:
 def _print_restored(cli: Cli, path: str, at_ms: int, report: VersionsReport, *, dry_run: bool, as_json: bool) -> None:
     if dry_run and not as_json:
         for action, name, source in report.steps:
-            output.line(f"{action:7} {display(name)}{f' from {display(source)}' * bool(source)}")
+            output.line(f"{action:7} {display(name)}{f' from {display(source)}' if source else ''}")
     failures = cli.failures()
     for name, error in report.failures:
         failures.add(error, name)
@@ -377,7 +378,7 @@ def _print_restored(cli: Cli, path: str, at_ms: int, report: VersionsReport, *, 
         output.message(
             f"{display(path)} as of {when}{source}: {count_text(report.restored_count, 'file')} restored, "
             f"{report.removed_count} deleted, {report.unchanged_count} unchanged{_failed_text(failures)}"
-            f"{' (dry run)' * dry_run}"
+            f"{' (dry run)' if dry_run else ''}"
         )
     if report.directory_count and not dry_run:
         created = count_text(report.directory_count, "missing directory", "missing directories")

@@ -142,6 +142,6 @@ def getmerge_command(cli: Cli, paths: tuple[str, ...], newline: bool) -> None:
                 found = [path_rules.join(operand.path, one.path) for one in below if one.kind is Kind.FILE]
             for path in found:
                 cli.client.get(path, stream)
-                stream.write(b"\n" * newline)
+                stream.write(b"\n" if newline else b"")
         stream.flush()
         failures.finish()  # raises inside the block, so no partial target is created

@@ -81,7 +81,8 @@ def _missing_state(seen: Observation, cluster: GetClusterStatusReply) -> Finding
     sections = () if seen.config is None else seen.config.masters
     locations = ", ".join(f"{master.name} in {master.data_dir}" for master in sections)
     expected = f" (they expect their state here: {locations})" if locations else ""
-    save = " Copy the new files with `dfs get -r`, because a recovery discards them." * bool(cluster.space.file_count)
+    has_files = cluster.space.file_count > 0
+    save = " Copy the new files with `dfs get -r`, because a recovery discards them." if has_files else ""
     todo = (
         f"do not store anything or erase any disk.{save} If the masters' disks are only unmounted, stop all masters,"
         f" mount their disks{expected}, and start them again; all files then reappear. Otherwise {RECOVER_HINT}. To go"

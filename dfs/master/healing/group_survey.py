@@ -76,7 +76,7 @@ class GroupSurvey:
         counted = self._counts[losses.servers, losses.domains, str(shape.code)]
         counted[0] += count
         promise = promised_losses(0, shape.code.parity_count, len(self.server_set.domain_sizes))
-        self._homeless_count += count * bool(health.homeless)
+        self._homeless_count += count if health.homeless else 0
         if health.is_degraded:
             self._degraded_count += count
         elif losses.domains < promise.domains:
@@ -93,7 +93,8 @@ class GroupSurvey:
     def _count_repairs(self, shape: Shape, health: GroupHealth) -> None:
         totals, count = self.totals, len(shape.ids)
         totals.deferred_count += count * len(health.deferred)
-        totals.misplaced_count += count * any(copy.work is Work.SPREAD and bool(copy.targets) for copy in health.copies)
+        if any(copy.work is Work.SPREAD and copy.targets for copy in health.copies):
+            totals.misplaced_count += count
         for member in {copy.member for copy in health.copies if copy.work is Work.COPY}:
             losses = health.losses_of(member).servers
             if losses == UNREADABLE:

@@ -689,7 +689,7 @@ class OpenFiles:
             if not (files := self._writers(content)):
                 content.described = None
             for handle, file in files.items():
-                mode = os.O_RDWR | os.O_APPEND * file.is_appending | os.O_DIRECT * file.is_direct
+                mode = os.O_RDWR | (os.O_APPEND if file.is_appending else 0) | (os.O_DIRECT if file.is_direct else 0)
                 status, writers = content.described or content.status, content.writers.ids
                 note = HandleNote(node.id, mode, status, writers=writers, is_stale=content.is_stale)
                 file.slot = self._handover.save_handle(handle, 0, note, file.slot)

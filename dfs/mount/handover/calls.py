@@ -291,7 +291,8 @@ class CallJournal(Interceptor):
     ) -> tuple[m.Message, bool]:
         reply, was_resent = send(call.message, deadline)
         call.was_resent = (is_resent or was_resent) and isinstance(reply, m.ErrorReply)
-        slot = self._records.put(REPLY, call.slots[0], reply.type_code | RESENT * call.was_resent, m.encode(reply))
+        code = reply.type_code | (RESENT if call.was_resent else 0)
+        slot = self._records.put(REPLY, call.slots[0], code, m.encode(reply))
         call.reply, call.slots = reply, [*call.slots, slot]
         operation.slots.append(slot)
         return reply, was_resent

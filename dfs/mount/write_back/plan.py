@@ -71,10 +71,10 @@ def _create(context: Context, message: m.CreateFile | m.MakeDirectory) -> Plan:
         new = replace(new, creator=context.credentials.owner)
     default = rules.default_mode(kind)
     inheritance = rules.inheritance_of(_attributes(directory))
-    made = rules.new_entry(inheritance, default, context.replication * is_file, new, link)
+    made = rules.new_entry(inheritance, default, context.replication if is_file else 0, new, link)
     _require_permitted(context, message, new, made)
     number, kind = context.number, Kind.FILE if is_file else Kind.DIRECTORY
-    empty = FileStatus(path, kind, len(link), 0, 0, number, number * is_file, made.replication, 0, link=link)
+    empty = FileStatus(path, kind, len(link), 0, 0, number, number if is_file else 0, made.replication, 0, link=link)
     status = _changed(context, empty, made, _mtime_ns(context, new))
     action = m.Action.CREATE_FILE if is_file else m.Action.MAKE_DIRECTORY
     change = m.DeferredChange(action, (path,), (_expected(None, directory.inode),), context.time_us, number, new, link)

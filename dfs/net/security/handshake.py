@@ -159,7 +159,8 @@ class Handshake:
         self._is_proved = False  # the acceptor's proof has been verified
         generation = identity.generation
         if role is Role.ACCEPTOR:
-            generation = _REJECTS_OLD * (not accepts_old) | _TLS_EVERYWHERE * (is_encrypted and is_tls_everywhere)
+            generation = 0 if accepts_old else _REJECTS_OLD
+            generation |= _TLS_EVERYWHERE if is_encrypted and is_tls_everywhere else 0
         self._own = _Hello(
             HELLO_MAGIC, *versions, role, identity.secret_number, nonce, identity.key_id or _NODE, generation
         )

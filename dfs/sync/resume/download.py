@@ -98,7 +98,7 @@ def _equal_blocks(core: Core, file: _PartialFile, progress: FileProgress, revisi
             yield block
         else:
             file.clear(block)
-        progress.saved.advance(len(block) * is_equal)
+        progress.saved.advance(len(block) if is_equal else 0)
 
 
 class _PartialFile(NewFile):

@@ -173,7 +173,7 @@ def _check_undelete(parts: StateParts, subtree: Subtree, key: m.KeyRecord, reque
 
 def _denied(key: m.KeyRecord, rights: int, path: str, reason: str) -> AccessDenied:
     names = m.KeyRights(rights).names
-    lacks = f"lacks the {' and '.join(names)} right{'s' * (len(names) > 1)} on" if names else "has no rights on"
+    lacks = f"lacks the {' and '.join(names)} right{'s' if len(names) > 1 else ''} on" if names else "has no rights on"
     return AccessDenied(f"access key {key.name!r} {lacks} {shown(path)}: {reason}", right=",".join(names), path=path)
 
 

@@ -39,7 +39,7 @@ FORGET_STEP_MAX: Final = 200  # names per `ForgetPast`
 
 
 def _needs_to_delete(request: m.DeleteVersions) -> Sequence[Need]:
-    rights = WRITE | GOVERN * request.bypass
+    rights = WRITE | (GOVERN if request.bypass else 0)
     return [Need(rights, entry.path, is_entry=True) for entry in request.entries] or [Need(rights)]
 
 
@@ -184,7 +184,7 @@ def expire_versions(parts: StateParts, command: ExpireVersions) -> m.Done:
     m.ForgetPast,
     since=LEVEL_TIMELINES,
     paths={"path": LITERAL},
-    rights=Rights(lambda it: [Need(LIST | WRITE | GOVERN * it.bypass, it.path)]),
+    rights=Rights(lambda it: [Need(LIST | WRITE | (GOVERN if it.bypass else 0), it.path)]),
     seals=False,
     changes={},
     shares=(),
@@ -210,7 +210,7 @@ def forget_past(parts: StateParts, command: m.ForgetPast) -> m.TreeStepReply:
     m.ChangeVersion,
     since=LEVEL_VERSIONS,
     paths={"path": LITERAL},
-    rights=Rights(lambda it: [Need(WRITE | GOVERN * it.bypass, it.path)]),
+    rights=Rights(lambda it: [Need(WRITE | (GOVERN if it.bypass else 0), it.path)]),
     seals=True,
     changes={"path": Change.ENTRY},
     shares=(),

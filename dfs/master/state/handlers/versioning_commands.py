@@ -28,7 +28,7 @@ KEEP_COUNT_MAX: Final = 1_000_000
 
 def _needs(request: m.SetVersioning) -> list[Need]:
     governs = request.bypass or request.allow_compliance_days is not None
-    return [Need(READ | LIST | WRITE | GOVERN * governs, request.path)]
+    return [Need(READ | LIST | WRITE | (GOVERN if governs else 0), request.path)]
 
 
 @mutation(
