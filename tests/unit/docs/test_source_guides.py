@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import configparser
 import re
 from pathlib import Path
 
@@ -40,6 +41,18 @@ def test_layout_lists_every_package_and_only_existing_subpackages() -> None:
     listed = {ROOT / package.strip(" `"): _NAME.findall(subpackages) for package, _, subpackages in rows}
     assert set(listed) == {path.parent for path in ROOT.glob("dfs/*/__init__.py")}
     assert not [package / name for package, names in listed.items() for name in names if not (package / name).is_dir()]
+
+
+def test_diagram_shows_the_layers_of_the_import_contract() -> None:
+    contracts = configparser.ConfigParser()
+    contracts.read(ROOT / ".importlinter")
+    layers = [line.split(" | ") for line in contracts["importlinter:contract:dfs"]["layers"].strip().splitlines()]
+    section = (ROOT / "docs/internals/architecture.md").read_text("utf-8").partition("\n## Source layout\n")[2]
+    rows = [re.findall(r"\b([a-z]\w*)(?:\.py)?", line) for line in section.splitlines() if line.startswith("│")]
+    row_of = {name: number for number, row in enumerate(rows) for name in row}
+    assert set(row_of) == {name for layer in layers for name in layer} - {"__main__", "moved"}
+    drawn = [number for layer in layers for number in sorted(row_of[name] for name in layer if name in row_of)]
+    assert drawn == sorted(drawn)
 
 
 @pytest.mark.parametrize(("page", "package"), [("architecture.md", "dfs/master"), ("mount.md", "dfs/mount")])
