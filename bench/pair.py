@@ -22,12 +22,12 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.groups import Plan, measure
+from bench.harness.checkouts import ROOT, python_path
 from bench.harness.figures import Figure, Report, quartiles
 from bench.harness.signals import exit_on_signals, signals_blocked
 from bench.report.table import machine_line, noise_lines, number
 from dfs.errors import DfsError
 
-ROOT: Final = Path(__file__).resolve().parent.parent
 TURN: Final = b"turn\n"
 END_WAIT_S: Final = 60.0  # time to stop a cluster and remove its files
 HEADINGS: Final = ("workload", "clients", "subject", "other", "this", "this is", "quartiles")
@@ -39,15 +39,14 @@ class Side:
     def __init__(self, name: str, checkout: Path, plan: Plan, directory: Path) -> None:
         self._name = name
         self._report = directory / f"{name}.json"
-        code = directory / name  # exposes only the checkout's `dfs` package, not its `bench`
+        code = directory / name
         code.mkdir()
-        (code / "dfs").symlink_to(checkout.resolve() / "dfs")
         (directory / "plan.json").write_bytes(msgspec.json.encode(plan))
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "bench.pair", str(directory / "plan.json"), str(self._report)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            env={**os.environ, "PYTHONPATH": f"{code}{os.pathsep}{ROOT}"},
+            env={**os.environ, "PYTHONPATH": python_path(checkout, code)},
         )
 
     def __enter__(self) -> Side:

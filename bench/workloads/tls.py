@@ -37,13 +37,13 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Final
 
+from bench.harness.checkouts import ROOT, python_path
 from bench.harness.machine import noise_checked
 from dfs.client.rpc.connections import ReadRules
 from dfs.config import MIB
 from dfs.net.sockets import tune
 from dfs.testing.cluster import ClusterUnderTest
 
-ROOT: Final = Path(__file__).resolve().parents[2]
 LARGE_SIZE: Final = 64 * MIB  # one chunk
 REPLICAS: Final = 3
 CALLS: Final = {"stat": 40, "read 4 KiB": 20, "touch": 15, "put 32 KiB": 5}  # per turn
@@ -176,8 +176,7 @@ def serve_side(side: str) -> None:
 def started_side(side: str, checkout: Path) -> Iterator[Measure]:
     """Start a side with the `dfs` package of `checkout`, and yield a function that measures one workload."""
     with tempfile.TemporaryDirectory() as code:
-        Path(code, "dfs").symlink_to(checkout.resolve() / "dfs")
-        environ = {**os.environ, "PYTHONPATH": f"{code}{os.pathsep}{ROOT}"}
+        environ = {**os.environ, "PYTHONPATH": python_path(checkout, Path(code))}
         command = [sys.executable, "-P", "-m", "bench.workloads.tls", "--side", side]
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environ, text=True
