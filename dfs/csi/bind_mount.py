@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import ctypes
-import os
 import tempfile
 from pathlib import Path
 from typing import Final
 
 from dfs.mount.device import DEFAULTS, MS_REMOUNT, Mount, call_error, detach_all, mount_flags
 from dfs.mount.options import parse_options, without_unknown
+from dfs.system.mounts import call_mount
 
 MS_BIND: Final = 4096
 
@@ -31,6 +30,5 @@ def bind(source: Mount, target: Path, *, is_read_only: bool) -> None:
 
 
 def _bind(source: Path, target: Path, flags: int = 0) -> None:
-    arguments = os.fsencode(source), os.fsencode(target), None, ctypes.c_ulong(MS_BIND | flags), None
-    if ctypes.CDLL(None, use_errno=True).mount(*arguments):
-        raise call_error(ctypes.get_errno(), "mount", target)
+    if number := call_mount(source, target, None, MS_BIND | flags):
+        raise call_error(number, "mount", target)

@@ -25,6 +25,7 @@ from typing import Final
 from dfs import paths
 from dfs.errors import ConfigError, InvalidArgument, LocalFileError, Unsupported
 from dfs.mount.options import DEFAULT_LABEL, MountOptions, split_source
+from dfs.system.mounts import call_mount, parse_mountinfo, read_mounts
 
 DEVICE: Final = Path("/dev/fuse")
 FILE_SYSTEM_TYPE: Final = "fuse.dfs"  # the file system type in /proc/mounts
@@ -59,7 +60,6 @@ _CANNOT_ASK: Final = (
         {errno.ENOTCONN, errno.ECONNABORTED, errno.EOPNOTSUPP, errno.ENODATA, errno.EACCES, errno.EPERM}
     )
 )
-_ESCAPED: Final = re.compile(r"\\([0-7]{3})")  # a space, tab, newline or backslash in /proc/self/mountinfo
 _USER: Final = re.compile(r"\buser_id=(\d+)")
 
 
@@ -90,30 +90,16 @@ class Mount:
 def mounts() -> list[Mount]:
     """Return the dfs mounts of this mount namespace."""
     found = []
-    for line in _mount_table():
-        fields, _, rest = line.partition(" - ")
-        kind, source, words = rest.split(" ", 2)
-        if kind == FILE_SYSTEM_TYPE:
-            _, _, device, _, mount_point, options = fields.split(" ")[:6]
-            number = device.partition(":")[2]
-            user = _USER.search(words)
-            found.append(
-                Mount(Path(_unescaped(mount_point)), _unescaped(source), number, options, int(user[1]) if user else 0)
-            )
+    for it in read_mounts():
+        if it.kind == FILE_SYSTEM_TYPE:
+            number, user = it.device.partition(":")[2], _USER.search(it.super_options)
+            found.append(Mount(Path(it.point), it.source, number, it.options, int(user[1]) if user else 0))
     return found
-
-
-def _mount_table() -> list[str]:
-    try:
-        return Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape").splitlines()
-    except FileNotFoundError:  # not Linux, so dfs cannot be mounted
-        return []
 
 
 def device_at(mount_point: Path) -> str:
     """Return the device number of the topmost file system on a mount point, or "" if there is none."""
-    rows = (line.split(" ") for line in reversed(_mount_table()))
-    return next((fields[2] for fields in rows if Path(_unescaped(fields[4])) == mount_point), "")
+    return next((it.device for it in reversed(read_mounts()) if Path(it.point) == mount_point), "")
 
 
 def detach_own(mount_point: Path, fd: int, device: str) -> None:
@@ -146,11 +132,7 @@ def mount_point_names() -> set[str]:
     for process in filter(lambda path: path.name.isdigit(), Path("/proc").iterdir()):
         with contextlib.suppress(OSError):  # the process has exited
             lines.update((process / "mountinfo").read_bytes().split(b"\n")[:-1])
-    return {paths.basename(_unescaped(paths.decode_name(line.split(b" ")[4]))) for line in lines}
-
-
-def _unescaped(text: str) -> str:
-    return _ESCAPED.sub(lambda match: chr(int(match[1], 8)), text)
+    return {paths.basename(paths.decode_name(os.fsencode(it.point))) for it in parse_mountinfo(b"\n".join(lines))}
 
 
 def mounted_at(mount_point: Path) -> Path:
@@ -210,11 +192,9 @@ def mount(mount_point: Path, source: str, options: MountOptions = DEFAULTS) -> i
         os.close(fd)
         return _mount_by_helper(mount_point, source, [*words, *mount_flags(options)])
     data = ",".join([f"fd={fd},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()}", *words])
-    libc = ctypes.CDLL(None, use_errno=True)
-    arguments = (os.fsencode(text) for text in (source, mount_point, FILE_SYSTEM_TYPE))
-    if libc.mount(*arguments, ctypes.c_ulong(sum(mount_flags(options).values())), os.fsencode(data)):
+    if number := call_mount(source, mount_point, FILE_SYSTEM_TYPE, sum(mount_flags(options).values()), data):
         os.close(fd)
-        raise call_error(ctypes.get_errno(), "mount", mount_point)
+        raise call_error(number, "mount", mount_point)
     return fd
 
 
@@ -238,9 +218,8 @@ def remount(mount_point: Path, options: MountOptions, *, is_fake: bool = False) 
         return
     if options.is_read_only:
         _wait_until_stored(resolved)
-    flags = ctypes.c_ulong(MS_REMOUNT | sum(mount_flags(options).values()))
-    if ctypes.CDLL(None, use_errno=True).mount(None, os.fsencode(resolved), None, flags, None):
-        raise call_error(ctypes.get_errno(), "remount", resolved)
+    if number := call_mount(None, resolved, None, MS_REMOUNT | sum(mount_flags(options).values())):
+        raise call_error(number, "remount", resolved)
 
 
 def enter_namespace(namespace: str) -> None:

@@ -16,7 +16,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-import re
 import stat
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -31,11 +30,11 @@ from dfs.rules.formatting import shell_quote
 from dfs.runtime.log import get_logger
 from dfs.system import users
 from dfs.system.files import PRIVATE_MODE, Sync, make_directory, publish_file, replace_file
+from dfs.system.mounts import MOUNT_TABLE, parse_mountinfo
 
 NEW_DISK_FILE: Final = "new-disk"  # created by the operator: this directory replaces a lost disk
 STAMP_FILE: Final = "last-start"
 RECORDS_MAX: Final = 1000  # far more than a machine has data directories; the oldest records are deleted
-MOUNT_TABLE: Final = Path("/proc/self/mountinfo")
 _MACHINE_ID: Final = Path("/etc/machine-id")
 _RECORD_MODE: Final = PRIVATE_MODE | stat.S_ISVTX  # systemd-tmpfiles does not expire files with the sticky bit
 _ROOT: Final = Path("/")
@@ -47,7 +46,7 @@ log = get_logger(__name__)
 class Mount:
     """The directory `root` of the file system `device`, mounted at `point`."""
 
-    device: bytes
+    device: str
     root: Path
     point: Path
 
@@ -67,17 +66,14 @@ def parse_mounts(mountinfo: bytes) -> list[Mount]:
     `ReadWritePaths=`, whether or not its disk is mounted.
     """
 
-    def path(field: bytes) -> Path:
-        return Path(os.fsdecode(re.sub(rb"\\([0-3][0-7]{2})", lambda it: bytes([int(it[1], 8)]), field)))
-
     def is_self_bind(mount: Mount, parent: Mount | None) -> bool:
         if parent is None or parent.device != mount.device or not mount.point.is_relative_to(parent.point):
             return False
         return mount.point != _ROOT and mount.root == parent.root / mount.point.relative_to(parent.point)
 
-    rows = [line.split(b" ") for line in mountinfo.split(b"\n") if line and b" - autofs " not in line]
-    mounts = {row[0]: Mount(row[2], path(row[3]), path(row[4])) for row in rows}
-    return [mounts[row[0]] for row in rows if not is_self_bind(mounts[row[0]], mounts.get(row[1]))]
+    rows = [row for row in parse_mountinfo(mountinfo) if row.kind != "autofs"]
+    mounts = {row.mount_id: Mount(row.device, Path(row.root), Path(row.point)) for row in rows}
+    return [mounts[row.mount_id] for row in rows if not is_self_bind(mounts[row.mount_id], mounts.get(row.parent_id))]
 
 
 def mount_points_of(real_paths: Iterable[Path], mounts: Sequence[Mount]) -> set[Path]:

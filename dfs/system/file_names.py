@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from dfs.system.host import IS_WINDOWS
+from dfs.system.mounts import read_mounts
 
 WINDOWS_PATH_MAX: Final = 223  # MAX_PATH of 260, less the NUL and the 36 characters that a temporary name adds
 UNIX_PATH_MAX: Final = 4095 if sys.platform == "linux" else 987  # bytes; PATH_MAX of 1024, likewise
@@ -129,8 +130,5 @@ def is_foreign(device: int) -> bool:
     if sys.platform == "linux":
         with contextlib.suppress(OSError):
             number = f"{os.major(device)}:{os.minor(device)}"
-            rows = os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).split("\n")[:-1]
-            return any(
-                row.split()[2] == number and row.partition(" - ")[2].split()[0] in _FOREIGN_TYPES for row in rows
-            )
+            return any(it.device == number and it.kind in _FOREIGN_TYPES for it in read_mounts())
     return sys.platform != "linux"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import importlib.metadata
 import os
-import re
 import shlex
 import shutil
 import socket
@@ -32,6 +31,7 @@ from dfs.runtime.clock import Deadline
 from dfs.runtime.data_mounts import NEW_DISK_FILE
 from dfs.system import users
 from dfs.system.files import Sync, publish_file
+from dfs.system.mounts import unescaped
 
 COMMAND_TIMEOUT_S: Final = 180.0  # `systemctl start` waits for network-online.target, for up to two minutes
 LISTEN_WAIT_S: Final = 30.0
@@ -183,8 +183,7 @@ def _mount_points(table: Path) -> list[Path]:
         rows = [line.split() for line in table.read_bytes().splitlines()]
     except FileNotFoundError:
         return []
-    escaped = [row[1] for row in rows if len(row) > 1 and not row[0].startswith(b"#")]
-    return [Path(os.fsdecode(re.sub(rb"\\([0-3][0-7]{2})", lambda it: bytes([int(it[1], 8)]), x))) for x in escaped]
+    return [Path(unescaped(os.fsdecode(row[1]))) for row in rows if len(row) > 1 and not row[0].startswith(b"#")]
 
 
 def _properties(unit: str) -> dict[str, str]:

@@ -24,6 +24,7 @@ from dfs.net.sockets import NAME_WAIT_S, is_own_address, loopback_address_of
 from dfs.rules.addresses import split_address
 from dfs.runtime.data_mounts import find_unmounted
 from dfs.system.host import IS_LINUX
+from dfs.system.mounts import read_mounts
 from dfs.system.users import HAS_OWNERS
 
 SYNC_WAIT_S = 10.0  # for a measurement, after which the disk counts as hanging
@@ -31,7 +32,6 @@ _PROC = Path("/proc")
 _DEVICES = Path("/sys/dev/block")
 _VIRTUAL_DISKS = ("vd", "xvd", "nbd", "rbd", "loop", "dm-", "zd")  # devices whose underlying medium is unknown
 _VIRTUAL_VENDORS = frozenset({"QEMU", "VMware", "Msft", "VBOX", "Google", "AMAZON", "Nutanix"})
-_MOUNT_FIELDS_MIN = 10  # fields per line of mountinfo
 _TEXT_SIZE_MAX = 1 << 20  # bytes read from one file in /proc
 _Mount = tuple[str, frozenset[str]]  # file system type and mount options
 
@@ -177,15 +177,10 @@ def _is_spinning(device: int) -> bool | None:
 def _mounts() -> dict[int, _Mount]:
     """Return the mounted file systems by device number."""
     found: dict[int, _Mount] = {}
-    for line in _text(_PROC / "self" / "mountinfo").splitlines():
-        words = line.split()
-        if len(words) < _MOUNT_FIELDS_MIN or "-" not in words:
-            continue
-        major, _, minor = words[2].partition(":")
-        kind = words[words.index("-") + 1 :]
-        options = frozenset(words[5].split(",")) | frozenset(kind[2].split(",") if len(kind) > 2 else ())
-        if major.isdigit() and minor.isdigit():
-            found[os.makedev(int(major), int(minor))] = kind[0], options
+    with suppress(OSError):
+        for it in read_mounts():
+            major, minor = map(int, it.device.split(":"))
+            found[os.makedev(major, minor)] = it.kind, frozenset(f"{it.options},{it.super_options}".split(","))
     return found
 
 
