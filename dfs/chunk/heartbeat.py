@@ -384,11 +384,11 @@ class DeletionOrders:
     """A deduplicated queue of replicas to delete, filled by any thread and drained by one."""
 
     def __init__(
-        self, store: ChunkStore, delete_all: Callable[[Iterable[ChunkHandle], IsOrdered, OnError], int] | None = None
+        self, store: ChunkStore, delete_all: Callable[[Iterable[ChunkHandle], IsOrdered, OnError], int]
     ) -> None:
-        """`delete_all` is the store's way to let deletions share an fsync, if it has one."""
+        """`delete_all` deletes a batch of the store's replicas, as `FileStore.delete_all` does."""
         self._store = store
-        self._delete_all = delete_all or self._delete_singly
+        self._delete_all = delete_all
         self._waiting: dict[ChunkHandle, Callable[[], bool]] = {}
         self._damaged: Sequence[tuple[m.DeleteDamaged, Callable[[], bool]]] = ()
         self._checked: set[ChunkHandle] = set()  # their orders have left the queue, but can still be cancelled
@@ -454,15 +454,6 @@ class DeletionOrders:
             if not (is_safe() and handle in self._checked):
                 return  # the next checks may time out too, and the deletions so far must not wait for them
             yield handle
-
-    def _delete_singly(self, handles: Iterable[ChunkHandle], _is_ordered: IsOrdered, on_error: OnError) -> int:
-        count = 0
-        for handle in handles:
-            try:
-                count += self._store.delete(handle)
-            except errors.DfsError as error:
-                on_error(handle, error)
-        return count
 
     def _delete_damaged(self) -> None:
         while True:

@@ -7,18 +7,34 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from types import TracebackType
 
 from dfs.chunk.storage.layout import Footer
 from dfs.chunk.storage.replicas import BlockSequence, Pace, Replica, ReplicaChanges, ReplicaWriter, Space
-from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DiskFull
+from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFull
 from dfs.net.parts import DiskReport
 from dfs.rules.checksum import Buffer, EdgeChecksumCache, first_bad_block
 from dfs.rules.ids import ChunkHandle, ServerId, id_text
 from dfs.runtime.clock import SYSTEM_CLOCK, Clock
 from dfs.system.syscalls import memfd_create
+
+
+def delete_each(
+    delete: Callable[[ChunkHandle], bool],
+    handles: Iterable[ChunkHandle],
+    _is_ordered: Callable[[ChunkHandle], bool],
+    on_error: Callable[[ChunkHandle, DfsError], None],
+) -> int:
+    """`FileStore.delete_all` for a store whose deletions take effect at once, so that none waits to be cancelled."""
+    count = 0
+    for handle in handles:
+        try:
+            count += delete(handle)
+        except DfsError as error:
+            on_error(handle, error)
+    return count
 
 
 class MemoryReader:
@@ -125,6 +141,14 @@ class MemoryStore:
                 self._used -= entry[2].length
             self.changes.removed(handle)
         return entry is not None
+
+    def delete_all(
+        self,
+        handles: Iterable[ChunkHandle],
+        is_ordered: Callable[[ChunkHandle], bool],
+        on_error: Callable[[ChunkHandle, DfsError], None],
+    ) -> int:
+        return delete_each(self.delete, handles, is_ordered, on_error)
 
     def verify(self, handle: ChunkHandle, pace: Pace | None = None) -> bool:
         with self.open(handle) as opened:

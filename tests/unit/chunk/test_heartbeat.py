@@ -168,7 +168,7 @@ def make_heartbeats(
     cluster: ClusterFacts | None = None,
     clock: Clock = SYSTEM_CLOCK,
 ) -> Iterator[tuple[Heartbeats, DeletionOrders]]:
-    orders = DeletionOrders(store)
+    orders = DeletionOrders(store, store.delete_all)
     leader = LeaderConnection(addresses, KEY)
     heartbeats = Heartbeats(
         store=store,
@@ -391,7 +391,7 @@ def test_copy_order_cancels_a_pending_deletion(store: MemoryStore) -> None:
 @pytest.mark.guarantee("Needed replicas are never removed")
 @pytest.mark.parametrize("is_new_leader", [False, True])
 def test_deletion_can_be_cancelled_while_its_keeper_verifies(store: MemoryStore, is_new_leader: bool) -> None:
-    held, orders = put(store), DeletionOrders(store)
+    held, orders = put(store), DeletionOrders(store, store.delete_all)
 
     def verify_slowly() -> bool:
         orders.clear() if is_new_leader else orders.cancel([held.handle])
@@ -408,7 +408,7 @@ def test_registration_carries_the_boot_id(store: MemoryStore) -> None:
 
 
 def test_pending_deletions_are_bounded_and_deduplicated(store: MemoryStore) -> None:
-    orders = DeletionOrders(store)
+    orders = DeletionOrders(store, store.delete_all)
     handles = [ChunkHandle(number.to_bytes(16, "big")) for number in range(ORDERS_WAITING_MAX + 5)]
     orders.add(handles)
     orders.add(handles[:10])

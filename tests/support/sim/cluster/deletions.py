@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
@@ -10,6 +11,7 @@ from dfs.chunk.heartbeat import DeletionOrders, queue_orders
 from dfs.errors import DfsError
 from dfs.net import messages as m
 from dfs.rules.ids import ChunkHandle
+from tests.support.doubles.memory_store import delete_each
 from tests.support.sim.cluster.lockstep import LockstepThread
 from tests.support.sim.cluster.network import call
 
@@ -31,10 +33,9 @@ class SimDeletions(DeletionOrders):
             verify_on=lambda keeper, handle, token: wait(self._verify_on(keeper, m.VerifyReplica(handle, token))),
         )
         store = SimpleNamespace(
-            delete=lambda handle: wait(server.delete(handle, self._ordered_s)),
             delete_damaged=lambda handle, **how: wait(server.delete_damaged(handle, self._ordered_s, **how)),
         )
-        super().__init__(store)
+        super().__init__(store, partial(delete_each, lambda handle: wait(server.delete(handle, self._ordered_s))))
 
     def receive(self, reply: m.HeartbeatReply | m.ChunkReportReply, asked_s: float) -> None:
         """Execute the orders in the reply to a request that was sent at `asked_s`."""

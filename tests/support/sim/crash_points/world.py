@@ -324,7 +324,7 @@ class _ServerTasks:
 
     def __init__(self, cluster: MemoryCluster, server: MemoryChunkServer, clock: Clock) -> None:
         masters = [master.address for master in cluster.config.masters]
-        self._orders = DeletionOrders(server.store)
+        self._orders = DeletionOrders(server.store, server.store.delete_all)
         self._leader = LeaderConnection(masters, cluster.key)
         self._replicator = Replicator(server.store, cluster.key, server.address)
         self._heartbeats = Heartbeats(
