@@ -41,6 +41,7 @@ from dfs.client.read.open_file import DfsFile
 from dfs.client.repacking import RepackReport, run_compaction
 from dfs.client.rpc.cluster_search import find_access
 from dfs.client.rpc.connections import READ_RULES, ClusterAccess, ReadRules, read_rules
+from dfs.client.rpc.paging import paged
 from dfs.client.settings import Settings, settings_path
 from dfs.client.transactions import Transaction
 from dfs.client.unpacking import Unpacker, UnpackEvents, UnpackItem
@@ -517,14 +518,8 @@ class DfsClient(NamespaceCalls):
 
     def locate_many(self, path: AnyPath) -> Iterator[m.LocateManyReply]:
         """Yield pages of the entries below a directory with their chunk locations, each directory before its files."""
-        path, after = paths.normalise(path), ""
-        while True:
-            message = m.LocateMany(path, after, stale_ms=self._stale_ms, takes_inline=True)
-            reply = self._look(message, m.LocateManyReply)
-            yield reply
-            if not reply.has_more or not reply.files:
-                return
-            after = reply.files[-1].path
+        request = m.LocateMany(paths.normalise(path), stale_ms=self._stale_ms, takes_inline=True)
+        yield from paged(self._look, request, m.LocateManyReply)
 
     @overload
     def get_many(self, pages: Iterable[AnyPath]) -> dict[str, bytes]: ...

@@ -16,6 +16,7 @@ from dfs.client.calls.trees import TreeCalls
 from dfs.client.calls.undelete import undelete
 from dfs.client.calls.versions import Version, find_versions
 from dfs.client.core import Core
+from dfs.client.rpc.paging import paged
 from dfs.client.watch.polling import Watcher
 from dfs.client.watch.table import WatchEvent
 from dfs.errors import (
@@ -107,24 +108,22 @@ class NamespaceCalls(LockCalls, TreeCalls):
         The order is depth first and sorted by name, with each directory before its contents. Entries deleted during the
         walk may be omitted. If `path` is a file, yield only that file.
         """
-        root, after, has_more = self.stat(path), "", True
+        root, has_begun = self.stat(path), False
         if root.kind is Kind.FILE:
             yield root.path, root
             return
-        while has_more:
-            try:
-                page = self._look(m.ListTree(root.path, after, m.LIST_LIMIT_MAX, self._stale_ms), m.ListDirectoryReply)
-            except (NotFound, NotADirectory):
-                if not after:
-                    raise
-                return
-            except Unsupported:  # the master is too old for ListTree
-                yield from self._walk_by_directory(root.path)
-                return
-            for entry in page.entries:
-                full = paths.join(root.path, entry.path)
-                yield full, msgspec.structs.replace(entry, path=full)
-            after, has_more = page.entries[-1].path if page.entries else "", page.has_more
+        request = m.ListTree(root.path, "", m.LIST_LIMIT_MAX, self._stale_ms)
+        try:
+            for page in paged(self._look, request, m.ListDirectoryReply):
+                has_begun = True
+                for entry in page.entries:
+                    full = paths.join(root.path, entry.path)
+                    yield full, msgspec.structs.replace(entry, path=full)
+        except (NotFound, NotADirectory):
+            if not has_begun:
+                raise
+        except Unsupported:  # the master is too old for ListTree
+            yield from self._walk_by_directory(root.path)
 
     def list_directories(self, path: AnyPath, start: str = "") -> m.ListDirectoriesReply:
         """Return one page of a recursive listing of `path`, in the compact columnar form that `dfs sync` uses.
@@ -332,12 +331,8 @@ class NamespaceCalls(LockCalls, TreeCalls):
         yield from self._trash_after(0)
 
     def _trash_after(self, after: int) -> Iterator[TrashEntry]:
-        while True:
-            reply = self._ask(m.ListTrash(after), m.ListTrashReply)
+        for reply in paged(self._ask, m.ListTrash(after), m.ListTrashReply):
             yield from reply.entries
-            if not reply.has_more or not (reply.entries or reply.after):
-                return
-            after = reply.after or reply.entries[-1].trash_id
 
     def empty_trash(self, trash_id: int = 0) -> m.EmptyTrashReply:
         """Delete one trash entry, or all if `trash_id` is 0; return their count and total size.

@@ -9,6 +9,7 @@ from dfs.client import DfsClient
 from dfs.client.diff.pages import MasterDiffer
 from dfs.client.diff.trees import by_path
 from dfs.client.namespace import core_of
+from dfs.client.rpc.paging import paged
 from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.mirror.history import History
 from dfs.mirror.plan import is_equal
@@ -49,12 +50,9 @@ class Site:
 
     def history(self) -> History:
         found: list[m.IdentifiedSnapshot] = []
-        while True:
-            request = m.ListOrigins(self.directory, found[-1].status.name if found else "")
-            reply = self.core.ask(request, m.ListOriginsReply)
+        for reply in paged(self.core.ask, m.ListOrigins(self.directory), m.ListOriginsReply):
             found += reply.entries
-            if not reply.has_more:
-                return History(tuple(found), reply.time_ms, reply.position, reply.is_suspect)
+        return History(tuple(found), reply.time_ms, reply.position, reply.is_suspect)
 
     def store_settings(self, stored: m.Origin | None, retention: m.Retention, max_age_s: int) -> None:
         """Give all snapshots of a mirror these settings, unless `stored` has them."""

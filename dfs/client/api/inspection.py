@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 from dfs import paths
 from dfs.client.rpc.connections import ChannelPool, exchange
 from dfs.client.rpc.masters import Caller, Calls, Masters
+from dfs.client.rpc.paging import paged
 from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError, DiskFailed, NotADirectory, NotFound, Overloaded
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
@@ -70,22 +72,11 @@ class Inspection(Caller):
 
         Raise `NotFound` if `path` does not exist. If it is deleted during the listing, the listing ends.
         """
-        path, after, extents_done = paths.normalise(path), "", 0
-
-        def ask() -> m.SurveyFilesReply:
-            message = m.SurveyFiles(path, after, extents_done, page_size, with_tokens, with_tails, takes_inline=True)
-            return self._ask(message, m.SurveyFilesReply)
-
-        page = ask()
-        while True:
-            yield page
-            if not page.has_more or (page.after, page.extents_told) == (after, extents_done):
-                return
-            after, extents_done = page.after, page.extents_told
-            try:
-                page = ask()
-            except (NotFound, NotADirectory):
-                return
+        request = m.SurveyFiles(paths.normalise(path), "", 0, page_size, with_tokens, with_tails, takes_inline=True)
+        replies = paged(self._ask, request, m.SurveyFilesReply)
+        yield next(replies)
+        with suppress(NotFound, NotADirectory):
+            yield from replies
 
     def verify(
         self, path: str, page: m.SurveyFilesReply, *, skip: Container[tuple[ChunkHandle, ServerId]] = ()

@@ -11,6 +11,7 @@ from typing import Final
 from dfs import paths
 from dfs.client.calls.attributes import creator
 from dfs.client.rpc.masters import Caller, Calls, Masters
+from dfs.client.rpc.paging import paged
 from dfs.errors import DeadlineExceeded, InvalidArgument, Unsupported
 from dfs.net import messages as m
 from dfs.net.key_file import KeyFile
@@ -123,12 +124,8 @@ class Keys(Caller):
 
     def list(self) -> builtins.list[m.KeyRecord]:
         """Return all keys, including revoked ones, sorted by name and creation time."""
-        found: builtins.list[m.KeyRecord] = []
-        while True:
-            reply = self._ask(m.ListKeys(found[-1].key_id if found else b""), m.ListKeysReply)
-            found += reply.keys
-            if not reply.has_more:
-                return sorted(found, key=lambda key: (key.name, key.created_ms))
+        found = (key for reply in paged(self._ask, m.ListKeys(), m.ListKeysReply) for key in reply.keys)
+        return sorted(found, key=lambda key: (key.name, key.created_ms))
 
     def now_ms(self) -> int:
         """Return the time by which the masters expire keys, for `KeyRecord.status`."""

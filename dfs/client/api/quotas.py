@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller
+from dfs.client.rpc.paging import paged
 from dfs.errors import InvalidArgument
 from dfs.net import messages as m
 from dfs.net.parts import QuotaStatus
@@ -43,10 +44,5 @@ class Quotas(Caller):
         yield from self._pages(path, is_effective=True)
 
     def _pages(self, path: str, *, is_effective: bool) -> Iterator[QuotaStatus]:
-        path, after = paths.normalise(path), ""
-        while True:
-            reply = self._ask(m.ListQuotas(path, after, is_effective), m.ListQuotasReply)
+        for reply in paged(self._ask, m.ListQuotas(paths.normalise(path), "", is_effective), m.ListQuotasReply):
             yield from reply.entries
-            if not reply.has_more or not reply.entries:
-                return
-            after = reply.entries[-1].path

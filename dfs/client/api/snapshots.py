@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
@@ -15,6 +16,7 @@ from dfs.client.diff import trees
 from dfs.client.diff.pages import MasterDiffer, changed_ranges
 from dfs.client.diff.trees import Listing as Listing  # noqa: PLC0414 - part of the API
 from dfs.client.rpc.masters import Caller, Calls, Masters, Progress
+from dfs.client.rpc.paging import paged
 from dfs.errors import InvalidArgument, NotFound, Unsupported
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, SnapshotStatus
@@ -69,13 +71,8 @@ class Snapshots(Caller):
 
     def list(self, path: str = "/") -> Iterator[SnapshotStatus]:
         """Yield the snapshots of a directory and of all directories below it, sorted by directory and name."""
-        path, after = paths.normalise(path), ("", "")
-        while True:
-            reply = self._ask(m.ListSnapshots(path, *after), m.ListSnapshotsReply)
+        for reply in paged(self._ask, m.ListSnapshots(paths.normalise(path)), m.ListSnapshotsReply):
             yield from reply.entries
-            if not reply.has_more or not reply.entries:
-                return
-            after = reply.entries[-1].directory, reply.entries[-1].name
 
     def space(self, *, progress: Progress = None) -> m.SnapshotSpace:
         """Have the leader compute how much space each snapshot of the cluster holds. This needs the cluster secret.
@@ -83,19 +80,15 @@ class Snapshots(Caller):
         The time grows with the number of files; `progress` is called while it lasts. Raise `Unsupported` if the leader
         runs release 0.4 or an earlier one.
         """
-        entries: tuple[m.SnapshotUsage, ...] = ()
-        while True:
-            after = (entries[-1].snapshot.directory, entries[-1].snapshot.name) if entries else ("", "")
-            try:
-                reply = self._run_task(m.MeasureSnapshots(*after), m.MeasureSnapshotsReply, progress)
-            except Unsupported:
-                raise Unsupported(
-                    "the leader runs a release that cannot measure single snapshots; upgrade the masters, or see "
-                    "`dfs df` for the total"
-                ) from None
-            entries += reply.space.entries
-            if not reply.has_more:
-                return replace(reply.space, entries=entries)
+        ask = partial(self._run_task, progress=progress)
+        try:
+            replies = list(paged(ask, m.MeasureSnapshots(), m.MeasureSnapshotsReply))
+        except Unsupported:
+            raise Unsupported(
+                "the leader runs a release that cannot measure single snapshots; upgrade the masters, or see "
+                "`dfs df` for the total"
+            ) from None
+        return replace(replies[-1].space, entries=tuple(entry for reply in replies for entry in reply.space.entries))
 
     def set_schedule(
         self,
@@ -139,16 +132,9 @@ class Snapshots(Caller):
 
     def schedules(self, path: str = "/") -> Iterator[m.ScheduleStatus]:
         """Yield the snapshot schedules of a directory and of all directories below it, sorted by directory."""
-        path, after = paths.normalise(path), ""
-        while True:
-            try:
-                reply = self._ask(m.ListSchedules(path, after), m.ListSchedulesReply)
-            except Unsupported:  # the masters predate schedules
-                return
-            yield from reply.entries
-            if not reply.has_more or not reply.entries:
-                return
-            after = reply.entries[-1].directory
+        with suppress(Unsupported):  # the masters predate schedules
+            for reply in paged(self._ask, m.ListSchedules(paths.normalise(path)), m.ListSchedulesReply):
+                yield from reply.entries
 
     def changes(self, directory: str, old: str, new: str = "") -> Iterator[Change]:
         """Yield the changes from snapshot `old` to snapshot `new` (default: the live directory), sorted by path.
@@ -193,16 +179,9 @@ class Snapshots(Caller):
 
     def mirrors(self, path: str = "/") -> Iterator[m.MirrorStatus]:
         """Yield the mirrors at and below a directory, sorted by directory. `dfs.mirror.pull` creates one."""
-        path, after = paths.normalise(path), ""
-        while True:
-            try:
-                reply = self._ask(m.ListMirrors(path, after), m.ListMirrorsReply)
-            except Unsupported:  # the masters predate mirrors
-                return
-            yield from reply.entries
-            if not reply.has_more:
-                return
-            after = reply.entries[-1].directory
+        with suppress(Unsupported):  # the masters predate mirrors
+            for reply in paged(self._ask, m.ListMirrors(paths.normalise(path)), m.ListMirrorsReply):
+                yield from reply.entries
 
     def _differ(self, directory: str, old: str, new: str) -> tuple[trees.Differ, bool]:
         """Return the comparison of two snapshots, and whether the attributes of the directory itself differ."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any, TypeAlias
 
+from dfs.client.rpc.paging import paged
 from dfs.errors import Unsupported
 from dfs.net import messages as m
 from dfs.rules.feature_level import LEVEL_VERSIONS
@@ -18,13 +20,6 @@ def versions_unsupported(what: str = "file versions", level: int = LEVEL_VERSION
 
 def list_roots(ask: Ask, path: str, *, is_effective: bool) -> Iterator[m.VersioningStatus]:
     """Yield the versioned directories at and below a path, or with `is_effective` the one at or above it."""
-    after = ""
-    while True:
-        try:
-            reply: m.ListVersioningReply = ask(m.ListVersioning(path, after, is_effective), m.ListVersioningReply)
-        except Unsupported:  # masters of an earlier release have none
-            return
-        yield from reply.entries
-        if not reply.has_more:
-            return
-        after = reply.entries[-1].path
+    with suppress(Unsupported):  # masters of an earlier release have none
+        for reply in paged(ask, m.ListVersioning(path, "", is_effective), m.ListVersioningReply):
+            yield from reply.entries

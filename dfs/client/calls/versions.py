@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from dfs import paths
 from dfs.client.calls.attributes import normalized_status
 from dfs.client.calls.versioning import Ask, list_roots
+from dfs.client.rpc.paging import paged
 from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, SnapshotStatus, TrashEntry
@@ -120,19 +121,13 @@ def versions_below(ask: Ask, directory: str) -> Iterator[Version]:
 
 
 def _listed(ask: Ask, request: m.ListVersions) -> Iterator[Version]:
-    while True:
-        try:
-            reply: m.ListVersionsReply = ask(request, m.ListVersionsReply)
-        except Unsupported:  # masters of an earlier release have none
-            return
-        for entry, is_latest in zip(reply.entries, reply.latest, strict=True):
-            if entry.kind is Kind.FILE:
-                path, stamp = paths.join(request.path, entry.path), stamp_of(entry)
-                status = None if stamp.is_marker else replace(entry, path=version_path(path, stamp.version_id))
-                yield Version(path, stamp.time_us // 1000, status, stamp=stamp, is_latest=is_latest)
-        if reply.next is None:
-            return
-        request = replace(request, start=reply.next, after_id=reply.after_id)
+    with suppress(Unsupported):  # masters of an earlier release have none
+        for reply in paged(ask, request, m.ListVersionsReply):
+            for entry, is_latest in zip(reply.entries, reply.latest, strict=True):
+                if entry.kind is Kind.FILE:
+                    path, stamp = paths.join(request.path, entry.path), stamp_of(entry)
+                    status = None if stamp.is_marker else replace(entry, path=version_path(path, stamp.version_id))
+                    yield Version(path, stamp.time_us // 1000, status, stamp=stamp, is_latest=is_latest)
 
 
 def _live(path: str) -> str:
@@ -178,16 +173,11 @@ def _target(ask: Ask, link: FileStatus) -> str:
 
 
 def in_trash(ask: Ask, path: str) -> Iterator[tuple[TrashEntry, Version]]:
-    after = 0
-    while True:
-        reply: m.ListTrashReply = ask(m.ListTrash(after, containing=path), m.ListTrashReply)
+    for reply in paged(ask, m.ListTrash(containing=path), m.ListTrashReply):
         for entry, found in zip_longest(reply.entries, reply.statuses):
             if entry.path == path or (entry.kind is Kind.DIRECTORY and paths.is_below(path, entry.path)):
                 status = None if found is None or found.path else normalized_status(found, path)
                 yield entry, Version(path, entry.deleted_ms, status, trash_entry=entry)
-        if not reply.has_more or not (reply.entries or reply.after):
-            return
-        after = reply.after or reply.entries[-1].trash_id
 
 
 def _in_snapshots(ask: Ask, routes: list[_Route]) -> Iterator[Version]:
@@ -209,18 +199,12 @@ def _in_snapshots(ask: Ask, routes: list[_Route]) -> Iterator[Version]:
 
 def _candidates(ask: Ask, directory: str, path: str) -> Iterator[tuple[SnapshotStatus, _Candidate]]:
     request = m.ListSnapshots(directory, inner=_inner(directory, path) or paths.ROOT)
-    while True:
-        try:
-            reply: m.ListSnapshotsReply = ask(request, m.ListSnapshotsReply)
-        except (NotFound, NotADirectory):  # the directory has just been removed or renamed
-            return
-        for snapshot, status in zip_longest(reply.entries, reply.statuses):
-            if snapshot.directory != directory:
-                return  # release 0.4 goes on with the subdirectories
-            yield snapshot, _Candidate(path, status, bool(reply.statuses) and not (status and status.path))
-        if not reply.has_more:
-            return
-        request = m.ListSnapshots(directory, directory, reply.entries[-1].name, request.inner)
+    with suppress(NotFound, NotADirectory):  # the directory has just been removed or renamed
+        for reply in paged(ask, request, m.ListSnapshotsReply):
+            for snapshot, status in zip_longest(reply.entries, reply.statuses):
+                if snapshot.directory != directory:
+                    return  # release 0.4 goes on with the subdirectories
+                yield snapshot, _Candidate(path, status, bool(reply.statuses) and not (status and status.path))
 
 
 def _inner(directory: str, path: str) -> str:

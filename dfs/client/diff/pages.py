@@ -8,6 +8,7 @@ from typing import Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from dfs.client.rpc.paging import paged
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 
@@ -44,8 +45,5 @@ class MasterDiffer:
 
 def changed_ranges(ask: Ask, request: m.DiffFile) -> Iterator[m.ChangedRange]:
     """Yield the ranges of all pages in order."""
-    offset: int | None = request.offset
-    while offset is not None:
-        reply = ask(replace(request, offset=offset), m.DiffFileReply)
+    for reply in paged(ask, request, m.DiffFileReply):
         yield from reply.ranges
-        offset = reply.next_offset

@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 
 from dfs import paths
 from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.rpc.paging import paged
 from dfs.client.versioning.lookup import root_of
 from dfs.errors import DfsError, InvalidArgument, NotFound, NotPermitted
 from dfs.net import messages as m
@@ -112,10 +113,7 @@ def survey_locks(client: NamespaceCalls, roots: Sequence[m.VersioningStatus], no
 
 def _pages(client: NamespaceCalls, root: str, directory: str) -> Iterator[_Page]:
     """Yield the current files below a directory that can be locked, with one request per page."""
-    start: str | None = ""
-    while start is not None:
-        request = m.ListObjects(directory, 0, start=start, limit=PAGE_SIZE, hidden=UPLOADS)
-        reply = core_of(client).ask(request, m.ListObjectsReply)
+    request = m.ListObjects(directory, 0, limit=PAGE_SIZE, hidden=UPLOADS)
+    for reply in paged(core_of(client).ask, request, m.ListObjectsReply):
         files = ((paths.join(directory, it.path), it) for it in reply.entries if it.kind is Kind.FILE)
-        start = reply.next
-        yield {path: stamp_of(it) for path, it in files if not is_temporary(path, root)}, start is not None
+        yield {path: stamp_of(it) for path, it in files if not is_temporary(path, root)}, reply.next is not None

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from dfs import paths
 from dfs.client.calls.versions import Version, in_trash
 from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.rpc.paging import paged
 from dfs.client.versioning.lookup import by_name, entry_at, history
 from dfs.client.versioning.past import PastTree, Source
 from dfs.errors import Conflict, NotFound, Unsupported
@@ -51,26 +52,22 @@ def _sealing(path: str, call: CallId) -> m.AppendExtents:
 
 
 def _records(client: NamespaceCalls, top: str, at_us: int) -> Iterator[m.PastRecord]:
-    cursor: tuple[str, bool] | None = "", False
-    while cursor is not None:
-        try:
-            reply = core_of(client).ask(m.ListPast(top, at_us, *cursor), m.ListPastReply)
-        except Unsupported:  # masters of an earlier release
-            reply = m.ListPastReply((m.PastRecord(top, m.PastKind.UNRECORDED, 0),), None)
-        yield from (it for it in reply.records if not _is_temporary(top, it.path))
-        cursor = reply.next
+    try:
+        for reply in paged(core_of(client).ask, m.ListPast(top, at_us), m.ListPastReply):
+            yield from (it for it in reply.records if not _is_temporary(top, it.path))
+    except Unsupported:  # masters of an earlier release
+        yield m.PastRecord(top, m.PastKind.UNRECORDED, 0)
 
 
 def _entries(client: NamespaceCalls, top: str, status: FileStatus, place: str) -> Iterator[tuple[str, FileStatus]]:
     """List the tree at `place` by the paths that it has, or had, below `top`."""
     yield top, replace(status, path=place)
-    after, has_more = "", status.kind is Kind.DIRECTORY
-    while has_more:
-        page = core_of(client).ask(m.ListTree(place, after, m.LIST_LIMIT_MAX), m.ListDirectoryReply)
+    if status.kind is not Kind.DIRECTORY:
+        return
+    for page in paged(core_of(client).ask, m.ListTree(place, "", m.LIST_LIMIT_MAX), m.ListDirectoryReply):
         for entry in page.entries:
             if not _is_temporary(top, path := paths.join(top, entry.path)):
                 yield path, replace(entry, path=paths.join(place, entry.path))
-        after, has_more = page.entries[-1].path if page.entries else "", page.has_more
 
 
 def _in_snapshots(client: NamespaceCalls, top: str, at_ms: int) -> Iterator[dict[str, Source]]:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from dfs import paths
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
+from dfs.client.rpc.paging import paged
 from dfs.client.versioning.lookup import root_of
 from dfs.client.versioning.past import Doubt, PastTree, Source
 from dfs.client.versioning.report import RestoreStep, VersionsReport, recording_failure
@@ -218,12 +219,9 @@ class TreeRestore:
         return all(one == other for one, other in zip_longest(self._extents(entry.path), self._extents(wanted.path)))
 
     def _extents(self, path: str) -> Iterator[tuple[bytes, int, int]]:
-        count, has_more = 0, True
-        while has_more:
-            request = m.Locate(path, count, takes_inline=True, knows_holes=True)
-            reply = core_of(self._client).ask(request, m.LocateReply)
+        request = m.Locate(path, takes_inline=True, knows_holes=True)
+        for reply in paged(core_of(self._client).ask, request, m.LocateReply):
             yield from ((it.handle, it.chunk_offset, it.length) for it in reply.extents)
-            count, has_more = count + len(reply.extents), reply.has_more
 
 
 def not_restorable(past: PastTree) -> NotFound:

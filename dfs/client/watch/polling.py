@@ -15,6 +15,7 @@ from typing import Final
 
 from dfs import errors, paths
 from dfs.client.core import Core
+from dfs.client.rpc.paging import paged
 from dfs.client.watch.schedule import BATCH_MAX, Schedule, is_ignored
 from dfs.client.watch.table import Table, WatchEvent
 from dfs.errors import DfsError, Retry
@@ -132,20 +133,20 @@ class Watcher:
         if status is None:
             return
         yield top, status
-        after, has_more = "", status.kind is Kind.DIRECTORY
-        while has_more:
-            try:
-                page = self._core.ask(m.ListTree(top, after, m.LIST_LIMIT_MAX), m.ListDirectoryReply)
-            except _ABSENT as error:
-                raise _Moved from error
+        for page in self._tree_pages(top) if status.kind is Kind.DIRECTORY else ():
             for listed in page.entries:
-                path, after = paths.join(top, listed.path), listed.path
+                path = paths.join(top, listed.path)
                 if is_ignored(listed.path):
                     continue
                 if (status := self._stat(path) if self._may_grow(path, listed) else listed) is not None:
                     yield path, status
-            has_more = page.has_more
             self._renew()
+
+    def _tree_pages(self, top: str) -> Iterator[m.ListDirectoryReply]:
+        try:
+            yield from paged(self._core.ask, m.ListTree(top, "", m.LIST_LIMIT_MAX), m.ListDirectoryReply)
+        except _ABSENT as error:
+            raise _Moved from error
 
     def _may_grow(self, path: str, listed: FileStatus) -> bool:
         """Return whether a file may have an open tail. A listing adds its length to `size`, but not `stored_size`."""
