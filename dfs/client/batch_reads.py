@@ -27,6 +27,7 @@ from dfs.client.unpacking import (
 from dfs.errors import DfsError, IsADirectory, Unsupported
 from dfs.net.messages import LOCATE_FILES_MAX, LocateManyReply
 from dfs.net.parts import LocatedFile
+from dfs.rules.grouping import grouped
 from dfs.rules.ids import ServerId
 from dfs.runtime.log import get_logger
 
@@ -41,7 +42,7 @@ log = get_logger(__name__)
 
 def located_pages(locate: Locate, paths: Iterable[str]) -> Iterator[tuple[list[str], LocateManyReply]]:
     """Yield the paths in batches, each with the leader's reply that gives the chunk locations of those that exist."""
-    for batch in _batches(paths):
+    for batch in grouped(paths, len, PATHS_SIZE_MAX, LOCATE_FILES_MAX):
         left = batch
         while left:
             try:
@@ -72,7 +73,8 @@ class ManyReader:
         for named, page in located_pages(self.locate, paths):
             located = {file.path: file for file in page.files}
             holders = _holders(page)
-            for group in _slices(named, located):
+            sizes = {path: located[path].size if path in located else 0 for path in named}
+            for group in grouped(named, sizes.__getitem__, HELD_SIZE_MAX):
                 found = self._contents(group, page, located, holders, unresponsive)
                 yield from ((path, found[path]) for path in group)
 
@@ -136,35 +138,6 @@ def _part(data: memoryview, file: LocatedFile, start: int) -> bytes:
     """Return a file's content from a range of chunk data that starts at chunk offset `start`."""
     offset = file.extents[0].offset - start
     return bytes(data[offset : offset + file.size])
-
-
-def _batches(paths: Iterable[str]) -> Iterator[list[str]]:
-    """Split the paths into batches that fit in one request."""
-    batch: list[str] = []
-    size = 0
-    for path in paths:
-        if batch and (len(batch) == LOCATE_FILES_MAX or size + len(path) > PATHS_SIZE_MAX):
-            yield batch
-            batch, size = [], 0
-        batch.append(path)
-        size += len(path)
-    if batch:
-        yield batch
-
-
-def _slices(paths: Sequence[str], located: dict[str, LocatedFile]) -> Iterator[list[str]]:
-    """Split the paths into groups whose content fits in `HELD_SIZE_MAX`; a larger file forms its own group."""
-    group: list[str] = []
-    size = 0
-    for path in paths:
-        length = located[path].size if path in located else 0
-        if group and size + length > HELD_SIZE_MAX:
-            yield group
-            group, size = [], 0
-        group.append(path)
-        size += length
-    if group:
-        yield group
 
 
 @dataclass(frozen=True, slots=True)

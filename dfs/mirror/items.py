@@ -12,12 +12,12 @@ from dfs.client.diff.pages import changed_ranges
 from dfs.errors import DfsError
 from dfs.mirror.drafts import Drafts, draft_attributes, removal
 from dfs.mirror.plan import Edit, Links, Write, attributes_of
-from dfs.mirror.reader import grouped
 from dfs.mirror.reuse import Matcher, Version
 from dfs.mirror.site import Site
 from dfs.net import messages as m
 from dfs.net.attributes import xattrs_size
 from dfs.net.parts import HOLE_NUMBER, KEPT_EXTENTS_MAX, KEPT_NUMBER, FileStatus
+from dfs.rules.grouping import grouped
 
 WHOLE_SIZE_MAX: Final = 32 * 1024  # bytes; a changed file up to this size is not worth a request for its ranges
 UNCOMPARED_SIZE_MAX: Final = 256 * 1024  # the same for the requests that compare it with the target's version
@@ -83,8 +83,9 @@ class Divider:
         entry, status, path = write.entry, write.entry.status, paths.join(self.snapshot_path, write.path)
         draft, start, earlier = self.drafts.take(write)
         runs = self._runs(write, path, start, [*earlier, *self._present_version(write)])
-        limits = EXTENTS_PER_CHANGE, self.batch_size
-        groups = grouped(runs, lambda run: (1, len(run.span) if run.number == DATA else 0), limits)
+        groups = grouped(
+            runs, lambda run: len(run.span) if run.number == DATA else 0, self.batch_size, EXTENTS_PER_CHANGE
+        )
         for own in groups if status.extent_count else [[]]:
             is_first, is_last = not own or not own[0].span.start, not own or own[-1].span.stop == status.size
             if is_first and not is_last:

@@ -19,6 +19,7 @@ from dfs.errors import ChunkNotFound, Conflict, ConnectionFailed, DeadlineExceed
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.paths import shown
+from dfs.rules.grouping import grouped
 from dfs.rules.token_bucket import TokenBucket
 
 SLICE_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes that are requested together
@@ -105,7 +106,7 @@ class SourceReader:
 
     def _slices(self, items: Iterable[T], size_of: Callable[[T], int], cancellation: Cancellation) -> Iterator[list[T]]:
         """Yield each group of items when the limit allows reading it, and count it afterwards."""
-        for group in grouped(items, lambda item: (size_of(item),), (self.slice_size,)):
+        for group in grouped(items, size_of, self.slice_size):
             size = sum(map(size_of, group))
             while wait_s := self._take(size, cancellation):
                 time.sleep(min(wait_s, SLICE_S))
@@ -136,21 +137,6 @@ def without_replicas(page: m.LocateManyReply) -> Iterator[str]:
     """
     held = [bool(it.content) or any(page.servers[n].is_alive for n in it.replicas) for it in page.chunks]
     return (file.path for file in page.files if not all(held[it.chunk] for it in file.extents))
-
-
-def grouped(items: Iterable[T], costs_of: Callable[[T], Sequence[int]], limits: Sequence[int]) -> Iterator[list[T]]:
-    """Yield consecutive items in groups whose costs stay within `limits`. An item that exceeds one is alone."""
-    group: list[T] = []
-    room = limits
-    for item in items:
-        costs = costs_of(item)
-        if group and any(cost > left for cost, left in zip(costs, room, strict=True)):
-            yield group
-            group, room = [], limits
-        group.append(item)
-        room = [left - cost for cost, left in zip(costs, room, strict=True)]
-    if group:
-        yield group
 
 
 def _require_revision(path: str, expected: FileStatus, revision: int, size: int) -> None:

@@ -18,11 +18,12 @@ from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import Located
 from dfs.client.read.digests import digest_servers, request_digests
 from dfs.errors import DfsError
-from dfs.mirror.reader import SourceReader, by_extent, grouped
+from dfs.mirror.reader import SourceReader, by_extent
 from dfs.mirror.site import Site
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.rules.checksum import BLOCK_SIZE
+from dfs.rules.grouping import grouped
 from dfs.runtime.log import get_logger
 
 CONCURRENT_COMPARISONS: Final = 4  # each holds up to RANGES_SIZE_MAX bytes
@@ -50,7 +51,7 @@ class Matcher:
     ) -> Iterator[tuple[range, bool]]:
         """Divide ranges of the source's file, which `version` covers, and yield whether each part is equal there."""
         blocks = (whole[at : at + BLOCK_SIZE] for whole in ranges for at in range(0, len(whole), BLOCK_SIZE))
-        groups = grouped(blocks, lambda block: (1, len(block)), (m.RANGES_MAX, m.RANGES_SIZE_MAX))
+        groups = grouped(blocks, len, m.RANGES_SIZE_MAX, m.RANGES_MAX)
         compared = in_order(
             lambda group: self._compare(path, status, group, version.donor),
             groups,

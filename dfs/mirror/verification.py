@@ -21,11 +21,12 @@ from dfs.health.fsck import ChunkVerdict, Problem, classify_chunk
 from dfs.mirror.drafts import STAGING_PREFIX
 from dfs.mirror.omissions import LOST_DATA, Omissions
 from dfs.mirror.plan import attributes_of
-from dfs.mirror.reader import SourceReader, grouped, without_replicas
+from dfs.mirror.reader import SourceReader, without_replicas
 from dfs.mirror.site import Site
 from dfs.net.messages import LOCATE_FILES_MAX, LocateFiles, LocateManyReply, reported_path
 from dfs.net.parts import CRC_HIDDEN, FileStatus, Kind
 from dfs.rules.checksum import combine, crc32c
+from dfs.rules.grouping import grouped
 from dfs.rules.ids import id_text
 from dfs.rules.protection import UNKNOWN_LAYOUT
 from dfs.rules.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
@@ -52,9 +53,7 @@ class Verification:
             self._record(".")
         self._record(*known_damage(self._target, self._copy.new, omitted))  # a read would wait for their repair
         size_max = min(PACKED_FILE_SIZE_MAX, self._reader.slice_size)
-        for group in grouped(
-            self._compare_entries(omitted), lambda file: (1, file[1].size), (LOCATE_FILES_MAX, PACK_SIZE)
-        ):
+        for group in grouped(self._compare_entries(omitted), lambda file: file[1].size, PACK_SIZE, LOCATE_FILES_MAX):
             lost = {path[len(self._copy.new) + 1 :] for path in self._without_replicas(dict(group))}
             self._record(*lost)
             files = [(path, status) for path, status in group if reported_path(path) not in self._found]

@@ -12,7 +12,7 @@ from __future__ import annotations
 import secrets
 import stat
 import tempfile
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -27,6 +27,7 @@ from dfs.errors import Conflict, DfsError, LimitExceeded, NotADirectory
 from dfs.http.messages import Request, Response
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
+from dfs.rules.grouping import filled
 from dfs.rules.partial_names import is_in_saved_upload
 from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
 from dfs.rules.upload_names import UPLOADS
@@ -129,7 +130,8 @@ class _Archive:
 
     def _encode(self, encoder: ZipEncoder) -> Iterator[bytes]:
         yield encoder.whole(self._member(self._root), b"")
-        for batch in _batches(self._walk() if paths.split_snapshot(self._root.path) else self._walk_twice()):
+        entries = self._walk() if paths.split_snapshot(self._root.path) else self._walk_twice()
+        for batch in filled(entries, lambda it: it.size if _is_small(it) else 0, BATCH_SIZE, m.LOCATE_FILES_MAX):
             yield from self._encode_batch(encoder, batch)
         self._check_root()
         yield from encoder.end()
@@ -220,19 +222,6 @@ class _Archive:
 
 def _is_small(entry: FileStatus) -> bool:
     return stat.S_ISREG(entry.mode) and entry.size <= PACKED_FILE_SIZE_MAX
-
-
-def _batches(entries: Iterable[FileStatus]) -> Iterator[list[FileStatus]]:
-    batch: list[FileStatus] = []
-    size = 0
-    for entry in entries:
-        batch.append(entry)
-        size += entry.size if _is_small(entry) else 0
-        if size >= BATCH_SIZE or len(batch) == m.LOCATE_FILES_MAX:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
 
 
 def _changed(path: str) -> DfsError:

@@ -17,6 +17,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 import msgspec
@@ -33,6 +34,7 @@ from dfs.master.state.queries.groups import code_to_keep
 from dfs.master.state.tree.namespace import files_below
 from dfs.master.state.tree.nodes import File, Node
 from dfs.rules.feature_level import LEVEL_CODED_COPIES
+from dfs.rules.grouping import filled
 from dfs.rules.ids import ChunkHandle, ServerId
 
 COPIED_PER_RECLAIMED: Final = 4  # a chunk is rewritten when that copies at most this many bytes per reclaimed byte
@@ -233,7 +235,7 @@ class Planner:
         for (path, _), sources in pools.items():
             width, total = self._survey.parts.erasure_policies[path].code.data_count, _size(sources)
             count = width * -(-total // (width * min(PACK_SIZE, size_max - size_min)))
-            for pack in _runs(sources, max(size_min, total // count)):
+            for pack in filled(sources, itemgetter(2), max(size_min, total // count), SOURCES_MAX):
                 if _size(pack) >= size_min or len(pack) == SOURCES_MAX:
                     yield Rewrite(pack, 0, is_merge=True)
 
@@ -396,19 +398,6 @@ class _Pack:
 
 def _size(sources: Iterable[Packable]) -> int:
     return sum([length for _, _, length in sources])
-
-
-def _runs(sources: Iterable[Packable], size_min: int) -> Iterator[list[Packable]]:
-    """Cut ranges into runs that end as soon as they have `size_min` bytes or `SOURCES_MAX` ranges."""
-    run: list[Packable] = []
-    size = 0
-    for source in sources:
-        run.append(source)
-        size += source[2]
-        if size >= size_min or len(run) == SOURCES_MAX:
-            yield run
-            run, size = [], 0
-    yield run
 
 
 def _is_disjoint(sources: Iterable[Packable]) -> bool:

@@ -39,6 +39,7 @@ from dfs.net.parts import NewChunk, ReplicaReport
 from dfs.net.security.auth import Rights, joint_handle, sign_token
 from dfs.rules.checksum import crc32c
 from dfs.rules.feature_level import LEVEL_INLINE
+from dfs.rules.grouping import grouped
 from dfs.rules.ids import ChunkHandle, ServerId
 from dfs.runtime.clock import Clock, Deadline
 from dfs.runtime.log import get_logger
@@ -237,21 +238,14 @@ class InlineChunks:
 
     def _messages(self, handles: Iterable[ChunkHandle]) -> Iterator[tuple[list[ReplicaReport], bytes]]:
         """Yield the chunks and payload of each `StoreMany` message, reading the state lazily."""
-        chunks: list[ReplicaReport] = []
-        contents: list[bytes] = []
-        size = 0
+        for group in grouped(self._contents(handles), lambda pair: len(pair[1]), STORE_MANY_SIZE_MAX):
+            yield [chunk for chunk, _ in group], b"".join(content for _, content in group)
+
+    def _contents(self, handles: Iterable[ChunkHandle]) -> Iterator[tuple[ReplicaReport, bytes]]:
         for handle in handles:
             chunk, content = self._state.parts.chunks.view(handle), self._state.parts.chunks.inline.get(handle)
-            if chunk is None or not content:
-                continue  # deleted or moved in the meantime
-            if size + len(content) > STORE_MANY_SIZE_MAX:
-                yield chunks, b"".join(contents)
-                chunks, contents, size = [], [], 0
-            chunks.append(ReplicaReport(handle, chunk.length, chunk.crc))
-            contents.append(content)
-            size += len(content)
-        if chunks:
-            yield chunks, b"".join(contents)
+            if chunk is not None and content:  # or else it was deleted or moved in the meantime
+                yield ReplicaReport(handle, chunk.length, chunk.crc), content
 
     async def _store_some(
         self,

@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from dfs.chunk.storage.descriptors import path_exists
@@ -22,6 +22,7 @@ from dfs.chunk.storage.layout import decode_footer, file_size
 from dfs.chunk.storage.volumes.records import HEADER_SIZE, RecordHeader, RecordKind, record_corruption
 from dfs.chunk.storage.volumes.volumes import Volume, VolumeSet
 from dfs.errors import ChunkCorrupt, DfsError, InternalError
+from dfs.rules.grouping import filled
 from dfs.rules.ids import ChunkHandle
 from dfs.runtime.log import get_logger
 from dfs.system.files import opened_fd
@@ -75,7 +76,7 @@ class Compactor:
                 needed += _unlisted(volumes, volume, fd, needed)
                 # Check first: a half-moved volume takes priority and would block the compactions that free space.
                 volumes.check_room_to_move(sum(header.size for header in needed if header.kind is RecordKind.REPLICA))
-                for group in _groups(needed):
+                for group in filled(needed, lambda header: header.size, MOVE_SIZE):
                     self._move(volumes, volume, fd, group)
         elif volumes.disk.is_usable():
             for header in volumes.held_by(volume):
@@ -128,17 +129,3 @@ def _unlisted(volumes: VolumeSet, volume: Volume, fd: int, listed: Sequence[Reco
                 crc = decode_footer(end, header.length, header.handle).crc
             found.append(header._replace(crc=crc, moment_ms=moment_ms))
     return found
-
-
-def _groups(headers: Iterable[RecordHeader]) -> Iterator[list[RecordHeader]]:
-    """Yield record headers in groups, each covering about MOVE_SIZE bytes of records to copy."""
-    group: list[RecordHeader] = []
-    size = 0
-    for header in headers:
-        group.append(header)
-        size += header.size
-        if size >= MOVE_SIZE:
-            yield group
-            group, size = [], 0
-    if group:
-        yield group

@@ -12,8 +12,9 @@ load, so a loaded state is consistent by construction. Rows keep the table order
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
+from operator import itemgetter
 from typing import Any, Final, Union
 
 import msgspec
@@ -31,6 +32,7 @@ from dfs.master.state.progress import Progress
 from dfs.master.state.table import BoundTable, Piece, require
 from dfs.master.state.tree.nodes import Directory
 from dfs.rules.feature_level import LEVEL, LEVEL_FIRST, LEVEL_INODES
+from dfs.rules.grouping import filled
 
 PIECE_SIZE = 256 * 1024  # a piece ends once it reaches this many bytes; one row (a file's extents) can add 7 MiB
 DAMAGED = "the checkpoint is damaged or has an unsupported format"
@@ -71,24 +73,11 @@ def dump(parts: StateParts) -> Iterator[bytes]:
             piece, rows = entry.table.piece, entry.table.rows(entry.owner(parts))
         else:
             piece, rows = node_piece(parts.level), node_rows(parts)
-        for batch in _batches(rows):
-            yield _ENCODER.encode(piece(batch))
+        for batch in filled(rows, itemgetter(0), PIECE_SIZE):
+            yield _ENCODER.encode(piece([row for _, row in batch]))
             count += len(batch)
             batch.clear()  # the next rows reuse its memory
     yield _ENCODER.encode(End(count))
-
-
-def _batches(rows: Iterable[tuple[int, Any]]) -> Iterator[list[Any]]:
-    batch: list[Any] = []
-    size = 0
-    for row_size, row in rows:
-        batch.append(row)
-        size += row_size
-        if size >= PIECE_SIZE:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
 
 
 # --- deserialization
