@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import click
@@ -174,3 +174,13 @@ class Failures:
             self._report(text)
         if self._codes:
             raise click.exceptions.Exit(self._codes.pop() if len(self._codes) == 1 else EXIT_FAILED)
+
+
+def confirm(question: str, lines: Iterable[str], plan: str, exit_code: int) -> None:
+    """Show `lines` and ask, or raise `CommandError`. Without a terminal, the error refers the user to `plan`."""
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise CommandError(f"refused: no terminal to ask for confirmation; review {plan}, then use --yes", exit_code)
+    for text in lines:
+        notice(text)
+    if not click.confirm(question, err=True):
+        raise CommandError("refused: not confirmed; nothing was changed", exit_code)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
 from time import sleep
 from typing import Final
@@ -13,7 +12,7 @@ from msgspec.structs import asdict
 from dfs.cli import output
 from dfs.cli.admin.servers import POLL_INTERVAL_S
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import EXIT_REFUSED, CommandError
+from dfs.cli.exit_codes import EXIT_REFUSED, confirm
 from dfs.cli.group import Command, json_option, pass_cli
 from dfs.client.api.servers import ServerAdmin, StrayCount
 from dfs.errors import Conflict, LocalError
@@ -119,7 +118,8 @@ def delete_strays(cli: Cli, is_plan: bool, yes: bool, is_forced: bool, as_json: 
     counts = servers.count_strays()
     if not is_plan and any(server.count or server.lost_tails for server in counts):
         if not yes:
-            _confirm(counts)
+            lines = *_stray_lines(counts, is_plan=True), STRAYS_WARNING
+            confirm("Delete the strays?", lines, "`dfs admin delete-strays --plan`", EXIT_REFUSED)
         counts = servers.delete_strays(counts, is_forced=is_forced)
     tails = _lost_tails(counts)
     is_complete = not any(it.failure or it.kept_count for it in counts) and not any(it.failure for it in tails)
@@ -163,18 +163,6 @@ def _stray_lines(counts: Sequence[StrayCount], *, is_plan: bool) -> Iterator[str
         yield "a file in /lost+found has only the end of a log; records between the restored state and that may be lost"
     if not any(server.count or server.kept_count or server.lost_tails for server in counts):
         yield "no stray replicas were found"
-
-
-def _confirm(counts: Sequence[StrayCount]) -> None:
-    if sys.stdin is None or not sys.stdin.isatty():
-        raise CommandError(
-            "refused: no terminal to ask for confirmation; review `dfs admin delete-strays --plan`, then use --yes",
-            EXIT_REFUSED,
-        )
-    for text in (*_stray_lines(counts, is_plan=True), STRAYS_WARNING):
-        output.notice(text)
-    if not click.confirm("Delete the strays?", err=True):
-        raise CommandError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
 
 
 DISK_COMMANDS: Final = (drain_disk, delete_strays)

@@ -13,7 +13,7 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import EXIT_FAILED, EXIT_REFUSED, EXPECTED, CommandError, describe, is_fatal, report
+from dfs.cli.exit_codes import EXIT_FAILED, EXIT_REFUSED, EXPECTED, CommandError, confirm, describe, is_fatal, report
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.local_files import is_special, replacing
@@ -107,7 +107,8 @@ def settings_apply(
         if key_dir is None and any(step.kind == KEY for step in changes):
             raise click.UsageError("new keys get new secrets; add --key-dir DIR for their key files")
         if not yes:
-            _confirm(steps, shows_plan=as_json or not sys.stdout.isatty())
+            shows_plan = as_json or not sys.stdout.isatty()
+            confirm("Apply this plan?", _plan_lines(steps) if shows_plan else (), "the plan", EXIT_REFUSED)
         if key_dir is not None and any(step.kind == KEY_FILE for step in changes):
             _prepare_key_dir(key_dir)
         errors = _apply(cli, Applier(cli.client, target, key_dir), changes)
@@ -131,17 +132,6 @@ def _plan_lines(steps: Sequence[Step]) -> Iterator[str]:
             yield from (f"{'':22}{output.escape_controls(note)}" for note in step.notes)
     counts = Counter(step.action for step in steps)
     yield f"plan: {', '.join(f'{count} {action}' for action, count in sorted(counts.items())) or 'no settings'}"
-
-
-def _confirm(steps: Sequence[Step], *, shows_plan: bool) -> None:
-    if sys.stdin is None or not sys.stdin.isatty():
-        raise CommandError(
-            "refused: no terminal to ask for confirmation; review the plan, then use --yes", EXIT_REFUSED
-        )
-    for text in _plan_lines(steps) if shows_plan else ():
-        output.notice(text)
-    if not click.confirm("Apply this plan?", err=True):
-        raise CommandError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
 
 
 def _prepare_key_dir(key_dir: Path) -> None:

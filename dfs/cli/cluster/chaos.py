@@ -11,7 +11,7 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import CommandError
+from dfs.cli.exit_codes import CommandError, confirm
 from dfs.cli.group import Command, F, SubcommandGroup, json_option, pass_cli
 from dfs.cli.quantities import Count, Duration
 from dfs.errors import LocalError
@@ -163,7 +163,7 @@ def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, directory: s
     if found.refusals:
         raise CommandError("refused: " + "; ".join(found.refusals), EXIT_REFUSED)
     if not (yes or options["throw_away"]):
-        _confirm(found)
+        confirm("Inject these faults?", map(output.escape_controls, found.summary()), "`dfs chaos plan`", EXIT_REFUSED)
     report, written = session.run(run_options, found, Path(directory) if directory else None, say)
     if as_json:
         output.print_json({"outcome": report.outcome, "report": str(written)})
@@ -176,17 +176,6 @@ def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, directory: s
 def _print(lines: Iterable[str]) -> None:
     for text in lines:
         output.message(output.escape_controls(text))
-
-
-def _confirm(found: Any) -> None:
-    if not sys.stdin.isatty():
-        raise CommandError(
-            "refused: no terminal to ask for confirmation; review `dfs chaos plan`, then use --yes", EXIT_REFUSED
-        )
-    for text in found.summary():
-        output.notice(output.escape_controls(text))
-    if not click.confirm("Inject these faults?", err=True):
-        raise CommandError("refused: not confirmed; nothing was changed", EXIT_REFUSED)
 
 
 def _scenario(cli: Cli, options: dict[str, Any]) -> RunOptions:

@@ -175,7 +175,7 @@ def test_a_directory_that_is_replaced_during_the_confirmation_gets_no_key(b):
         b.client.rename("/s3", "/old")
         b.client.symlink("/", "/s3")
 
-    with mock.patch("dfs.cli.admin.settings._confirm", redirect):
+    with mock.patch("dfs.cli.admin.settings.confirm", redirect):
         assert "was moved or replaced" in b.run(APPLY, code=1).stderr
     assert [key.name for key in b.client.keys.list()] == ["bob"]
 
