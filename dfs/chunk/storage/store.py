@@ -1,7 +1,7 @@
 """The on-disk chunk store, across several disks: one file per large replica, and shared files for small ones.
 
-The shared, append-only files are called volumes. The store's lock protects only the in-memory index and is never held
-during I/O. A damaged replica leaves the index for the disk's quarantine, from where its good blocks are still served.
+The shared, append-only files are called volumes. A damaged replica leaves the catalog for the disk's quarantine, from
+where its good blocks are still served.
 """
 
 from __future__ import annotations
@@ -11,33 +11,24 @@ import os
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
+from dfs.chunk.storage.catalog import Entry, ReplicaCatalog
 from dfs.chunk.storage.descriptors import FD_CACHE_MAX, DescriptorCache, OpenReplica, path_exists
 from dfs.chunk.storage.disk import Disk, measure_space, read_open_footer
 from dfs.chunk.storage.disk_choice import DiskChoice
 from dfs.chunk.storage.identity import IDENTITY_FILE, claim
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, Footer
-from dfs.chunk.storage.progress import DUPLICATES_SHARE, RECORDS_SHARE, LoadProgress, StoreProgress
-from dfs.chunk.storage.replicas import (
-    Pace,
-    Replica,
-    ReplicaChanges,
-    ReplicaWriter,
-    Space,
-    SpaceProbe,
-    checksums_of,
-    read_bytes,
-)
-from dfs.chunk.storage.scan import scan_files
+from dfs.chunk.storage.progress import StoreProgress
+from dfs.chunk.storage.replicas import Pace, Replica, ReplicaWriter, Space, SpaceProbe, checksums_of, read_bytes
+from dfs.chunk.storage.scan import load_disks
 from dfs.chunk.storage.scrubber import find_corruption
 from dfs.chunk.storage.volumes.compaction import Compactor
 from dfs.chunk.storage.volumes.volumes import VOLUME_SIZE, OpenRecord, VolumeSet
 from dfs.chunk.storage.writer import FileReplicaWriter, adopt_file
-from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFailed, DiskFull
+from dfs.errors import ChunkCorrupt, ChunkNotFound, DfsError, DiskFailed, DiskFull
 from dfs.net.parts import DiskReport
 from dfs.rules.checksum import BLOCK_SIZE
 from dfs.rules.ids import ChunkHandle, id_text
@@ -48,8 +39,6 @@ from dfs.runtime.metrics import Histogram
 
 MOVE_PIECE_SIZE = 16 * BLOCK_SIZE  # bytes read at a time when a replica moves to another disk
 DELETION_WAIT_S = 1.0  # for more deletions to share an fsync; the checks that allowed the first must stay recent
-
-Entry = tuple[Replica, Disk]
 
 log = get_logger(__name__)
 
@@ -82,16 +71,9 @@ class FileStore:
         disables this.
         """
         self.server_id, claimed = claim(data_dirs, cluster)
-        self.changes = ReplicaChanges()
         self.fsync = fsync
         self.syncs = Histogram()  # latency of making a finished replica durable
         self.clock = clock
-        self._lock = threading.Lock()
-        self._index: dict[ChunkHandle, Entry] = {}
-        self._busy: dict[ChunkHandle, Disk] = {}  # being written
-        self._removing: set[ChunkHandle] = set()  # being removed, or moved to another disk
-        self._deleting: set[ChunkHandle] = set()  # the part of `_removing` that the leader has ordered
-        self._stranded: set[ChunkHandle] = set()  # damaged, but still indexed because the quarantine had no space
         self._choice: DiskChoice[Disk] = DiskChoice()
         self._choice_lock = threading.Lock()
         self._open: DescriptorCache[OpenReplica] = DescriptorCache(fd_cache_max)
@@ -99,10 +81,11 @@ class FileStore:
             Disk(found, reserve=disk_reserve, probe=probe, clock=clock, on_failed=self._drop_disk, may_sleep=disk_sleep)
             for found in claimed
         )
-        for disk in self.data_disks:
-            disk.damaged.on_change = self._report_damage
         self.volume_chunk_max = volume_chunk_max
         self._volumes = {disk: VolumeSet(disk, fsync=fsync, volume_size=volume_size) for disk in self.data_disks}
+        self.catalog = ReplicaCatalog(self.server_id, self._volumes, clock)
+        self.changes, self.replica, self.handles = self.catalog.changes, self.catalog.replica, self.catalog.handles
+        self.damaged_files, self.device_of = self.catalog.damaged_files, self.catalog.device_of
         self.compactor = Compactor(tuple(self._volumes.values()), self.quarantine)
         for found in claimed:
             if found.failure:
@@ -115,79 +98,18 @@ class FileStore:
 
     def _load(self, progress: StoreProgress) -> None:
         working = [disk for disk in self.data_disks if not disk.has_failed]
-        parts = progress.begin(len(working))
-        with ThreadPoolExecutor(max(1, len(working)), thread_name_prefix="scan") as pool:
-            files = list(pool.map(self._load_files, working, parts))
-            records = list(pool.map(self._load_volumes, working, parts))  # a file takes precedence over a record
-        for disk, part, *duplicates in zip(working, parts, files, records, strict=True):
-            self._remove_duplicates(disk, part, *duplicates)
+        load_disks(self.catalog, working, progress, self.verify)
         if all(disk.has_failed for disk in self.data_disks):
             reasons = "; ".join(disk.report().reason for disk in self.data_disks)
             raise DiskFailed(f"no data directory is usable: {reasons}")
         for disk in working:
             self.save_index(disk)
             disk.record_use()  # its first probes follow
-        log.info("store_opened", server=self.server_id, replicas=len(self._index), disks=len(working))
-
-    def _load_files(self, disk: Disk, progress: LoadProgress) -> list[Replica]:
-        """Index the replicas in a disk's `chunks/`, and return those whose chunk was already indexed."""
-        disk.prepare()
-        found = () if disk.has_failed else scan_files(disk, progress)
-        return [replica for replica in found if not self._add_to_index(replica, disk)]
-
-    def _load_volumes(self, disk: Disk, progress: LoadProgress) -> list[Replica]:
-        """Index the small replicas in a disk's volume files, and return those whose chunk was already indexed."""
-        found = [] if disk.has_failed else self._volumes[disk].load(progress)
-        return [replica for replica in progress.track(found, RECORDS_SHARE) if not self._add_to_index(replica, disk)]
-
-    def _remove_duplicates(
-        self, disk: Disk, progress: LoadProgress, files: Sequence[Replica], records: Sequence[Replica]
-    ) -> None:
-        """Remove a disk's replicas of chunks that the startup scan had already found elsewhere on this server.
-
-        Either replica may be the only intact one. A small replica is verified before its duplicate is deleted. That
-        would take too long for large ones, so their duplicates wait in the quarantine until the leader orders their
-        deletion. If the disk of the indexed replica has failed, the duplicate is indexed instead.
-        """
-        volumes, count = self._volumes[disk], 0
-        for replica in progress.track(files, DUPLICATES_SHARE):
-            if not self._add_to_index(replica, disk):
-                disk.quarantine(disk.chunk_path(replica.handle), "another disk of this server has the same chunk")
-                count += 1
-        spare: list[ChunkHandle] = []
-        for replica in progress.track(records, DUPLICATES_SHARE):
-            with contextlib.suppress(DfsError):
-                self.verify(replica.handle)
-            if self._add_to_index(replica, disk):
-                continue
-            kept = self.replica(replica.handle)
-            is_same = kept is not None and (kept.length, kept.crc) == (replica.length, replica.crc)
-            # The disk of another server can hold a tail that was sealed at another length.
-            if is_same or volumes.copy_to_quarantine(replica.handle, "another disk has a different replica"):
-                spare.append(replica.handle)
-        try:
-            volumes.delete_all(spare, self.clock.wall_ms())  # batched: a returning disk may have a million duplicates
-        except DfsError:  # the next startup finds them again
-            for handle in spare:
-                volumes.forget(handle)
-        if count := count + len(spare):
-            reason = "duplicates of other replicas on this server"
-            log.info("spare_replicas_removed", disk=disk.path, count=count, reason=reason)
-
-    def _add_to_index(self, replica: Replica, disk: Disk) -> bool:
-        """Add a replica found at startup to the index. Return False if its chunk is already indexed."""
-        with self._lock:
-            if disk.has_failed:  # the disk failed after it was scanned
-                return True
-            if replica.handle in self._index:
-                return False
-            self._index[replica.handle] = (replica, disk)
-            disk.chunk_count += 1
-            return True
+        log.info("store_opened", server=self.server_id, replicas=len(self.catalog.index), disks=len(working))
 
     def open(self, handle: ChunkHandle) -> OpenReplica | OpenRecord:
         if (kept := self._open.get(handle)) is not None:
-            if (entry := self._index.get(handle)) is not None:
+            if (entry := self.catalog.index.get(handle)) is not None:
                 entry[1].record_use()
             return kept
         try:
@@ -208,15 +130,15 @@ class FileStore:
                 continue
             opened.is_shared = True  # local clients must not keep its descriptor beyond the repair
             return opened
-        raise self.corruption_error(handle, f"the replica of chunk {id_text(handle)} is damaged: {reason}")
+        raise self._corrupt(handle, f"the replica of chunk {id_text(handle)} is damaged: {reason}")
 
     def _open_indexed(self, handle: ChunkHandle) -> OpenReplica | OpenRecord:
         while True:
-            entry = self._entry(handle)
+            entry = self.catalog.entry(handle)
             try:
                 return self._open_entry(entry)
             except ChunkNotFound:
-                if self._index.get(handle, entry) is entry:  # otherwise it has just moved to another disk
+                if self.catalog.index.get(handle, entry) is entry:  # otherwise it has just moved to another disk
                     raise
 
     def _open_entry(self, entry: Entry) -> OpenReplica | OpenRecord:
@@ -237,20 +159,20 @@ class FileStore:
             ) from None
         except ChunkCorrupt as error:
             self.quarantine(handle, error.message, lambda found: found is entry)
-            raise self.corruption_error(handle, error.message) from None
+            raise self._corrupt(handle, error.message) from None
         except OSError as error:
             raise disk.handle_error(error, f"reading {path}") from None
         if (opened.footer.length, opened.footer.crc) != (replica.length, replica.crc):
             opened.__exit__()
             reason = f"the file of replica {id_text(handle)} was replaced by a different file"
             self.quarantine(handle, reason, lambda found: found is entry)
-            raise self.corruption_error(handle, reason)
+            raise self._corrupt(handle, reason)
         return opened
 
     def _open_file(self, path: Path, entry: Entry) -> OpenReplica:
         """Open and cache the file of a large replica; raise `ChunkCorrupt`, `VersionMismatch` or `OSError`."""
         handle = entry[0].handle
-        return self._open.put(handle, self._read_footer(path, handle), lambda: self._index.get(handle) is entry)
+        return self._open.put(handle, self._read_footer(path, handle), lambda: self.catalog.index.get(handle) is entry)
 
     def _read_footer(self, path: Path, handle: ChunkHandle) -> OpenReplica:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -261,47 +183,25 @@ class FileStore:
             raise
         return OpenReplica(self._open, fd, footer)
 
-    def _entry(self, handle: ChunkHandle) -> Entry:
-        with self._lock:
-            entry = self._index.get(handle)
-        if entry is None:
-            raise ChunkNotFound(f"chunk server {id_text(self.server_id)} has no replica of chunk {id_text(handle)}")
-        return entry
-
-    def corruption_error(self, handle: ChunkHandle, text: str) -> ChunkCorrupt:
+    def _corrupt(self, handle: ChunkHandle, text: str) -> ChunkCorrupt:
         return ChunkCorrupt(text, handle=id_text(handle), server=id_text(self.server_id))
-
-    def replica(self, handle: ChunkHandle) -> Replica | None:
-        with self._lock:
-            entry = self._index.get(handle)
-        return entry[0] if entry and handle not in self._stranded else None
-
-    def damaged_files(self, handle: ChunkHandle) -> list[Path]:
-        return [path for disk in self.data_disks if not disk.has_failed for path in disk.damaged.paths(handle)]
-
-    def _is_damaged(self, handle: ChunkHandle) -> bool:
-        return handle in self._stranded or bool(self.damaged_files(handle))
-
-    def _report_damage(self, handle: ChunkHandle) -> None:
-        self.changes.damage.update(handle, self._is_damaged)
-
-    def handles(self) -> list[ChunkHandle]:
-        with self._lock:
-            held = list(self._index.keys() - self._stranded if self._stranded else self._index)
-        held.sort()
-        return held
 
     def create(self, handle: ChunkHandle, *, uses_reserve: bool = False) -> FileReplicaWriter:
         with self._choice_lock:  # so that the next choice counts this writer
             disk = self._choose_disk(uses_reserve=uses_reserve)
-            if handle in self._stranded:
+            if handle in self.catalog.stranded:
                 self.quarantine(handle, "it was found corrupt while the disk was full")
-            self._begin_writing(handle, disk)
-        writer = FileReplicaWriter(self, disk, self._volumes[disk], handle)
+            self.catalog.begin_writing(handle, disk)
+        writer = self._new_writer(disk, handle)
         writer.uses_reserve = uses_reserve
         if not self.volume_chunk_max:
             writer.begin_file()
         return writer
+
+    def _new_writer(self, disk: Disk, handle: ChunkHandle) -> FileReplicaWriter:
+        return FileReplicaWriter(
+            self.catalog, disk, handle, fsync=self.fsync, kept_max=self.volume_chunk_max, syncs=self.syncs
+        )
 
     def publish(self, writers: Sequence[ReplicaWriter]) -> None:
         kept: dict[VolumeSet, list[FileReplicaWriter]] = defaultdict(list)
@@ -318,33 +218,24 @@ class FileStore:
             for writer, (replica, _, _) in zip(found, records, strict=True):
                 writer.end(replica)
 
-    def _begin_writing(self, handle: ChunkHandle, disk: Disk) -> None:
-        with self._lock:
-            if handle in self._index or handle in self._busy or handle in self._removing:
-                raise ChunkExists(f"chunk {id_text(handle)} already exists on this server; retry with a new handle")
-            self._busy[handle] = disk
-            if not disk.writers:
-                disk.advanced_s = self.clock.monotonic()
-            disk.writers += 1
-
     def adopt(self, path: Path, footer: Footer, *, is_full: bool = False) -> bool:
         homes = [disk for disk in self.data_disks if path.parent.parent == disk.path]
         if not homes or (footer.length <= self.volume_chunk_max and not is_full):
             return False
         handle, disk = footer.handle, homes[0]
-        self._begin_writing(handle, disk)
+        self.catalog.begin_writing(handle, disk)
         try:
             adopt_file(disk, path, footer, fsync=self.fsync)
             with contextlib.suppress(OSError):
                 disk.index.add(handle, disk.chunk_path(handle).lstat(), footer.crc)
-            self.add(Replica(handle, footer.length, footer.crc, self.clock.wall_ms()), disk)
+            self.catalog.add(Replica(handle, footer.length, footer.crc, self.clock.wall_ms()), disk)
         except FileNotFoundError:
             disk.check_mounted()
             raise ChunkNotFound(f"{path} vanished before it was published as chunk {id_text(handle)}") from None
         except OSError as error:
             raise disk.handle_error(error, f"publishing chunk {id_text(handle)}") from None
         finally:
-            self.finish_writing(handle, disk)
+            self.catalog.finish_writing(handle, disk)
         return True
 
     def _choose_disk(self, *, uses_reserve: bool = False) -> Disk:
@@ -361,33 +252,9 @@ class FileStore:
             raise DiskFailed(f"all disks of this chunk server have failed ({reasons}); retry on another server")
         raise DiskFull(f"no disk of this chunk server has free space ({reasons}); retry on another server")
 
-    def finish_writing(self, handle: ChunkHandle, disk: Disk) -> None:
-        """Record that a replica write has been committed or discarded, releasing its chunk handle and disk."""
-        with self._lock:
-            self._busy.pop(handle, None)
-            disk.writers, disk.advanced_s = disk.writers - 1, self.clock.monotonic()
-
-    def add(self, replica: Replica, disk: Disk) -> None:
-        """Add a durable replica to the index; raise `DiskFailed` if its disk has failed in the meantime."""
-        with self._lock:
-            if disk.has_failed:
-                raise DiskFailed(f"disk {disk.path} failed while chunk {id_text(replica.handle)} was being published")
-            original = self._index.get(replica.handle)
-            self._index[replica.handle] = (replica, disk)
-            disk.chunk_count += 1
-            if original is None:
-                self.changes.published(replica)  # under the lock, so that an immediate removal is reported after this
-            else:  # a move between disks, which the leader need not know about
-                original[1].chunk_count -= 1
-
     def replicas_on(self, disk: Disk) -> list[Replica]:
         """Return the replicas on a disk, including damaged ones that could not be quarantined."""
-        return [replica for replica, _ in self._entries_on(disk)]
-
-    def _entries_on(self, disk: Disk) -> list[Entry]:
-        with self._lock:
-            entries = list(self._index.values())
-        return [entry for entry in entries if entry[1] is disk]
+        return [replica for replica, _ in self.catalog.entries_on(disk)]
 
     def has_unsaved_damage(self, disk: Disk) -> bool:
         """Return whether startup found a damaged record on the disk, and could not copy it to the quarantine."""
@@ -399,12 +266,9 @@ class FileStore:
         They stay readable. A deletion is ignored meanwhile, and the leader repeats it. A corrupt replica is
         quarantined instead of being moved.
         """
-        for handle in self._stranded.intersection(handles):
+        for handle in self.catalog.stranded.intersection(handles):
             self.quarantine(handle, "it was found corrupt while the disk was full")
-        with self._lock:
-            idle = (self._index.get(it) for it in handles if it not in self._removing and it not in self._stranded)
-            entries = [entry for entry in idle if entry is not None and entry[1] is source]
-            self._removing.update(replica.handle for replica, _ in entries)
+        entries = self.catalog.begin_move(handles, source)
         writers: list[FileReplicaWriter] = []
         suspects: list[ChunkHandle] = []
         try:
@@ -420,8 +284,7 @@ class FileStore:
             try:
                 moved = self._remove_originals([replica for replica, _ in entries], source, target)
             finally:
-                with self._lock:
-                    self._removing.difference_update(replica.handle for replica, _ in entries)
+                self.catalog.end_removal([replica.handle for replica, _ in entries])
             for handle in suspects:
                 with contextlib.suppress(ChunkNotFound):
                     self.verify(handle)
@@ -430,9 +293,8 @@ class FileStore:
     def _copy_to(self, target: Disk, entry: Entry) -> FileReplicaWriter:
         """Return a writer on `target` that holds a verified copy of a replica and is ready to be published."""
         replica = entry[0]
-        with self._lock:
-            target.writers += 1
-        writer = FileReplicaWriter(self, target, self._volumes[target], replica.handle)
+        self.catalog.begin_copy(target)
+        writer = self._new_writer(target, replica.handle)
         try:
             with self._open_entry(entry) as opened:
                 for start in range(0, replica.length, MOVE_PIECE_SIZE):
@@ -447,8 +309,7 @@ class FileStore:
     def _remove_originals(self, replicas: Sequence[Replica], source: Disk, target: Disk) -> list[Replica]:
         """Delete from `source` the replicas that the index now has on `target`, and return them."""
         target.check_mounted()  # a failed target leaves the index, and the originals return at the next startup
-        with self._lock:
-            moved = [it for it in replicas if (entry := self._index.get(it.handle)) is not None and entry[1] is target]
+        moved = self.catalog.arrived(replicas, target)
         volumes = self._volumes[source]
         records = [replica.handle for replica in moved if volumes.holds(replica.handle)]
         try:
@@ -468,7 +329,7 @@ class FileStore:
     def delete_damaged(self, handle: ChunkHandle, *, is_replaced: bool) -> None:
         if is_replaced and not self.verify(handle):
             return
-        if handle in self._stranded:
+        if handle in self.catalog.stranded:
             self._delete(handle)
         for disk in self.data_disks:
             try:
@@ -478,7 +339,7 @@ class FileStore:
                     log.info("damaged_replica_deleted", handle=handle, disk=disk.path)
             except OSError as error:
                 raise disk.handle_error(error, f"removing the damaged replica {id_text(handle)}") from None
-        self._report_damage(handle)
+        self.catalog.report_damage(handle)
 
     def delete(self, handle: ChunkHandle) -> bool:
         return not self._refuses_deletion(handle) and self._delete(handle)
@@ -499,7 +360,7 @@ class FileStore:
         end_s = self.clock.monotonic() + DELETION_WAIT_S
         try:
             for handle in handles:
-                if not self._refuses_deletion(handle) and (begun := self._begin_deletion(handle)) is not None:
+                if not self._refuses_deletion(handle) and (begun := self.catalog.begin_deletion(handle)) is not None:
                     entry, volumes = begun
                     if volumes is None:
                         count += _attempt(partial(self._delete_file, entry), [handle], on_error)
@@ -510,19 +371,19 @@ class FileStore:
         finally:
             for volumes, waiting in records.items():
                 cancelled = {handle for handle in waiting if not is_ordered(handle)}
-                self._end_deletions(cancelled)
+                self.catalog.end_removal(cancelled)
                 ordered = [handle for handle in waiting if handle not in cancelled]
                 count += _attempt(partial(self._delete_records, volumes, ordered), ordered, on_error)
         return count
 
     def _refuses_deletion(self, handle: ChunkHandle) -> bool:
         """Return whether a replica is damaged, so that only `delete_damaged` removes it. It is reported as removed."""
-        if is_stranded := handle in self._stranded:
+        if is_stranded := handle in self.catalog.stranded:
             self.changes.removed(handle)
         return is_stranded
 
     def _delete(self, handle: ChunkHandle) -> bool:
-        if (begun := self._begin_deletion(handle)) is None:
+        if (begun := self.catalog.begin_deletion(handle)) is None:
             return False
         entry, volumes = begun
         if volumes is None:
@@ -531,42 +392,18 @@ class FileStore:
             self._delete_records(volumes, [handle])
         return True
 
-    def _begin_deletion(self, handle: ChunkHandle) -> tuple[Entry, VolumeSet | None] | None:
-        """Mark a replica as being deleted and return where it is, or return None if there is nothing to delete."""
-        with self._lock:
-            entry = self._index.get(handle)
-            if handle in self._removing:
-                return None
-            if entry is None:
-                if handle not in self._busy:  # otherwise it is being written, and is reported when published
-                    self.changes.removed(handle)
-                return None
-            self._removing.add(handle)
-            self._deleting.add(handle)
-            volumes = self._volumes_of(handle, entry[1])
-            if volumes is None:
-                self._drop_entry(handle)
-            return entry, volumes
-
     def _delete_file(self, entry: Entry) -> None:
         try:
             self._remove_file(*entry)
         finally:
-            self._end_deletions([entry[0].handle])
+            self.catalog.end_removal([entry[0].handle])
 
     def _delete_records(self, volumes: VolumeSet, handles: Sequence[ChunkHandle]) -> None:
         try:
             volumes.delete_all(handles, self.clock.wall_ms())
-            with self._lock:
-                for handle in handles:
-                    self._drop_entry(handle)  # only after the tombstone is durable
+            self.catalog.drop_all(handles)  # only after the tombstones are durable
         finally:
-            self._end_deletions(handles)
-
-    def _end_deletions(self, handles: Collection[ChunkHandle]) -> None:
-        with self._lock:
-            self._removing.difference_update(handles)
-            self._deleting.difference_update(handles)
+            self.catalog.end_removal(handles)
 
     def _remove_file(self, replica: Replica, disk: Disk) -> None:
         self._open.evict(replica.handle)
@@ -577,7 +414,7 @@ class FileStore:
         except OSError as error:
             failure = disk.handle_error(error, f"removing {path}")
             if not disk.has_failed:  # unlink can fail with ENOSPC; the replica remains and must be reported
-                self.add(replica, disk)
+                self.catalog.add(replica, disk)
                 raise failure from None
 
     def quarantine(
@@ -587,19 +424,9 @@ class FileStore:
 
         `is_same_replica` checks that the current index entry is the corrupt replica, not an intact replacement.
         """
-        with self._lock:
-            entry = self._index.get(handle)
-            if entry is None or handle in self._removing or not is_same_replica(entry):
-                return
-            self._removing.add(handle)
-            disk = entry[1]
-            volumes = self._volumes_of(handle, disk)
-            if handle not in self._stranded:
-                self._stranded.add(handle)
-                disk.chunk_count -= 1
-                self.changes.found_corrupt(handle)
-                self.changes.removed(handle)
-            self._report_damage(handle)
+        if (begun := self.catalog.begin_quarantine(handle, is_same_replica)) is None:
+            return
+        disk, volumes = begun
         is_moved = False
         try:
             if volumes is None:
@@ -609,24 +436,16 @@ class FileStore:
         except DfsError:  # at worst it is found corrupt again after a restart
             self._volumes[disk].forget(handle)
         finally:
-            with self._lock:
-                if is_moved:
-                    self._drop_entry(handle)
-                self._removing.discard(handle)
+            self.catalog.end_quarantine(handle, is_moved=is_moved)
             self._open.evict(handle)
-
-    def _volumes_of(self, handle: ChunkHandle, disk: Disk) -> VolumeSet | None:
-        """Return the set of volume files that holds a small replica, or None if the replica has its own file."""
-        volumes = self._volumes[disk]
-        return volumes if volumes.holds(handle) else None
 
     def forget_missing(self, disk: Disk) -> None:
         """List a disk's directories, and report every replica whose file or volume has vanished."""
         volumes = self._volumes[disk]
-        unlisted = {entry[0].handle: entry for entry in self._entries_on(disk) if not volumes.holds(entry[0].handle)}
+        unlisted = {it[0].handle: it for it in self.catalog.entries_on(disk) if not volumes.holds(it[0].handle)}
 
         def forget_record(handle: ChunkHandle) -> None:
-            if (entry := self._index.get(handle)) is not None and entry[1] is disk:
+            if (entry := self.catalog.index.get(handle)) is not None and entry[1] is disk:
                 self._forget_vanished(handle, entry, volumes.directory)
 
         try:
@@ -648,43 +467,20 @@ class FileStore:
 
     def _forget_vanished(self, handle: ChunkHandle, entry: Entry, path: Path) -> bool:
         """Drop a replica whose file is missing, and report it as corrupt. Return False if this server removed it."""
-        with self._lock:
-            if self._index.get(handle) is not entry or handle in self._removing:
-                return False
-            self.changes.found_corrupt(handle)
-            self._drop_entry(handle)
-            self._volumes[entry[1]].forget(handle)
+        if not self.catalog.drop_vanished(handle, entry):
+            return False
         self._open.evict(handle)
         log.error("replica_vanished", path=path, handle=handle)
         return True
 
-    def _drop_entry(self, handle: ChunkHandle) -> None:
-        """Remove a replica from the index and report it as removed. The caller holds the lock."""
-        entry = self._index.pop(handle, None)
-        if entry is not None:
-            if handle in self._stranded:  # its removal was reported when it was found corrupt
-                self._stranded.remove(handle)
-                self._report_damage(handle)
-            else:
-                entry[1].chunk_count -= 1
-                self.changes.removed(handle)
-
     def _drop_disk(self, disk: Disk) -> None:
-        """Report all replicas of a failed disk as removed."""
-        with self._lock:
-            lost = [handle for handle, (_, home) in self._index.items() if home is disk]
-            for handle in lost:
-                self._drop_entry(handle)
-            disk.chunk_count = 0
-        for handle in disk.damaged.handles():
-            self._report_damage(handle)
-        for handle in lost:
+        for handle in self.catalog.drop_disk(disk):
             self._open.evict(handle)
 
     def verify(self, handle: ChunkHandle, pace: Pace | None = None) -> bool:
-        if self.replica(handle) is None and self._is_damaged(handle):
+        if self.replica(handle) is None and self.catalog.is_damaged(handle):
             return False
-        _, disk = entry = self._entry(handle)
+        _, disk = entry = self.catalog.entry(handle)
         self._open.evict(handle)  # a cached descriptor would hide a deleted file
         self._volumes[disk].reopen(handle)
         try:
@@ -697,14 +493,8 @@ class FileStore:
         if reason:
             self.quarantine(handle, reason, lambda found: found is entry)
             return False
-        with self._lock:  # an open file outlives its deletion, but another server must not rely on it
-            if handle in self._deleting or handle not in self._index:
-                raise ChunkNotFound(f"replica {id_text(handle)} is being deleted")
+        self.catalog.check_kept(handle)  # an open file outlives its deletion, but another server must not rely on it
         return True
-
-    def device_of(self, handle: ChunkHandle) -> int | None:
-        disk = self._busy.get(handle) if (entry := self._index.get(handle)) is None else entry[1]
-        return None if disk is None else disk.device
 
     def working_devices(self) -> set[int]:
         return {disk.device for disk in self.data_disks if not disk.has_failed and disk.drain is None}
@@ -732,7 +522,9 @@ class FileStore:
         """Bring a disk's index file up to date, so that the next startup does not read the new replicas' footers."""
         if disk.is_usable():
             disk.index.save()
-            disk.index.compact(lambda handle: (entry := self._index.get(handle)) is not None and entry[1] is disk)
+            disk.index.compact(
+                lambda handle: (entry := self.catalog.index.get(handle)) is not None and entry[1] is disk
+            )
 
     def close(self) -> None:
         """Close all files and unlock the data directories. All replicas are already durable."""

@@ -1,8 +1,8 @@
 """Makes new replicas durable.
 
-A large replica is written in `tmp/`, fsynced and renamed into `chunks/`. It enters the store's index only after the
-directory is fsynced too. No repair is needed after a crash: files in `tmp/` were never acknowledged, and a file in
-`chunks/` is either complete or fails its checksums.
+A large replica is written in `tmp/`, fsynced and renamed into `chunks/`. It enters the catalog only after the directory
+is fsynced too. No repair is needed after a crash: files in `tmp/` were never acknowledged, and a file in `chunks/` is
+either complete or fails its checksums.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Protocol
 
+from dfs.chunk.storage.catalog import ReplicaCatalog
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.layout import Footer, encode_footer, file_size
 from dfs.chunk.storage.replicas import BlockSequence, Replica
@@ -22,7 +22,6 @@ from dfs.chunk.storage.writeback import start_writeback
 from dfs.errors import ChunkCorrupt, DfsError, DiskFailed
 from dfs.rules.checksum import BLOCK_SIZE, Buffer, first_bad_block
 from dfs.rules.ids import ChunkHandle, id_text
-from dfs.runtime.clock import Clock
 from dfs.runtime.metrics import Histogram
 from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd, sync_directory
@@ -30,30 +29,19 @@ from dfs.system.files import opened_fd, sync_directory
 WRITEBACK_SIZE = 8 * 1024 * 1024  # start writeback after this many bytes, to keep the final fsync short
 
 
-class WriterStore(Protocol):
-    """What a writer needs of its `FileStore`."""
-
-    clock: Clock
-    fsync: bool
-    syncs: Histogram
-    volume_chunk_max: int
-
-    def add(self, replica: Replica, disk: Disk) -> None: ...
-    def corruption_error(self, handle: ChunkHandle, text: str) -> ChunkCorrupt: ...
-    def finish_writing(self, handle: ChunkHandle, disk: Disk) -> None: ...
-
-
 class FileReplicaWriter:
     """Writes one replica to a disk (implements dfs.chunk.storage.replicas.ReplicaWriter).
 
-    The data is buffered in memory while it is small enough for a volume (a file shared by small replicas), and spills
+    The data is buffered in memory up to `kept_max` bytes, for a volume (a file shared by small replicas), and spills
     to a file of its own beyond that.
     """
 
-    def __init__(self, store: WriterStore, disk: Disk, volumes: VolumeSet, handle: ChunkHandle) -> None:
-        self._store = store
+    def __init__(
+        self, catalog: ReplicaCatalog, disk: Disk, handle: ChunkHandle, *, fsync: bool, kept_max: int, syncs: Histogram
+    ) -> None:
+        self._catalog, self._fsync, self._kept_max, self._syncs = catalog, fsync, kept_max, syncs
         self._disk = disk
-        self._volumes = volumes
+        self._volumes = catalog.volumes[disk]
         self._handle = handle
         self._kept = bytearray()
         self._fd = -1
@@ -82,11 +70,14 @@ class FileReplicaWriter:
         self._blocks.check_next(len(data))
         if (bad := first_bad_block(data, checksums)) is not None:
             offset = self._blocks.length + bad * BLOCK_SIZE
-            reason = f"the block at {offset} does not match its checksum on arrival; resend"
-            raise self._store.corruption_error(self._handle, f"chunk {id_text(self._handle)}: {reason}")
+            raise ChunkCorrupt(
+                f"chunk {id_text(self._handle)}: the block at {offset} does not match its checksum on arrival; resend",
+                handle=id_text(self._handle),
+                server=id_text(self._catalog.server_id),
+            )
         self._disk.check_space(len(data), uses_reserve=self.uses_reserve)
         if self._fd < 0:
-            if self._blocks.length + len(data) <= self._store.volume_chunk_max:
+            if self._blocks.length + len(data) <= self._kept_max:
                 self._kept += data
                 self._blocks.add(len(data), checksums)
                 return
@@ -94,7 +85,7 @@ class FileReplicaWriter:
         with self._translate_errors("writing"):
             write_at(self._fd, data, self._blocks.length)
             self._blocks.add(len(data), checksums)
-            if self._store.fsync and self._blocks.length - self._flushed >= WRITEBACK_SIZE:
+            if self._fsync and self._blocks.length - self._flushed >= WRITEBACK_SIZE:
                 start_writeback(self._fd, self._flushed, self._blocks.length - self._flushed)
                 self._flushed = self._blocks.length
 
@@ -109,7 +100,7 @@ class FileReplicaWriter:
 
     def record(self) -> tuple[Replica, Buffer, bytes]:
         """Return the finished replica's metadata, its data (empty if already in a file) and its encoded footer."""
-        replica = Replica(self._handle, self._blocks.length, self._crc, self._store.clock.wall_ms())
+        replica = Replica(self._handle, self._blocks.length, self._crc, self._catalog.clock.wall_ms())
         return replica, self._kept, encode_footer(self._handle, replica.length, self._crc, self._blocks.checksums)
 
     def publish(self) -> Replica:
@@ -123,14 +114,14 @@ class FileReplicaWriter:
                 raise
         else:
             self._publish_file(footer)
-        self._store.syncs.observe(time.perf_counter() - begun_s)
+        self._syncs.observe(time.perf_counter() - begun_s)
         self.end(replica)
         return replica
 
     def end(self, replica: Replica) -> None:
         """Make a replica visible after it has become durable."""
         try:
-            self._store.add(replica, self._disk)
+            self._catalog.add(replica, self._disk)
         except DiskFailed:
             self.discard()
             raise
@@ -140,11 +131,11 @@ class FileReplicaWriter:
         length, target = self._blocks.length, self._disk.chunk_path(self._handle)
         with self._translate_errors("publishing"):
             write_at(self._fd, footer, length)
-            if self._store.fsync:
+            if self._fsync:
                 os.fdatasync(self._fd)
             self._path.rename(target)
             self._path = target  # a failure from here on must remove the renamed file
-            if self._store.fsync:
+            if self._fsync:
                 sync_directory(target.parent)
             self._disk.index.add(self._handle, os.fstat(self._fd), self._crc)
 
@@ -162,7 +153,7 @@ class FileReplicaWriter:
             # Published data is already fsynced, and close always frees the descriptor.
             with contextlib.suppress(OSError):
                 os.close(self._fd)
-        self._store.finish_writing(self._handle, self._disk)
+        self._catalog.finish_writing(self._handle, self._disk)
 
     @contextlib.contextmanager
     def _translate_errors(self, operation: str) -> Iterator[None]:

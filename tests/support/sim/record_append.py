@@ -147,7 +147,7 @@ class SimServer:
         self.name = name
         self.server_id = ServerId(name.encode().ljust(16, b"."))
         self.store = FileStore([directory], "sim", disk_reserve=0, fsync=False, volume_chunk_max=0)
-        self.store.server_id = self.server_id
+        self.store.server_id = self.store.catalog.server_id = self.server_id
         self._world = world
         self.is_up = True
         self.start()

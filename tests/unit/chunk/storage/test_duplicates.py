@@ -47,7 +47,7 @@ def test_new_replica_waits_for_the_deletion_of_a_just_published_one(
     """The first writer finishes during the deletion, which would otherwise unlink the new replica's file."""
     begun, go_on, threads = threading.Event(), threading.Event(), list[threading.Thread]()
     with closing(FileStore([tmp_path / "a"], "test", disk_reserve=0, fsync=False)) as store:
-        add, unlink, data = store.add, Path.unlink, os.urandom(300_000)
+        add, unlink, data = store.catalog.add, Path.unlink, os.urandom(300_000)
 
         def unlink_slowly(path: Path, missing_ok: bool = False) -> None:
             if threads and not begun.is_set():
@@ -63,7 +63,7 @@ def test_new_replica_waits_for_the_deletion_of_a_just_published_one(
                 begun.wait(WAIT_S)
 
         monkeypatch.setattr(Path, "unlink", unlink_slowly)
-        monkeypatch.setattr(store, "add", add_and_delete)
+        monkeypatch.setattr(store.catalog, "add", add_and_delete)
         handle = put(store, data).handle
         try:
             with pytest.raises(ChunkExists):

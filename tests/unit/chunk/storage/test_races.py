@@ -35,7 +35,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FileStore
 
 
 def test_replica_deleted_during_publish_is_reported_removed(store: FileStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    published, lock = store.changes.published, RacedLock(store, "_lock")
+    published, lock = store.changes.published, RacedLock(store.catalog, "_lock")
 
     def announced(replica: Replica) -> None:
         lock.race(lambda: store.delete(replica.handle))  # if it does not block, the removal is reported first
@@ -51,7 +51,7 @@ def test_replica_deleted_during_publish_is_reported_removed(store: FileStore, mo
 def test_disk_failure_during_publish_reports_the_replica_removed(
     store: FileStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    published, lock = store.changes.published, RacedLock(store, "_lock")
+    published, lock = store.changes.published, RacedLock(store.catalog, "_lock")
 
     def announced(replica: Replica) -> None:
         lock.race(lambda: store.data_disks[0].fail("injected failure"))

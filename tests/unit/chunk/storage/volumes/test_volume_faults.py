@@ -43,14 +43,14 @@ def test_read_racing_a_deletion_does_not_report_corruption(
     """The deletion completes between the reader's index lookup and its disk read."""
     with opened(tmp_path / "a") as store:
         handle = put(store, bytes(100 if is_small else 5000)).handle
-        entry = store._entry
+        entry = store.catalog.entry
 
         def deleted_meanwhile(wanted: ChunkHandle) -> object:
             found = entry(wanted)
             store.delete(wanted)
             return found
 
-        monkeypatch.setattr(store, "_entry", deleted_meanwhile)
+        monkeypatch.setattr(store.catalog, "entry", deleted_meanwhile)
         with pytest.raises(ChunkNotFound):
             store.open(handle)
         batch = store.changes.batch(10)
