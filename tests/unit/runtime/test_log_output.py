@@ -13,7 +13,7 @@ from dfs.runtime.log_output import LineQueue, RotatedFile
 from dfs.testing.cluster import WAIT_S, wait_until
 
 PROGRAM = """
-from dfs import log
+from dfs.runtime import log
 log.configure("s3", "n", "info", None)
 for number in range(50_000):
     log.get_logger("x").warning("event", text="x" * 100)
