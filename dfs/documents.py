@@ -13,15 +13,7 @@ from dfs.paths import decode_name
 from dfs.rules.formatting import utc_time
 
 if TYPE_CHECKING:
-    from dfs.net.messages import (
-        CompactionStatus,
-        ErasurePolicy,
-        GetClusterStatusReply,
-        KeyRecord,
-        MirrorStatus,
-        ScheduleStatus,
-        VersioningStatus,
-    )
+    from dfs.net import messages as m
     from dfs.net.parts import FileStatus, QuotaStatus, SnapshotStatus, TrashEntry
     from dfs.net.security.access_key import AccessKey
 
@@ -77,7 +69,7 @@ def trash_entry_json(entry: TrashEntry) -> Json:
     }
 
 
-def versioning_json(root: VersioningStatus) -> Json:
+def versioning_json(root: m.VersioningStatus) -> Json:
     settings, retention = root.settings, root.settings.retention
     return {
         **fields(root, "path is_mirrored version_count names size stored_size"),
@@ -91,7 +83,7 @@ def versioning_json(root: VersioningStatus) -> Json:
     }
 
 
-def share_json(roots: Sequence[VersioningStatus]) -> Json:
+def share_json(roots: Sequence[m.VersioningStatus]) -> Json:
     """Return the key `versions` for the document of a directory, if it has versioned directories."""
     names = "version_count", "names", "size", "stored_size"
     return {"versions": {name: sum(getattr(root, name) for root in roots) for name in names}} if roots else {}
@@ -102,7 +94,7 @@ def quota_json(quota: QuotaStatus) -> Json:
     return {**fields(quota, "path names_used stored_size_used"), **limits}
 
 
-def coded_share(policy: ErasurePolicy) -> float | None:
+def coded_share(policy: m.ErasurePolicy) -> float | None:
     """Return the coded fraction of the data under a policy; None before the first survey, or without data."""
     if (usage := policy.usage) is None:
         return None
@@ -110,7 +102,7 @@ def coded_share(policy: ErasurePolicy) -> float | None:
     return usage.coded_size / total if total else None
 
 
-def erasure_policy_json(policy: ErasurePolicy) -> Json:
+def erasure_policy_json(policy: m.ErasurePolicy) -> Json:
     sizes = "coded_size pending_size young_size small_size excluded_size"
     return {
         **fields(policy, "path code after_s is_missing"),
@@ -124,7 +116,7 @@ def snapshot_json(snapshot: SnapshotStatus) -> Json:
     return {**fields(snapshot, " ".join(snapshot.__struct_fields__)), "created": utc_time(snapshot.created_ms)}
 
 
-def schedule_json(schedule: ScheduleStatus) -> Json:
+def schedule_json(schedule: m.ScheduleStatus) -> Json:
     from dfs.net.messages import period_length_s  # noqa: PLC0415 - keeps the startup of the command line short
 
     return {
@@ -136,11 +128,11 @@ def schedule_json(schedule: ScheduleStatus) -> Json:
     }
 
 
-def mirror_age_s(mirror: MirrorStatus, now_ms: int) -> float:
+def mirror_age_s(mirror: m.MirrorStatus, now_ms: int) -> float:
     return max(0, now_ms - mirror.taken_ms) / 1000
 
 
-def mirror_state(mirror: MirrorStatus, now_ms: int) -> str:
+def mirror_state(mirror: m.MirrorStatus, now_ms: int) -> str:
     """Return the first that applies of promoted, stale, damaged, partial, incomplete and ok."""
     if mirror.is_promoted:
         return "promoted"
@@ -153,7 +145,7 @@ def mirror_state(mirror: MirrorStatus, now_ms: int) -> str:
     return "incomplete" if mirror.is_incomplete else "ok"
 
 
-def mirror_json(mirror: MirrorStatus, now_ms: int) -> Json:
+def mirror_json(mirror: m.MirrorStatus, now_ms: int) -> Json:
     return {
         **fields(mirror, "directory source"),
         "state": mirror_state(mirror, now_ms),
@@ -168,7 +160,7 @@ def mirror_json(mirror: MirrorStatus, now_ms: int) -> Json:
     }
 
 
-def key_json(key: KeyRecord, now_ms: int = 0) -> Json:
+def key_json(key: m.KeyRecord, now_ms: int = 0) -> Json:
     """Describe a key. Its status is that at `now_ms`, by default at the time of its last change."""
     from dfs.net.messages import KeyRights  # noqa: PLC0415 - keeps the startup of the command line short
 
@@ -189,7 +181,7 @@ def s3_credentials_json(key: AccessKey) -> Json:
     return {"access_key_id": key.id.hex().upper(), "secret_access_key": key.secret.hex()}
 
 
-def space_figures_for_key(status: GetClusterStatusReply) -> tuple[str, ...]:
+def space_figures_for_key(status: m.GetClusterStatusReply) -> tuple[str, ...]:
     """Return the fields of `SpaceStatus` that an access key got: with the list right, those of its directory."""
     listed = "file_count", "directory_count", "live_size", "chunk_stored_size", "inode_count"
     return "inode_limit", *(listed if status.space.inode_count else ())
@@ -206,7 +198,7 @@ def withheld(document: Json, known: Container[str] = ()) -> Json:
     return result
 
 
-def disk_usage(status: GetClusterStatusReply, used: int) -> dict[str, int]:
+def disk_usage(status: m.GetClusterStatusReply, used: int) -> dict[str, int]:
     """Return the parts of the `used` bytes of the live servers that are neither chunks, garbage nor uploads."""
     servers = [server for server in status.servers if server.state != "dead"]
     disks, space = [disk for server in servers for disk in server.disks], status.space
@@ -223,7 +215,7 @@ def disk_usage(status: GetClusterStatusReply, used: int) -> dict[str, int]:
     return {**parts, "other_size": max(0, used - known - parts["reserved_size"])}
 
 
-def df_json(status: GetClusterStatusReply, capacity: int, free: int) -> Json:
+def df_json(status: m.GetClusterStatusReply, capacity: int, free: int) -> Json:
     """Return the document of `dfs df`. `capacity` and `free` are the totals of the live servers."""
     sizes = "live_size trash_size chunk_stored_size snapshot_size garbage_stored_size unclaimed_stored_size inline_size"
     counts = "file_count directory_count trash_count chunk_count snapshot_count garbage_count unclaimed_count"
@@ -236,7 +228,7 @@ def df_json(status: GetClusterStatusReply, capacity: int, free: int) -> Json:
     return {**disks, **fields(status.space, f"{sizes} {counts}"), **usage, **erasure, **rest, **cluster}
 
 
-def usage_json(status: CompactionStatus) -> Json:
+def usage_json(status: m.CompactionStatus) -> Json:
     """Return the survey's figures, which are None before the first survey. Their age is 0 while they are current."""
     from dfs.net.messages import SpaceUsage  # noqa: PLC0415 - keeps the startup of the command line short
 

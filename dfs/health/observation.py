@@ -7,16 +7,8 @@ from dataclasses import dataclass, field
 
 from dfs.config import ClusterConfig
 from dfs.errors import AuthenticationFailed, DfsError, TokenInvalid, VersionMismatch
+from dfs.net import messages as m
 from dfs.net.lock_coverage import LockCoverage
-from dfs.net.messages import (
-    GetClusterStatusReply,
-    GetReportReply,
-    KeyRecord,
-    MemberList,
-    MirrorStatus,
-    ScheduleStatus,
-    VersioningStatus,
-)
 from dfs.net.parts import MasterStatus, ServerStatus
 from dfs.net.probes import NodeAnswer
 from dfs.rules.feature_level import LEVEL_TLS
@@ -64,7 +56,7 @@ class BucketSetting:
 
     bucket: str  # the path of its directory
     kind: str
-    key: KeyRecord | None
+    key: m.KeyRecord | None
     now_ms: int  # the time by which the masters expire keys
     allows_writes: bool = False  # the policy lets everyone write or delete objects
     expires_versions: bool = False  # a lifecycle rule deletes old versions
@@ -76,24 +68,24 @@ class Observation:
 
     masters: Sequence[MasterStatus] = ()  # those that responded, sorted by name
     unresponsive: Sequence[UnresponsiveMaster] = ()
-    cluster: GetClusterStatusReply | None = None  # None if no leader responded
+    cluster: m.GetClusterStatusReply | None = None  # None if no leader responded
     error: DfsError | None = None  # why a request to the leader failed
     config: ClusterConfig | None = None  # cluster.ini, if the observer has one
     uses_key: bool = False  # the observer has an access key, from which the masters withhold the health of the data
-    members: MemberList | None = None  # the masters, as the leader lists them
+    members: m.MemberList | None = None  # the masters, as the leader lists them
     asked_ms: tuple[int, int] = (0, 0)  # the observer's wall-clock time before and after it asked the masters
     log_reasons: Mapping[str, str] = field(default_factory=dict)  # why local daemons exited or cannot join
     probe_failures: Mapping[str, str] = field(default_factory=dict)  # of the observer's probes, by chunk server
     pings: Mapping[str, NodeAnswer] = field(default_factory=dict)  # by node name
     raft_errors: Mapping[str, DfsError] = field(default_factory=dict)  # from connecting to the masters' Raft ports
-    report: GetReportReply | None = None
-    schedules: Sequence[ScheduleStatus] = ()
-    mirrors: Sequence[MirrorStatus] | None = None  # None if unknown
+    report: m.GetReportReply | None = None
+    schedules: Sequence[m.ScheduleStatus] = ()
+    mirrors: Sequence[m.MirrorStatus] | None = None  # None if unknown
     encryption: Encryption | None = None
     bucket_settings: Sequence[BucketSetting] = ()  # from dfs.s3.setting_survey
-    versioned: Sequence[VersioningStatus] = ()
+    versioned: Sequence[m.VersioningStatus] = ()
     lock_coverage: Sequence[LockCoverage] = ()
-    keys: Sequence[KeyRecord] = ()  # only of a cluster that supports object lock
+    keys: Sequence[m.KeyRecord] = ()  # only of a cluster that supports object lock
     relays: Mapping[str, str] = field(default_factory=dict)  # the relaying follower's address, by the leader's
 
     @property

@@ -15,16 +15,7 @@ from msgspec import structs
 from dfs import errors
 from dfs.client.local_files import NewFile, check_absent, is_special, local_error, open_special
 from dfs.client.parallel import Cancellation, Meter, in_order
-from dfs.client.plan import (
-    MOVES_MAX,
-    ExtentMoved,
-    Located,
-    ReadPlan,
-    clip_range,
-    located_in,
-    plan_reads,
-    sources_of,
-)
+from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, ReadPlan, clip_range, located_in, plan_reads, sources_of
 from dfs.client.read.balance import PIECE_COUNT, PIECE_SIZE_MIN, Split
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.extent_table import ExtentTable

@@ -26,13 +26,7 @@ from dfs.master.healing.orders import MOVE_SOURCES_MAX, Healing
 from dfs.master.healing.survey import Work
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.servers.chunk_report import (
-    CHANGE_MEMORY_S,
-    HEARTBEATS_AWAITED,
-    ReportReceiver,
-    Verdict,
-    check_handles,
-)
+from dfs.master.servers.chunk_report import CHANGE_MEMORY_S, HEARTBEATS_AWAITED, ReportReceiver, Verdict, check_handles
 from dfs.master.servers.delete_queue import ORDERS_WAITING_MAX, DeleteOrders
 from dfs.master.servers.sessions import ServerSession, Sessions
 from dfs.master.servers.view import ClusterView, working_disk_count

@@ -6,11 +6,7 @@ from dfs.errors import MISSING_ROOT, InvalidArgument, NotADirectory, NotFound
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node
-from dfs.net.attributes import (
-    Attributes,
-    make_attributes,
-    without_content_xattrs,
-)
+from dfs.net.attributes import Attributes, make_attributes, without_content_xattrs
 from dfs.net.directory_keys import EMPTIED, IMPLICIT, is_directory_key, is_stored
 from dfs.paths import parent, shown, split
 from dfs.rules.feature_level import LEVEL_EMPTIED_DIRECTORIES

@@ -26,13 +26,7 @@ from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from dfs.client.read.open_file import DfsFile
-from dfs.errors import (
-    AccessDenied,
-    DeadlineExceeded,
-    DfsError,
-    QuotaExceeded,
-    Retry,
-)
+from dfs.errors import AccessDenied, DeadlineExceeded, DfsError, QuotaExceeded, Retry
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.access import may_join_commit, without_set_ids

@@ -43,11 +43,7 @@ from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
 from dfs.net.messages.changes import coarsened
-from dfs.net.parts import (
-    FileLock,
-    FileStatus,
-    NewAttributes,
-)
+from dfs.net.parts import FileLock, FileStatus, NewAttributes
 from dfs.rules.feature_level import LEVEL_WHITEOUTS
 from dfs.runtime.clock import Deadline
 

@@ -38,13 +38,7 @@ from dfs.mount.truncation.by_edits import commit_truncation
 from dfs.mount.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
-from dfs.net.parts import (
-    HOLE_NUMBER,
-    FileStatus,
-    NewAttributes,
-    NewChunk,
-    NewExtent,
-)
+from dfs.net.parts import HOLE_NUMBER, FileStatus, NewAttributes, NewChunk, NewExtent
 from dfs.rules.feature_level import LEVEL_EDITS
 from dfs.runtime.clock import Deadline
 

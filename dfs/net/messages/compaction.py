@@ -3,12 +3,7 @@
 from __future__ import annotations
 
 from dfs.net.messages.base import Message, message
-from dfs.net.messages.relocations import (  # noqa: F401 - release 0.4 defines them here
-    TRACED_EXTENTS_MAX,
-    ChunkSpan,
-    TracedExtents,
-    TraceExtents,
-)
+from dfs.net.messages.relocations import TRACED_EXTENTS_MAX, ChunkSpan, TracedExtents, TraceExtents  # noqa: F401 - release 0.4 defines them here
 from dfs.net.parts import Part
 
 

@@ -20,11 +20,7 @@ from typing import Any, Final, Union
 import msgspec
 
 from dfs.errors import DfsError, StorageCorrupt, VersionMismatch
-from dfs.master.state.checkpoint.rows import (
-    End,
-    Nodes,
-    Start,
-)
+from dfs.master.state.checkpoint.rows import End, Nodes, Start
 from dfs.master.state.checkpoint.trees import NODE_PIECES, TreeLoader, node_piece, node_rows
 from dfs.master.state.commands import UPGRADE, refuse_unknown
 from dfs.master.state.parts import BOUND_TABLES, TABLES, TREES, StateParts

@@ -9,10 +9,7 @@ from typing import Final
 import msgspec
 
 from dfs.config import DATA_DIRS_MAX
-from dfs.errors import (
-    InvalidArgument,
-    LimitExceeded,
-)
+from dfs.errors import InvalidArgument, LimitExceeded
 from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.master.state.views import RegisteredServer
 from dfs.rules.ids import ID_SIZE, ServerId

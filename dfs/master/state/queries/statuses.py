@@ -10,9 +10,7 @@ from dfs.master.state.content.extents import count as extent_count
 from dfs.master.state.tree.nodes import File, Node
 from dfs.net.parts import SIZE_TOTAL_MAX, SYSTEM_XATTRS, FileStatus, Kind, saturated
 from dfs.net.stamps import PAST_XATTR
-from dfs.paths import (
-    INODE_MARK,
-)
+from dfs.paths import INODE_MARK
 
 
 def status_of(path: str, node: Node, *, with_xattrs: bool = False) -> FileStatus:

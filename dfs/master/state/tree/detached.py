@@ -7,10 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dfs.paths import (
-    INODE_MARK,
-    ROOT,
-)
+from dfs.paths import INODE_MARK, ROOT
 
 TRASH_MARK, UNLINKED_MARK = "t", "u"
 

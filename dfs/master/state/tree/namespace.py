@@ -44,16 +44,7 @@ from dfs.net.attributes import (
 )
 from dfs.net.parts import saturated
 from dfs.net.stamps import HISTORY_MARK, split_version
-from dfs.paths import (
-    INODE_MARK,
-    ROOT,
-    SNAPSHOTS,
-    SNAPSHOTS_MARK,
-    check_canonical,
-    shown,
-    split,
-    split_snapshot,
-)
+from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, SNAPSHOTS_MARK, check_canonical, shown, split, split_snapshot
 from dfs.rules.inheritance import Inheritance
 
 FIRST_ID = 2  # the first inode or revision number to be allocated; the root has inode 1

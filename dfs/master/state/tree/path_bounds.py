@@ -11,13 +11,7 @@ from __future__ import annotations
 
 from dfs.errors import InvalidName
 from dfs.master.state.tree.nodes import Directory, Node, name_size
-from dfs.paths import (
-    PATH_DEPTH_MAX,
-    PATH_SIZE_MAX,
-    ROOT,
-    shown,
-    split,
-)
+from dfs.paths import PATH_DEPTH_MAX, PATH_SIZE_MAX, ROOT, shown, split
 
 
 def check_names(path: str, node: Node) -> None:
