@@ -247,7 +247,7 @@ def old_program(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 BEGINNING = """
 import asyncio, sys, threading
-from dfs.runtime.clock import Deadline
+from dfs.clock import Deadline
 from dfs.net.aio_channel import AioChannel
 from dfs.net.aio_server import AioServer
 from dfs.net.auth import ClusterKey
