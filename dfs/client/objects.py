@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeAlias, TypeVar
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.client.calls.versioning import versions_unsupported
+from dfs.client.calls.versioned_directories import versions_unsupported
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import located_in

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dfs import paths
-from dfs.client.calls.versioning import list_roots, versions_unsupported
+from dfs.client.calls.versioned_directories import list_roots, versions_unsupported
 from dfs.client.calls.versions import Version
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.versioning import lookup

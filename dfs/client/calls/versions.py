@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.client.calls.attributes import normalized_status
-from dfs.client.calls.versioning import Ask, list_roots
+from dfs.client.calls.versioned_directories import Ask, list_roots
 from dfs.client.rpc.paging import paged
 from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.net import messages as m

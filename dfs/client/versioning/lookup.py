@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from dfs import paths
-from dfs.client.calls.versioning import list_roots
+from dfs.client.calls.versioned_directories import list_roots
 from dfs.client.calls.versions import Version, versions_below, versions_of_name
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.errors import AccessDenied, InvalidArgument, LinkLoop, NotADirectory, NotFound

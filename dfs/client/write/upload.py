@@ -18,7 +18,7 @@ from typing import BinaryIO, NamedTuple, Protocol, TypeVar
 from msgspec.structs import replace
 
 from dfs import errors, paths
-from dfs.client.calls.versioning import list_roots
+from dfs.client.calls.versioned_directories import list_roots
 from dfs.client.local_files import PIECE_SIZE, SourceFile, StreamChunk, open_source
 from dfs.client.parallel import Cancellation, Meter, in_order
 from dfs.client.plan import backoff_s, split_source
