@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from dfs.client.calls.versions import Version
     from dfs.client.filesystem import DfsClient, FileChecksum
     from dfs.client.objects import ObjectTree
+    from dfs.client.read.chunks import ReadCounts
     from dfs.client.read.open_file import DfsFile
     from dfs.client.rpc.connections import ClusterAccess, ReadRules
     from dfs.client.versioning.locks import LockReport
@@ -39,6 +40,7 @@ __all__ = [
     "LockReport",
     "NewAttributes",
     "ObjectTree",
+    "ReadCounts",
     "ReadRules",
     "RestoreStep",
     "Stamp",

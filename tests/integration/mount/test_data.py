@@ -16,7 +16,7 @@ import pytest
 
 from dfs import errors
 from dfs.client.appender import Appender
-from dfs.client.open_file import DfsFile
+from dfs.client.read.open_file import DfsFile
 from dfs.client.write.upload import Upload
 from dfs.mount import device
 from dfs.mount.changes.commit_plan import Rules

@@ -15,7 +15,7 @@ import pytest
 
 from dfs import errors, paths
 from dfs.client import DfsClient
-from dfs.client.open_file import DfsFile
+from dfs.client.read.open_file import DfsFile
 from dfs.config import MIB
 from dfs.mount.cache.freshness import Freshness
 from dfs.mount.fuse import protocol as k

@@ -317,7 +317,7 @@ def test_an_unreadable_gap_does_not_block_a_commit(here: Machine, monkeypatch: p
         raise errors.ChunkNotFound("no server has it")
 
     with monkeypatch.context() as patch:
-        patch.setattr("dfs.client.open_file.DfsFile.read_ranges", fail)
+        patch.setattr("dfs.client.read.open_file.DfsFile.read_ranges", fail)
         for offset in 0, 50:
             here.write(handle, b"new", offset)
         here.close(handle)

@@ -463,7 +463,7 @@ def test_a_replayed_single_write_is_not_mistaken_for_a_merged_one(
     for offset in 0, 5:
         first.write(handle, b"x", offset)
     with monkeypatch.context() as patch:
-        patch.setattr("dfs.client.open_file.DfsFile.read_ranges", fail)
+        patch.setattr("dfs.client.read.open_file.DfsFile.read_ranges", fail)
         dying.append(first)
         with pytest.raises(Killed):
             first.ask(k.Flush(handle))

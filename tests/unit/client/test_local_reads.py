@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from dfs.client.local_files import SharedFd
-from dfs.client.open_file import DfsFile
 from dfs.client.plan import ServerHealth, located_in
 from dfs.client.read import local_replicas as local_reads
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.extent_table import ExtentTable
 from dfs.client.read.local_replicas import LocalReplica, LocalReplicas, drop_files
+from dfs.client.read.open_file import DfsFile
 from dfs.client.rpc.connections import ChannelPool
 from dfs.errors import ChunkCorrupt
 from dfs.net.messages import STORE_SIZE_MAX, LocateReply, OpenReplica, OpenReplicaReply

@@ -41,9 +41,9 @@ from dfs.client.calls.locks import LockCalls
 from dfs.client.calls.versions import Version
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.objects import FileRange, KeyPage, KeyVersion, ObjectTree, VersionPage
-from dfs.client.open_file import DfsFile
 from dfs.client.packs import PackEvents, PackItem
 from dfs.client.read.chunks import ReadCounts
+from dfs.client.read.open_file import DfsFile
 from dfs.client.repacking import RepackReport
 from dfs.client.transactions import Transaction
 from dfs.client.unpacking import UnpackEvents, UnpackItem
