@@ -356,6 +356,7 @@ async def test_a_replica_that_a_newer_copy_sealed_at_another_length_stays(cluste
         server.start()
     await cluster.step(30)
     assert sorted(server.replicas[handle].length for server in cluster.servers) == [100, 101, 101]
+    assert not cluster.master.healing.repairs.count, "a replica of another length completes no repair"
     await cluster.ask(m.AcceptRollback())
     await cluster.settle(lambda: [it for it in cluster.servers if it.disk.copies(handle) != absent.disk.copies(handle)])
 
