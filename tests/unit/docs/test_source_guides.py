@@ -36,11 +36,9 @@ def test_functions_of_the_write_path_are_in_the_named_files() -> None:
     assert not [(file, name) for file, name in named if name not in functions(ROOT / file)]
 
 
-def test_layout_lists_every_package_and_only_existing_subpackages() -> None:
-    rows = table_rows("architecture.md", "Package")
-    listed = {ROOT / package.strip(" `"): _NAME.findall(subpackages) for package, _, subpackages in rows}
-    assert set(listed) == {path.parent for path in ROOT.glob("dfs/*/__init__.py")}
-    assert not [package / name for package, names in listed.items() for name in names if not (package / name).is_dir()]
+def test_layout_lists_every_package() -> None:
+    listed = {ROOT / package.strip(" `") for package, _ in table_rows("architecture.md", "Package")}
+    assert listed == {path.parent for path in ROOT.glob("dfs/*/__init__.py")}
 
 
 def test_diagram_shows_the_layers_of_the_import_contract() -> None:
@@ -55,7 +53,10 @@ def test_diagram_shows_the_layers_of_the_import_contract() -> None:
     assert drawn == sorted(drawn)
 
 
-@pytest.mark.parametrize(("page", "package"), [("architecture.md", "dfs/master"), ("mount.md", "dfs/mount")])
+@pytest.mark.parametrize(
+    ("page", "package"),
+    [("architecture.md", "dfs/client"), ("architecture.md", "dfs/master"), ("mount.md", "dfs/mount")],
+)
 def test_listed_modules_exist(page: str, package: str) -> None:
     names = [name for paths, _ in table_rows(page, f"Path in `{package}`") for name in _NAME.findall(paths)]
     assert not [name for name in names if not (ROOT / package / name).exists()]
