@@ -406,7 +406,10 @@ class Nodes:
                 self._save(node)
             else:
                 node.references += 1
-                if node.slot is not None:
+                if node.aliases:  # the name that was the most recent may have been deleted, which `StalePaths` checks
+                    self._link(parent, name, node)
+                    self._save(node)
+                elif node.slot is not None:
                     self._handover.records.set_extra(node.slot, node.references)
             node.unnamed_s = math.inf
             return node

@@ -208,6 +208,16 @@ def test_a_symbolic_link_in_a_replaced_tree_leads_to_its_new_target(world):
     assert is_found(world, "default", "open", f"{top}/current/file")
 
 
+@pytest.mark.parametrize("replacing", ["default", "other"])
+def test_a_symbolic_link_works_after_its_other_hard_link_was_replaced(world, replacing):
+    top = world.new_tree()
+    world.client.put(b"x", f"/{BUCKET}/{top}/a/file")
+    assert world.on("default", "link", f"{top}/current", f"{top}/second") is None
+    assert world.on(replacing, "unlink", f"{top}/second") is None
+    assert world.open(replacing, f"{top}/second", "O_WRONLY|O_CREAT", "fd1") is None
+    assert world.open("default", f"{top}/current/file") is None
+
+
 def test_symbolic_links_work_in_an_open_directory_that_was_replaced(world):
     top, call = world.new_tree(), world.worker.call
     world.client.put(b"x", f"/{BUCKET}/{top}/a/file")
