@@ -18,7 +18,8 @@ def test_build_context_has_the_files_of_the_wheel():
     included += [f"{pattern}/*" for pattern in included]
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     project, wheel = settings["project"], settings["tool"]["hatch"]["build"]["targets"]["wheel"]
-    link_targets = [str(path.resolve().relative_to(ROOT)) for path in ROOT.glob("dfs/*") if path.is_symlink()]
+    link_targets = [str(path.resolve().relative_to(ROOT)) for path in ROOT.glob("dfs/**/*") if path.is_symlink()]
+    assert link_targets
     needed = [project["readme"], *project["license-files"], *wheel["only-include"], *wheel["shared-data"]]
     needed += link_targets
     assert not [name for name in needed if not any(fnmatchcase(name, pattern) for pattern in included)]
