@@ -8,7 +8,7 @@ from collections.abc import Container, Iterator
 from typing import Final
 
 from dfs.mirror.plan import Edit, Write
-from dfs.mirror.reuse import Version
+from dfs.mirror.reuse import Basis
 from dfs.mirror.site import Site
 from dfs.net import messages as m
 from dfs.net.parts import Kind, NewAttributes
@@ -27,7 +27,7 @@ class Drafts:
             self.directory += "_"
         self.stale: list[Edit] = []
         self._sizes: dict[str, int] = {}  # of the drafts to continue, by name, which is the content ID
-        self._earlier: defaultdict[str, list[Version]] = defaultdict(list)  # drafts of other versions, by path
+        self._earlier: defaultdict[str, list[Basis]] = defaultdict(list)  # drafts of other revisions, by path
         longest: dict[str, int] = {}  # by path
         for version, path, draft in sorted(self._drafts(), key=lambda it: it[0], reverse=True):
             name, size = draft.status.path, draft.status.size
@@ -36,7 +36,7 @@ class Drafts:
                 self._sizes[name] = size
             elif original is not None and target.takes_notes and size > longest.get(path, 0):
                 donor = m.Donor(f"{m.PULL_PROGRESS}/{self.directory}/{name}", draft.content_id)
-                self._earlier[path].append(Version(donor, size))
+                self._earlier[path].append(Basis(donor, size))
             else:
                 self.stale.append(removal(f"{self.directory}/{name}"))
                 continue
@@ -54,7 +54,7 @@ class Drafts:
         """Return the names of the present drafts of some files."""
         return {draft.status.path for _, path, draft in self._drafts() if path in paths}
 
-    def take(self, write: Write) -> tuple[str, int, list[Version]]:
+    def take(self, write: Write) -> tuple[str, int, list[Basis]]:
         """Return the path for the draft of a file, its present size, and those of earlier versions, newest first.
 
         Only one file can continue a draft.

@@ -12,7 +12,7 @@ from dfs.client.diff.pages import changed_ranges
 from dfs.errors import DfsError
 from dfs.mirror.drafts import Drafts, draft_attributes, removal
 from dfs.mirror.plan import Edit, Links, Write, attributes_of
-from dfs.mirror.reuse import Matcher, Version
+from dfs.mirror.reuse import Matcher, Basis
 from dfs.mirror.site import Site
 from dfs.net import messages as m
 from dfs.net.attributes import xattrs_size
@@ -20,7 +20,7 @@ from dfs.net.parts import HOLE_NUMBER, KEPT_EXTENTS_MAX, KEPT_NUMBER, FileStatus
 from dfs.rules.grouping import grouped
 
 WHOLE_SIZE_MAX: Final = 32 * 1024  # bytes; a changed file up to this size is not worth a request for its ranges
-UNCOMPARED_SIZE_MAX: Final = 256 * 1024  # the same for the requests that compare it with the target's version
+UNCOMPARED_SIZE_MAX: Final = 256 * 1024  # the same for the requests that compare it with the target's file
 JOINED_SIZE_MAX: Final = 64 * 1024 * 1024  # bytes that are compared before they are passed on
 EXTENTS_PER_CHANGE: Final = 2 * KEPT_EXTENTS_MAX
 DATA: Final = 0  # the number of a batch's chunk
@@ -82,7 +82,7 @@ class Divider:
     def items(self, write: Write) -> Iterator[Item]:
         entry, status, path = write.entry, write.entry.status, paths.join(self.snapshot_path, write.path)
         draft, start, earlier = self.drafts.take(write)
-        runs = self._runs(write, path, start, [*earlier, *self._present_version(write)])
+        runs = self._runs(write, path, start, [*earlier, *self._present_basis(write)])
         groups = grouped(
             runs, lambda run: len(run.span) if run.number == DATA else 0, self.batch_size, EXTENTS_PER_CHANGE
         )
@@ -103,17 +103,17 @@ class Divider:
             yield Item(change, write.path, write.links if is_last else (), own, path, status)
         yield from (edit_item(removal(it.donor.path.partition("/")[2]), write.path) for it in earlier)
 
-    def _present_version(self, write: Write) -> list[Version]:
+    def _present_basis(self, write: Write) -> list[Basis]:
         present = write.present
         if present is None or not present.status.extent_count:
             return []
         if min(present.status.size, write.entry.status.size) <= min(UNCOMPARED_SIZE_MAX, self.batch_size):
             return []
-        return [Version(m.Donor(f"{m.PULL_PROGRESS}/{write.path}", present.content_id), present.status.size)]
+        return [Basis(m.Donor(f"{m.PULL_PROGRESS}/{write.path}", present.content_id), present.status.size)]
 
-    def _runs(self, write: Write, path: str, start: int, versions: Sequence[Version]) -> Iterator[Run]:
+    def _runs(self, write: Write, path: str, start: int, bases: Sequence[Basis]) -> Iterator[Run]:
         """Divide a file from `start` on. No data exceeds the size of a batch."""
-        changed = self._without_arrived(path, write.entry.status, self._changed(write, path, start), versions)
+        changed = self._without_arrived(path, write.entry.status, self._changed(write, path, start), bases)
         for run in _joined(changed):
             if start < run.span.start:
                 yield Run(KEPT_NUMBER, range(start, run.span.start))
@@ -130,27 +130,27 @@ class Divider:
             found = ()
         elif earlier is not None and status.size > WHOLE_SIZE_MAX:
             snapshot = self.base_path if write.is_in_base else self.snapshot_path
-            old_path, old_version = paths.join(snapshot, earlier.path), earlier.entry.status.version
-            found = changed_ranges(self.source.core.ask, m.DiffFile(old_path, path, old_version, status.version, start))
+            old_path, old_revision = paths.join(snapshot, earlier.path), earlier.entry.status.version
+            found = changed_ranges(self.source.core.ask, m.DiffFile(old_path, path, old_revision, status.version, start))
         elif status.hole_size:
             found = changed_ranges(self.source.core.ask, m.DiffFile(path, path, 0, status.version, start))
         return (Run(HOLE_NUMBER if it.is_hole else DATA, range(it.offset, it.offset + it.length)) for it in found)
 
     def _without_arrived(
-        self, path: str, status: FileStatus, runs: Iterable[Run], versions: Sequence[Version]
+        self, path: str, status: FileStatus, runs: Iterable[Run], bases: Sequence[Basis]
     ) -> Iterator[Run]:
-        """Replace the data that the target has. Each offset is compared with the first version that reaches it."""
+        """Replace the data that the target has. Each offset is compared with the first basis that reaches it."""
 
-        def version_of(run: Run) -> Version | None:
-            return next((it for it in versions if run.number == DATA and run.span.start < it.size), None)
+        def basis_of(run: Run) -> Basis | None:
+            return next((it for it in bases if run.number == DATA and run.span.start < it.size), None)
 
-        ends = sorted({it.size for it in versions})
-        for version, own in groupby(chain.from_iterable(_cut(run, ends) for run in runs), key=version_of):
-            if version is None or self.matcher is None:
+        ends = sorted({it.size for it in bases})
+        for basis, own in groupby(chain.from_iterable(_cut(run, ends) for run in runs), key=basis_of):
+            if basis is None or self.matcher is None:
                 yield from own
             else:
-                for span, is_equal in self.matcher.divide(path, status, (run.span for run in own), version):
-                    yield Run(KEPT_NUMBER, span, version.donor) if is_equal else Run(DATA, span)
+                for span, is_equal in self.matcher.divide(path, status, (run.span for run in own), basis):
+                    yield Run(KEPT_NUMBER, span, basis.donor) if is_equal else Run(DATA, span)
 
 
 def _cut(run: Run, offsets: Sequence[int]) -> Iterator[Run]:

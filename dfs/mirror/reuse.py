@@ -1,6 +1,6 @@
-"""Find the bytes of a source's file that another version of it at the target already has.
+"""Find the bytes of a source's file that another revision of it at the target already has.
 
-The source may no longer have that version, so its chunk servers send digests. Whatever fails counts as different.
+The source may no longer have that revision, so its chunk servers send digests. Whatever fails counts as different.
 
 The digests are SHA-256, one per 64 KiB block. A CRC would be no proof of equality, and a key gets none for a packed
 file.
@@ -32,8 +32,8 @@ FAILURES_MAX: Final = 3  # in a row, of one server, because each can take a whol
 log = get_logger(__name__)
 
 
-class Version(NamedTuple):
-    """A file at the target, or the beginning of one."""
+class Basis(NamedTuple):
+    """A file at the target, or the beginning of one, whose bytes a new file may reuse."""
 
     donor: m.Donor
     size: int
@@ -47,13 +47,13 @@ class Matcher:
         self._failure_counts: defaultdict[str, int] = defaultdict(int)  # by path or address
 
     def divide(
-        self, path: str, status: FileStatus, ranges: Iterable[range], version: Version
+        self, path: str, status: FileStatus, ranges: Iterable[range], basis: Basis
     ) -> Iterator[tuple[range, bool]]:
-        """Divide ranges of the source's file, which `version` covers, and yield whether each part is equal there."""
+        """Divide ranges of the source's file, which `basis` covers, and yield whether each part is equal there."""
         blocks = (whole[at : at + BLOCK_SIZE] for whole in ranges for at in range(0, len(whole), BLOCK_SIZE))
         groups = grouped(blocks, len, m.RANGES_SIZE_MAX, m.RANGES_MAX)
         compared = in_order(
-            lambda group: self._compare(path, status, group, version.donor),
+            lambda group: self._compare(path, status, group, basis.donor),
             groups,
             Cancellation(),
             workers=CONCURRENT_COMPARISONS,
