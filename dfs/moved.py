@@ -26,6 +26,7 @@ MOVED = {
     "dfs.client.versioning.api": "dfs.client.api.versioning",
     "dfs.erasure": "dfs.rules.erasure",
     "dfs.inheritance": "dfs.rules.inheritance",
+    "dfs.level": "dfs.rules.feature_level",
     "dfs.site_settings.document": "dfs.admin.site_settings.document",
 }
 _EMPTY_PACKAGES = ("dfs.chaos", "dfs.site_settings")  # the former parents of moved modules
