@@ -12,7 +12,7 @@ from dfs.client.diff.pages import changed_ranges
 from dfs.errors import DfsError
 from dfs.mirror.drafts import Drafts, draft_attributes, removal
 from dfs.mirror.plan import Edit, Links, Write, attributes_of
-from dfs.mirror.reuse import Matcher, Basis
+from dfs.mirror.reuse import Basis, Matcher
 from dfs.mirror.site import Site
 from dfs.net import messages as m
 from dfs.net.attributes import xattrs_size
@@ -131,7 +131,9 @@ class Divider:
         elif earlier is not None and status.size > WHOLE_SIZE_MAX:
             snapshot = self.base_path if write.is_in_base else self.snapshot_path
             old_path, old_revision = paths.join(snapshot, earlier.path), earlier.entry.status.version
-            found = changed_ranges(self.source.core.ask, m.DiffFile(old_path, path, old_revision, status.version, start))
+            found = changed_ranges(
+                self.source.core.ask, m.DiffFile(old_path, path, old_revision, status.version, start)
+            )
         elif status.hole_size:
             found = changed_ranges(self.source.core.ask, m.DiffFile(path, path, 0, status.version, start))
         return (Run(HOLE_NUMBER if it.is_hole else DATA, range(it.offset, it.offset + it.length)) for it in found)
