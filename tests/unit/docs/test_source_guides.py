@@ -37,7 +37,7 @@ def test_functions_of_the_write_path_are_in_the_named_files() -> None:
 
 
 def test_layout_lists_every_package() -> None:
-    listed = {ROOT / package.strip(" `") for package, _ in table_rows("architecture.md", "Package")}
+    listed = {ROOT / name for names, _ in table_rows("architecture.md", "Package") for name in _NAME.findall(names)}
     assert listed == {path.parent for path in ROOT.glob("dfs/*/__init__.py")}
 
 
@@ -55,7 +55,7 @@ def test_diagram_shows_the_layers_of_the_import_contract() -> None:
 
 @pytest.mark.parametrize(
     ("page", "package"),
-    [("architecture.md", "dfs/client"), ("architecture.md", "dfs/master"), ("mount.md", "dfs/mount")],
+    [*(("architecture.md", f"dfs/{name}") for name in ("chunk", "client", "master")), ("mount.md", "dfs/mount")],
 )
 def test_listed_modules_exist(page: str, package: str) -> None:
     names = [name for paths, _ in table_rows(page, f"Path in `{package}`") for name in _NAME.findall(paths)]
