@@ -406,7 +406,7 @@ class Nodes:
                 self._save(node)
             else:
                 node.references += 1
-                if node.aliases:  # the name that was the most recent may have been deleted, which `StalePaths` checks
+                if status.link and (node.parent, node.name) != (parent, name):  # `StalePaths` checks the latest name
                     self._link(parent, name, node)
                     self._save(node)
                 elif node.slot is not None:

@@ -56,6 +56,18 @@ def test_a_successor_knows_all_names_and_paths() -> None:
         assert [name for _, name in restored.names()] == [name for _, name in node.names()]
 
 
+@pytest.mark.parametrize("link", [b"", b"target"])
+def test_a_lookup_of_a_hard_link_does_not_take_a_name_from_its_new_file(link: bytes) -> None:
+    memory = make_memory()
+    root, old = status(1, Kind.DIRECTORY, "/"), replace(status(2), link=link)
+    nodes = Nodes(root, HandoverState(memory))
+    for name, entry in (("a", old), ("b", old), ("a", status(3)), ("b", old)):
+        nodes.refer(nodes.root, name, entry)
+    successor = Nodes(root, HandoverState(memory))
+    os.close(memory)
+    assert {name: node.inode for name, node in successor.root.children.items()} == {"a": 3, "b": 2}
+
+
 def test_a_node_is_removed_with_its_last_reference() -> None:
     nodes = Nodes(status(1, Kind.DIRECTORY, "/"))
     file = nodes.refer(nodes.root, "f", status(2))
