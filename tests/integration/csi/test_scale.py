@@ -21,6 +21,7 @@ REASON = "bind mounts need root" if os.geteuid() else why_not_mountable()
 pytestmark = [pytest.mark.full, pytest.mark.skipif(bool(REASON), reason=REASON)]
 
 FILES, FILES_PER_DIRECTORY = 100_000, 1000
+CAPACITY = 2048 * MIB  # which also sets the limit of files
 IDLE_VOLUMES, IDLE_SIZE_MAX = 100, 25 * MIB
 POPULATE = """
 mkdir 0 && cd 0 && for n in $(seq 995); do echo "$n" >"$n"; done
@@ -42,7 +43,7 @@ def cluster(tmp_path):
 def test_a_restore_of_100000_files_equals_its_snapshot_although_the_controller_is_killed(cluster):
     with running_driver(cluster.access, "controller", "node", "mounts") as driver, cluster.client() as client:
         csi, data = driver.provisioner, f"{ROOT}/old/data"
-        csi.create("old", 1024 * MIB)
+        csi.create("old", CAPACITY)
         driver.stage("old")
         subprocess.run(["sh", "-ec", f"cd {driver.publish('old', 'live')}; {POPULATE}"], check=True)
         for number in range(1, FILES // FILES_PER_DIRECTORY):
@@ -57,12 +58,12 @@ def test_a_restore_of_100000_files_equals_its_snapshot_although_the_controller_i
             return any(DRAFT_PREFIX in it.path and it.file_count >= file_count for it in entries)
 
         with ThreadPoolExecutor() as pool:
-            first = pool.submit(code_of, csi.create, "new", 1024 * MIB, snapshot=snapshot.snapshot_id)
+            first = pool.submit(code_of, csi.create, "new", CAPACITY, snapshot=snapshot.snapshot_id)
             wait_until(lambda: has_draft(FILES // 2), WAIT_S, "half of the files are copied")
             driver.stop("controller")
         assert (first.result(), client.exists(f"{ROOT}/new/data")) == ("UNAVAILABLE", False)
         driver.start("controller")
-        csi.create("new", 1024 * MIB, snapshot=snapshot.snapshot_id)
+        csi.create("new", CAPACITY, snapshot=snapshot.snapshot_id)
         assert not has_draft()
 
         driver.stage("new")
