@@ -427,7 +427,7 @@ def test_slow_server_does_not_blame_its_downstream(
     publish = FileReplicaWriter.publish
 
     def published(writer: FileReplicaWriter) -> Replica:
-        if writer._store is servers[0].store:
+        if writer._catalog is servers[0].store.catalog:
             wait_until(
                 lambda: servers[1].store.replica(handle) is not None,
                 WAIT_S,
