@@ -31,7 +31,7 @@ class Pruner:
         if path in self._removed:
             return self._removed[path]
         self._removed[path] = set()  # ends an import cycle
-        source = scope.with_current_names(path.read_text(encoding="utf-8"))
+        source = path.read_text(encoding="utf-8")
         for qualified, value in scope.DEFINED.items():  # an import inside a function
             module, _, name = qualified.rpartition(".")
             source = source.replace(f"    from {module} import {name}\n", f"    {name} = {value}\n")

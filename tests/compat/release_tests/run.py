@@ -44,6 +44,8 @@ def extract(release: str, tree: Path) -> None:
         sys.exit(f"commit {release} is not in this clone; run `git fetch --unshallow`")
     subprocess.run(["tar", "-x", "-C", tree], input=packed.stdout, check=True)
     (tree / "tests" / "__init__.py").touch()  # a namespace package would yield to the working tree's `tests`
+    for module in tree.rglob("*.py"):
+        module.write_text(scope.with_current_names(module.read_text(encoding="utf-8")), encoding="utf-8")
     for path in scope.REPLACED:
         (tree / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / path, tree / path)
