@@ -1,6 +1,6 @@
 """Keep the import paths of earlier releases working after their modules have moved.
 
-`dfs` adds `MovedModules` to the end of `sys.meta_path`, so it is asked only for modules that do not exist.
+The wheel has a file at each former path (deploy/wheel_hook.py). In a checkout, `MovedModules` finds these paths.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ MOVED = {
     "dfs.level": "dfs.rules.feature_level",
     "dfs.site_settings.document": "dfs.admin.site_settings.document",
 }
-_EMPTY_PACKAGES = ("dfs.chaos", "dfs.site_settings")  # the former parents of moved modules
+EMPTY_PACKAGES = ("dfs.chaos", "dfs.site_settings")  # the former parents of moved modules
 
 
 class MovedModules:
     """The finder and loader of `MOVED`. Both paths give the same module object, and so the same classes."""
 
     def find_spec(self, name: str, _path: object = None, _target: object = None) -> ModuleSpec | None:
-        if name in _EMPTY_PACKAGES:
+        if name in EMPTY_PACKAGES:
             return ModuleSpec(name, None, is_package=True)
         return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]  # importlib.abc is slow
 

@@ -24,6 +24,38 @@ from dfs.config.values import CHUNK_SIZE_MAX, GIB, KIB, MIB, REPLICATION_MAX, pa
 from dfs.errors import ConfigError
 from dfs.rules.addresses import RACK_UNSET, host_of, split_address
 
+__all__ = [
+    "BYTE_ORDER_MARKS",
+    "CHUNK_SERVERS_MAX",
+    "CHUNK_SIZE_MAX",
+    "CONFIG_SIZE_MAX",
+    "DATA_DIRS_MAX",
+    "DEFAULT_CONFIG",
+    "GIB",
+    "KIB",
+    "MASTERS_MAX",
+    "MIB",
+    "RACK_UNSET",
+    "REPLICATION_MAX",
+    "SEARCH_TIMEOUT_S",
+    "SYSTEM_CONFIG",
+    "ChunkServerConfig",
+    "ClusterConfig",
+    "ConfigError",
+    "MasterConfig",
+    "bind_addresses",
+    "decode_text",
+    "directory_reason",
+    "find_config",
+    "host_of",
+    "load_config",
+    "parse_config",
+    "parse_duration",
+    "parse_rate",
+    "parse_size",
+    "split_address",
+]
+
 # Three masters and four chunk servers on loopback. In the repository, this is a symbolic link to cluster.ini.
 DEFAULT_CONFIG: Final = Path(__file__).with_name("config_default.ini")  # the template for `dfs up`
 SYSTEM_CONFIG = Path("/etc/dfs/cluster.ini")  # used by the systemd units (docs/admin/cluster.md)
