@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple, Self, TypeVar
 
-from dfs.errors import ConnectionFailed, DfsError, InternalError, ProtocolError
+from dfs.errors import ConnectionFailed, DfsError, InternalError, NotFound, ProtocolError
 from dfs.net.blocking.pacing import Bandwidth
 from dfs.net.blocking.stream import KERNEL_WAIT_MAX_S, SocketStream
 from dfs.net.frames import PREFIX_SIZE, TYPE_CODE, FrameHead, decode_prefix, encode_frame, whole_frame
@@ -348,10 +348,12 @@ class Channel:
     ) -> T | None:
         """Make a small call on the fast path, with one send and one receive.
 
-        Return the reply if it is a `kind` (`Message` matches any reply except an error) and its payload exactly fills
-        `payload`. Return None if no such reply arrived within the socket timeout, which is at most `wait_s`. The caller
-        must then read the reply with `receive`, which reports any error. Raise a `DfsError` if the request or the
-        payload could not be transferred completely.
+        Return the reply if it is a `kind` and its payload exactly fills `payload`. `Message` matches any reply except
+        an error other than `NotFound`, which is the ordinary answer to many lookups.
+
+        Return None if no such reply arrived within the socket timeout, which is at most `wait_s`. The caller must then
+        read the reply with `receive`, which reports any error. Raise a `DfsError` if the request or the payload could
+        not be transferred completely.
         """
         timeout_ms = max(0, math.ceil((deadline.at_s - time.monotonic()) * 1000))
         request = encode_frame(message.type_code, encode(message), request_id=request_id, timeout_ms=timeout_ms)
@@ -359,12 +361,14 @@ class Channel:
         if frame is None:
             return None
         type_code, answered_id, _, payload_size, header = frame  # a `Progress` fails the next checks by its ID
-        is_kind = type_code == kind.type_code or (kind is Message and type_code != ErrorReply.type_code)
+        is_kind = kind is Message or type_code == kind.type_code
         if not is_kind or answered_id != request_id or payload_size != len(payload):
             return None
         try:
             answer = decode(type_code, header)
         except ProtocolError:
+            return None
+        if type(answer) is ErrorReply and answer.code != NotFound.code:
             return None
         self._stream.drop(PREFIX_SIZE + len(header))
         if payload_size:
