@@ -90,7 +90,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import a module that has no test in the selected tier."""
-    tier = config.getoption("tier")
+    tier = config.getoption("tier", None)  # `pytest bench/tests` has this hook, but not the option
     if tier and collection_path.match("test_*.py"):
         return tier not in possible_tiers(collection_path.relative_to(ROOT).as_posix()) or None
     return None  # pytest's own rules apply

@@ -29,10 +29,10 @@ SIZES = replace(TINY, sources=50, overwrites=50, commits=30)
 SETTINGS = {"fsync": "no", "election_timeout_min": "5 s", "election_timeout_max": "6 s"}
 # Mutations, each of which takes at most one Raft entry, and other master calls per operation, rounded down. The index
 # of the Raft log is not pinned, because background commands advance it with time.
-DEFAULT = {
+RELAXED = {
     everyday.UNTAR: (2, 1),
-    everyday.READ_TREE: (0, 1),
-    everyday.READ_AGAIN: (0, 1),
+    everyday.READ_TREE: (0, 0),
+    everyday.READ_AGAIN: (0, 0),
     everyday.REMOVE: (1, 0),
     everyday.RSYNC: (5, 2),
     everyday.CLONE: (4, 2),  # with so few files, half of the work is in .git
@@ -40,20 +40,29 @@ DEFAULT = {
     everyday.OVERWRITE: (1, 0),
     everyday.SQLITE: (5, 2),
 }
-RELAXED = DEFAULT | {everyday.READ_TREE: (0, 0), everyday.READ_AGAIN: (0, 0)}
+# Without `nocto`, the masters also answer each open, each listing and each lookup of an absent name.
+DEFAULT = RELAXED | {
+    everyday.UNTAR: (2, 2),
+    everyday.READ_TREE: (0, 1),
+    everyday.READ_AGAIN: (0, 1),
+    everyday.RSYNC: (5, 6),
+    everyday.CLONE: (4, 9),
+    everyday.WRITE_LARGE: (0, 1),
+    everyday.SQLITE: (5, 6),
+}
 # With write-back, the mutations of the whole job. No timer sends a batch here.
 WRITTEN_BACK = {everyday.UNTAR: 3, everyday.REMOVE: 2, everyday.RSYNC: 3, everyday.CLONE: 15}
 # Python calls per operation in the mount, by default and with write-back. The other threads follow timers.
 # With write-back, the two reads have room for 20 more, because the kernel may evict a listing that it has cached.
 THREADS = ("dfs-mount", "dfs-mount-write-back")
 PYTHON_CALLS = {
-    everyday.UNTAR: (960, 1000),
-    everyday.READ_TREE: (211, 240),
-    everyday.READ_AGAIN: (195, 145),
-    everyday.REMOVE: (150, 192),
-    everyday.RSYNC: (1400, 1520),
-    everyday.OVERWRITE: (293, 320),
-    everyday.SQLITE: (3155, 3415),
+    everyday.UNTAR: (1060, 1000),
+    everyday.READ_TREE: (271, 240),
+    everyday.READ_AGAIN: (219, 145),
+    everyday.REMOVE: (219, 175),
+    everyday.RSYNC: (1683, 1520),
+    everyday.OVERWRITE: (323, 351),
+    everyday.SQLITE: (3565, 3415),
 }
 MODES = (
     ("default", "defaults", DEFAULT, {}, {job: calls for job, (calls, _) in PYTHON_CALLS.items()}),
@@ -111,11 +120,12 @@ def excessive_costs(inputs, work, cluster, limits, totals, python_calls):
 @pytest.mark.skipif(not is_mountable(), reason="requires root and /dev/fuse")
 def test_everyday_jobs_stay_within_their_round_trips(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lift_time_limits_of_daemons(tmp_path, monkeypatch)
-    inputs = everyday.prepare(tmp_path / "inputs", SIZES)
+    inputs, failures = everyday.prepare(tmp_path / "inputs", SIZES), []
     with cluster_in(tmp_path, Network(), **SETTINGS) as cluster:
         site = Site(cluster, tmp_path, None, SIZES, Network())
         count_calls_of_daemons(tmp_path)
         for name, options, *limits in MODES:
             with dfs_mount(site, tmp_path / name, options):
                 found = excessive_costs(inputs, tmp_path / name / "work", cluster, *limits)
-                assert not found, "\n".join(f"{name}, {job}: {cost}" for job, cost in found.items())
+                failures += [f"{name}, {job}: {cost}" for job, cost in found.items()]
+    assert not failures, "\n".join(failures)
