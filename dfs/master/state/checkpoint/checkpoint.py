@@ -13,14 +13,14 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from operator import itemgetter
 from typing import Any, Final, Union
 
 import msgspec
 
 from dfs.errors import DfsError, StorageCorrupt, VersionMismatch
-from dfs.master.state.checkpoint.rows import End, Nodes, Start
+from dfs.master.state.checkpoint.rows import End, ExactInodeNodes, InodeNodes, Nodes, Start
 from dfs.master.state.checkpoint.trees import NODE_PIECES, TreeLoader, node_piece, node_rows
 from dfs.master.state.commands import UPGRADE, refuse_unknown
 from dfs.master.state.parts import BOUND_TABLES, TABLES, TREES, StateParts
@@ -41,6 +41,7 @@ PIECES: Final[tuple[Any, ...]] = (Start, *_POSITIONS, End)
 _TAGS: Final = {piece.__struct_config__.tag for piece in PIECES}
 _ENCODER = msgspec.msgpack.Encoder()
 _DECODER: msgspec.msgpack.Decoder[Start | Piece[Any] | End] = msgspec.msgpack.Decoder(Union[PIECES])  # noqa: UP007
+_NODES_DECODER = msgspec.msgpack.Decoder(ExactInodeNodes)
 
 
 # --- serialization
@@ -81,6 +82,8 @@ def dump(parts: StateParts) -> Iterator[bytes]:
 
 def read_piece(data: bytes) -> Start | Piece[Any] | End:
     """Decode one checkpoint segment; raise `VersionMismatch` if it holds data that only a newer release understands."""
+    with suppress(msgspec.ValidationError):  # another type of piece, or one that needs the checks below
+        return InodeNodes(_NODES_DECODER.decode(data).rows)  # type: ignore[arg-type]  # a list is invariant
     try:
         piece = _DECODER.decode(data)
     except msgspec.ValidationError:

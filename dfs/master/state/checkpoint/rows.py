@@ -110,6 +110,29 @@ class InodeNodes(msgspec.Struct, frozen=True, array_like=True, tag=20):
     rows: list[InodeRow]
 
 
+class _ExactNode(NodeRow, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    pass
+
+
+class _ExactRun(SharedRun, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    pass
+
+
+class _ExactRow(InodeRow, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    node: _ExactNode
+    shared: _ExactRun | None = None
+
+
+class ExactInodeNodes(InodeNodes, frozen=True, array_like=True, tag=20, forbid_unknown_fields=True):
+    """`InodeNodes` without any unknown field.
+
+    Other pieces are checked for such fields by encoding them again. That does not work here, because most rows are
+    written as `UnmovedRow` and read as `InodeRow`.
+    """
+
+    rows: list[_ExactRow]  # type: ignore[assignment]  # a list is invariant
+
+
 class End(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """The end marker of a checkpoint. Its row count detects missing segments."""
 

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from itertools import accumulate, count
 
 from dfs.master.state.checkpoint.rows import SharedRun
-from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, account, decode_names
+from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, account, account_files, decode_names
 from dfs.master.state.tree.share_counts import ShareCounts
 
 
@@ -144,9 +144,7 @@ def _totals_of(names: bytes, nodes: tuple[Node, ...]) -> Directory:
     totals = Directory(0, 0, 0, entries=_NO_ENTRIES)
     files = [node for node in nodes if isinstance(node, File)]
     if len(files) == len(nodes):  # fast path
-        totals.file_count, totals.size = len(files), sum([file.size for file in files])
-        totals.stored_size = sum([file.size * file.attributes.replication for file in files])
-        totals.reach_depth, totals.reach_size = 1, 1 + max(map(len, names.split(b"\0")))
+        account_files(totals, files, max(map(len, names.split(b"\0"))))
         return totals
     for name, node in zip(decode_names(names), nodes, strict=True):
         account((totals,), node, 1)

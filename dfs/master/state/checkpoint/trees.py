@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import chain
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, groupby
+from operator import lt
 from typing import Final, TypeAlias
+
+from msgspec.structs import astuple
 
 from dfs.master.state.checkpoint.rows import (
     FullNodeRow,
@@ -22,7 +25,7 @@ from dfs.master.state.content import extents
 from dfs.master.state.content.chunkmap import FREE_STEP_MAX
 from dfs.master.state.parts import StateParts
 from dfs.master.state.table import require
-from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, account, time_us
+from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, account, account_files, time_us
 from dfs.master.state.tree.sharing import share
 from dfs.net.attributes import DIRECTORY_MODE, FILE_MODE, make_attributes, xattrs_size
 from dfs.paths import check_name
@@ -110,12 +113,15 @@ class TreeLoader:
         self.runs = RunDecoder(parts.sharing.counts)
 
     def take(self, piece: Nodes | FullNodes | InodeNodes) -> None:
-        if isinstance(piece, InodeNodes):
-            for row in piece.rows:
-                self._take_level_3_node(row)
-        else:
-            for full in map(FullNodeRow, piece.rows) if isinstance(piece, Nodes) else piece.rows:
-                self._take_node(full)
+        for depth, rows in groupby(_inode_rows(piece), _file_depth):
+            if depth:
+                self._take_files(depth, list(rows))
+                continue
+            for row in rows:
+                if row.shared is None:
+                    self._take_node(row)
+                else:
+                    self._take_shared(row.node.depth, row.shared)
 
     def finish(self) -> None:
         """Complete the last tree, and verify that none is missing."""
@@ -132,39 +138,32 @@ class TreeLoader:
             del self.directories[-FREE_STEP_MAX:]
             yield
 
-    def _take_level_3_node(self, full: InodeRow) -> None:
-        if full.shared is None:
-            self._take_node(full)
-            return
-        require(0 < full.node.depth <= len(self.stack), "shared entries have no parent directory")
-        require(0 < full.shared.source <= len(self.directories), "shared entries refer to a later directory")
-        self._close(full.node.depth)
-        source = self.directories[full.shared.source - 1]
+    def _take_shared(self, depth: int, run: SharedRun) -> None:
+        require(0 < depth <= len(self.stack), "shared entries have no parent directory")
+        require(0 < run.source <= len(self.directories), "shared entries refer to a later directory")
+        self._close(depth)
+        source = self.directories[run.source - 1]
         is_open = source in self.stack  # its last entry is then the unfinished directory that contains this one
-        stop = full.shared.start + full.shared.count
+        stop = run.start + run.count
         require(not is_open or stop < len(source.entries), "a directory shares an entry for its ancestor")
-        self.runs.append(self.stack[-1], source, full.shared)
+        self.runs.append(self.stack[-1], source, run)
         self.last_names[-1] = self.stack[-1].entries.last_name()
 
-    def _take_node(self, full: FullNodeRow) -> None:
+    def _take_files(self, depth: int, rows: list[InodeRow]) -> None:
+        """Add consecutive files of one directory."""
+        self._close(depth)
+        names, files = [row.node.name for row in rows], self._files(rows)
+        self._add_entries(names, files)
+        account_files(self.stack[-1], files, max(map(len, map(str.encode, names))))
+
+    def _take_node(self, full: InodeRow) -> None:
+        """Add a directory, or a file that is the root of a tree."""
         row = full.node
-        require(0 <= row.depth <= len(self.stack), "a file or directory has no parent directory")
         self._close(row.depth)
-        node = self._node(full)
-        if isinstance(full, InodeRow):
-            require(full.mtime_rest_ns >= 0 <= full.extra_links, "invalid time or link count")
-            node.mtime_rest_ns = NANOSECONDS[full.mtime_rest_ns]
-            if isinstance(node, File):
-                node.link_count = full.extra_links + 1
-                self.parts.namespace.has_hard_links |= bool(full.extra_links)
-            else:
-                node.moved_us = full.moved_us
+        node = self._files([full])[0] if row.replication else self._directory(full)
         if row.depth:
-            check_name(row.name)
-            require(self.last_names[-1] < row.name, "directory entries are out of order")
-            self.last_names[-1] = row.name
-            self.stack[-1].entries.add(row.name, node)
-            if isinstance(node, File) or row.version:
+            self._add_entries([row.name], [node])
+            if row.version:
                 account((self.stack[-1],), node, 1)
                 self.stack[-1].extend_bounds(row.name, node)
         else:
@@ -175,8 +174,16 @@ class TreeLoader:
                 self.stack.append(node)
                 self.last_names.append("")
 
+    def _add_entries(self, names: list[str], nodes: Sequence[Node]) -> None:
+        for name in names:
+            check_name(name)
+        require(all(map(lt, [self.last_names[-1], *names], names)), "directory entries are out of order")
+        self.last_names[-1] = names[-1]
+        self.stack[-1].entries.extend(names, nodes)
+
     def _close(self, depth: int) -> None:
         """Pop the completed directories at `depth` and deeper, adding their totals to their parents."""
+        require(0 <= depth <= len(self.stack), "a file or directory has no parent directory")
         while len(self.stack) > depth:
             directory = self.stack.pop()
             self.last_names.pop()
@@ -208,48 +215,74 @@ class TreeLoader:
                 return
         parts.released.append(node)
 
-    def _node(self, full: FullNodeRow) -> Node:
+    def _files(self, rows: list[InodeRow]) -> list[File]:
+        """Create files and reference their chunks. Most of a restart is spent in this loop, so it avoids calls."""
+        parts, chunks, next_id, files = self.parts, self.parts.chunks, self.parts.namespace.next_id, []
+        for full in rows:
+            row = full.node
+            inode, replication, size, packed, hole_size = row.inode, row.replication, row.size, row.extents, 0
+            if not 0 < inode < next_id or full.mtime_rest_ns < 0 or full.extra_links < 0:
+                raise ValueError("invalid inode number, time or link count")
+            try:
+                if len(packed) == ID_SIZE:  # the common single-chunk file: reuse the chunk map's objects to save memory
+                    packed = chunks.interned.handle(packed)
+                    length = chunks.reference(packed, replication)
+                    size = length if length == size else size
+                elif packed:
+                    hole_size = self._reference_extents(packed, size, replication)
+            except KeyError:
+                raise ValueError("a file uses an unknown chunk or extent page") from None
+            attributes = make_attributes(
+                full.mode or FILE_MODE, full.uid, full.gid, replication, full.link, full.xattrs, full.origin
+            )
+            if full.link:
+                parts.has_links = True
+            if full.extra_links:
+                parts.namespace.has_hard_links = True
+            version = inode if row.version == inode else row.version
+            mtime_us = time_us(row.mtime_ms, full.mtime_rest_us)
+            rest = NANOSECONDS[full.mtime_rest_ns], full.extra_links + 1, hole_size
+            files.append(File(inode, version, mtime_us, full.ctime_us or mtime_us, attributes, size, packed, *rest))
+        return files
+
+    def _reference_extents(self, packed: bytes, size: int, replication: int) -> int:
+        """Add the references of a paged extent list or of a list of records, and return its bytes in holes."""
+        chunks = self.parts.chunks
+        if extents.is_paged(packed):
+            return chunks.pages.restore_reference(packed, size, replication)
+        require(len(packed) % extents.RECORD.size == 0, "an extent list is truncated")
+        for handle in extents.handles(packed):
+            chunks.reference(handle, replication)
+        return extents.hole_size(packed)
+
+    def _directory(self, full: InodeRow) -> Directory:
         row = full.node
         require(0 < row.inode < self.parts.namespace.next_id, "inode number out of range")
-        if not row.replication:
-            return self._directory(full)
-        is_whole = len(row.extents) in (ID_SIZE, extents.PAGED.size) or len(row.extents) % extents.RECORD.size == 0
-        require(is_whole, "an extent list is truncated")
-        packed, size, chunks = row.extents, row.size, self.parts.chunks
-        try:
-            if len(packed) == ID_SIZE:  # the common single-chunk file: reuse the chunk map's objects to save memory
-                packed = handle = chunks.interned.handle(packed)
-                length = chunks.reference(handle, row.replication)
-                size = length if length == size else size
-            elif not extents.is_paged(packed):
-                for handle in extents.handles(packed):
-                    chunks.reference(handle, row.replication)
-        except KeyError:
-            raise ValueError("a file uses an unknown chunk") from None
-        version = row.inode if row.version == row.inode else row.version
-        origin = full.origin if isinstance(full, InodeRow) else 0
-        attributes = make_attributes(
-            full.mode or FILE_MODE, full.uid, full.gid, row.replication, full.link, full.xattrs, origin
-        )
-        self.parts.has_links |= bool(full.link)
-        mtime_us = time_us(row.mtime_ms, full.mtime_rest_us)
-        file = File(row.inode, version, mtime_us, full.ctime_us or mtime_us, attributes, size, packed)
-        if extents.is_paged(packed):
-            file.hole_size = chunks.pages.restore_reference(packed, size, row.replication)
-        else:
-            file.hole_size = extents.hole_size(packed)
-        return file
-
-    def _directory(self, full: FullNodeRow) -> Directory:
-        row = full.node
+        require(full.mtime_rest_ns >= 0 <= full.extra_links, "invalid time or link count")
         mtime_us = time_us(row.mtime_ms, full.mtime_rest_us)
         attributes = make_attributes(full.mode or DIRECTORY_MODE, full.uid, full.gid, 0, b"", full.xattrs)
-        if not row.version:
-            return Directory(row.inode, mtime_us, full.ctime_us or mtime_us, attributes)
-        require(0 < row.version <= len(self.directories), "a directory shares the entries of a later directory")
-        known = self.directories[row.version - 1]
-        require(known not in self.stack, "a directory shares the entries of its ancestor")
-        clone = share(known)
-        clone.inode, clone.mtime_us, clone.ctime_us = row.inode, mtime_us, full.ctime_us or mtime_us
-        clone.attributes = attributes
-        return clone
+        if row.version:
+            require(0 < row.version <= len(self.directories), "a directory shares the entries of a later directory")
+            known = self.directories[row.version - 1]
+            require(known not in self.stack, "a directory shares the entries of its ancestor")
+            made = share(known)
+            made.inode, made.mtime_us, made.ctime_us = row.inode, mtime_us, full.ctime_us or mtime_us
+            made.attributes = attributes
+        else:
+            made = Directory(row.inode, mtime_us, full.ctime_us or mtime_us, attributes)
+        made.mtime_rest_ns, made.moved_us = NANOSECONDS[full.mtime_rest_ns], full.moved_us
+        return made
+
+
+def _inode_rows(piece: Nodes | FullNodes | InodeNodes) -> Iterable[InodeRow]:
+    """Return the rows of any feature level in the newest form."""
+    if isinstance(piece, Nodes):
+        return map(InodeRow, piece.rows)
+    if isinstance(piece, FullNodes):
+        return (InodeRow(*astuple(row)) for row in piece.rows)
+    return piece.rows
+
+
+def _file_depth(row: InodeRow) -> int:
+    """Return the depth of a file, or 0 for any other row."""
+    return row.node.depth if row.node.replication and row.shared is None else 0

@@ -91,13 +91,12 @@ class InternTable:
         self._servers: dict[tuple[ServerId, ...], tuple[ServerId, ...]] = {}
         self.server_ids: set[ServerId] = set()  # of all tuples
 
-    def add_chunk(self, row: ChunkRow) -> None:
-        handle = row.handle
-        handles = self._handles[handle[0] % _INTERNED_SHARDS]
-        if len(handle) != ID_SIZE or handle in handles:
+    def add_handle(self, handle: ChunkHandle) -> None:
+        if (
+            len(handle) != ID_SIZE
+            or self._handles[handle[0] % _INTERNED_SHARDS].setdefault(handle, handle) is not handle
+        ):
             raise ValueError("invalid or duplicate chunk handle")
-        handles[handle] = handle
-        self.server_ids.update(row.servers)
 
     def handle(self, handle: bytes) -> ChunkHandle:
         """Return the chunk map's object for a handle; raise KeyError if the chunk is unknown."""
@@ -338,6 +337,20 @@ class ChunkMap:
         replicas.count += 1
         replicas.size += length
 
+    def restore(self, row: ChunkRow) -> None:
+        """Add a chunk of a checkpoint, without references; raise ValueError if it is invalid."""
+        handle, length = row.handle, row.length
+        self.interned.add_handle(handle)
+        try:
+            replicas = self._sets[0][row.servers]
+        except KeyError:
+            self.interned.server_ids.update(row.servers)
+            replicas = self._intern(tuple(sorted(row.servers)), 0)
+        self._shards[handle[0]][handle] = Chunk(length, row.crc, 0, replicas)
+        self._count += 1
+        replicas.count += 1
+        replicas.size += length
+
     def reference(self, handle: ChunkHandle, replication: int) -> int:
         """Add a reference from a file with this replication factor; return the chunk's length."""
         chunk = self._shards[handle[0]][handle]
@@ -473,12 +486,13 @@ class ChunkMap:
         return self._coded_sets if is_coded else self._sets
 
     def _intern(self, servers: tuple[ServerId, ...], goal: int, is_coded: bool = False) -> ReplicaSet:
-        sets = self._sets_of(is_coded).setdefault(goal, {})
-        replicas = sets.get(servers)
-        if replicas is None:
+        by_goal = self._coded_sets if is_coded else self._sets
+        try:
+            return by_goal[goal][servers]
+        except KeyError:
             servers = tuple(self._ids.setdefault(server_id, server_id) for server_id in servers)
-            replicas = sets[servers] = ReplicaSet(servers, goal, is_coded=is_coded)
-        return replicas
+            replicas = by_goal.setdefault(goal, {})[servers] = ReplicaSet(servers, goal, is_coded=is_coded)
+            return replicas
 
     def _move(self, chunk: Chunk, servers: tuple[ServerId, ...], goal: int) -> None:
         """Give a chunk these servers and this replication factor."""
@@ -694,11 +708,6 @@ def _chunk_rows(chunks: ChunkMap) -> Iterator[tuple[int, ChunkRow]]:
         yield 32 + 18 * len(servers), ChunkRow(handle, chunk.length, chunk.crc, servers)
 
 
-def _restore_chunk(chunks: ChunkMap, row: ChunkRow) -> None:
-    chunks.interned.add_chunk(row)
-    chunks.add(row.handle, row.length, row.crc, row.servers)
-
-
 def _restore_garbage(chunks: ChunkMap, row: GarbageRow) -> None:
     chunks.add_garbage(GarbageChunk(row.handle, row.length, chunks.interned.servers(row.servers), row.since_ms))
 
@@ -717,7 +726,7 @@ CHUNKS: Final = Table[ChunkMap, ChunkRow](
     export_name="chunk",
     export_fields={"handle": hex_field("chunk"), "servers": hex_list_field("servers"), "crc": _CRC},
     rows=_chunk_rows,
-    restore=_restore_chunk,
+    restore=ChunkMap.restore,
     check_invariants=ChunkMap.check_invariants,
     on_restore=UNCHANGED,
     on_rollback=UNCHANGED,

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import filterfalse, islice
 from typing import Generic, TypeAlias, TypeGuard, TypeVar
@@ -156,6 +156,20 @@ class EntryTable(Generic[NodeT]):
         self._names[block], self._nodes[block] = names, nodes
         if len(nodes) > BLOCK_MAX:
             self._split(block)
+
+    def extend(self, names: Sequence[str], nodes: Sequence[NodeT]) -> None:
+        """Append entries whose names are sorted and follow all present ones. The blocks are as after `add`."""
+        start = 0
+        while start < len(nodes):
+            if len(self._nodes[-1]) >= BLOCK_MAX:
+                self._names.append(_NUL)
+                self._nodes.append(())
+            stop = start + BLOCK_MAX - len(self._nodes[-1])
+            self._leave_block(self._nodes[-1])
+            self._names[-1] += "\0".join(names[start:stop]).encode("utf-8", "surrogatepass") + _NUL
+            self._nodes[-1] += tuple(nodes[start:stop])
+            start = stop
+        self._count += len(nodes)
 
     def _split(self, block: int) -> None:
         known, nodes = self._names[block].split(_NUL), self._nodes[block]
@@ -441,6 +455,15 @@ def account(chain: Iterable[Directory], node: Node, sign: int) -> None:
         directory.directory_count += directory_count
         directory.size += size
         directory.stored_size += stored_size
+
+
+def account_files(directory: Directory, files: Sequence[File], longest_name_size: int) -> None:
+    """Add some of its own files to the totals and path bounds of a directory, but not to those of its ancestors."""
+    directory.file_count += len(files)
+    directory.size += sum([file.size for file in files])
+    directory.stored_size += sum([file.size * file.attributes.replication for file in files])
+    directory.reach_depth = max(directory.reach_depth, 1)
+    directory.reach_size = max(directory.reach_size, 1 + longest_name_size)
 
 
 def count_nodes(node: Node) -> int:

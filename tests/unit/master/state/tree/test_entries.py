@@ -68,6 +68,19 @@ def test_files_are_not_tracked_by_gc() -> None:
     assert not gc.is_tracked(next(table.nodes()))
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_extend_gives_the_same_blocks_as_single_additions(seed: int) -> None:
+    rng, added, extended = Random(seed), EntryTable[int](), EntryTable[int]()
+    for _ in range(20):
+        numbers = range(len(added), len(added) + rng.choice([0, 1, 5, BLOCK_MAX - 1, BLOCK_MAX, 3 * BLOCK_MAX]))
+        names = [f"é{number:06d}" for number in numbers]
+        extended.extend(names, numbers)
+        for name, number in zip(names, numbers, strict=True):
+            added.add(name, number)
+        assert list(extended.blocks()) == list(added.blocks())
+    extended.check_invariants()
+
+
 def test_sorted_insertions_fill_their_blocks() -> None:
     table: EntryTable[int] = EntryTable()
     for number in range(4 * BLOCK_MAX):
