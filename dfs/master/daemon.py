@@ -81,6 +81,7 @@ async def _serve(config: ClusterConfig, own: MasterConfig, key: ClusterKey) -> b
         stack.callback(audit.close)
         port = _open_metrics_port(stack, own.metrics_address)
         stack.push_async_callback(master.log.close)
+        settle_memory()  # otherwise collections take a tenth of the time of the load
         if not await _start_log_unless_stopped(master.log, own, stop):
             log.info("master_stopped")
             return False

@@ -765,9 +765,10 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         return f"The journal does not reach back far enough to recover without it: {RECOVERY_ADVICE}"
 
     def _load_checkpoint(self, path: Path) -> None:
-        head = checkpoint.verify_checkpoint(path)  # verify the whole file before changing anything
-        self._begin_log(path, head)
-        self.machine.load(Progress("checkpoint", path.stat().st_size).through(checkpoint.read_pieces(path)))
+        head, pieces = checkpoint.open_checkpoint(path)
+        with contextlib.closing(pieces):
+            self.machine.load(Progress("checkpoint", path.stat().st_size).through(pieces))
+        self._begin_log(path, head)  # the journal changes only after the load has verified the whole file
         self._loaded(head.index)
 
     def _begin_log(self, path: Path, head: CheckpointHead) -> None:

@@ -155,7 +155,7 @@ def open_checkpoint(path: Path) -> tuple[CheckpointHead, Generator[bytes]]:
 
 
 def read_pieces(path: Path) -> Iterator[bytes]:
-    """Yield the serialized state, piece by piece, from a checkpoint that has passed `verify_checkpoint`."""
+    """Yield the serialized state, piece by piece. Like `open_checkpoint`, verify the file along the way."""
     return open_checkpoint(path)[1]
 
 
