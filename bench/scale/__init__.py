@@ -15,6 +15,7 @@ from typing import Final, NoReturn
 
 BENCHMARKS: Final = {
     "aging": "space and speed of a cluster after a long mixed workload",
+    "checkpoint_load": "the CPU time to load a checkpoint, against another checkout",
     "chunk_server_scale": "a chunk server's start-up time and memory with many replicas",
     "erasure": "space, master memory and read speed with erasure coding",
     "extents": "CPU time of commands on a file with many extents",

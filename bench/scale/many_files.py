@@ -1,11 +1,13 @@
-"""Store many small files in a real cluster of three masters and three chunk servers, restart it, and verify a sample.
+"""Store many small files in a real cluster with three chunk servers, restart it twice, and verify a sample.
 
 Run `python -m bench scale many_files FILES`. The files have distinct content, and are stored with `put_many`, 1,000 per
-directory. A second process changes one file every 50 ms; a stall is the latency of its slowest change. The restart
-follows a checkpoint on every master, and lasts until the cluster is healthy and has answered a read.
+directory, which packs them into one chunk. A second process changes one file every 50 ms; a stall is the latency of its
+slowest change.
 
-Result for 5,000,000 files of 100 bytes: a checkpoint has 500 MiB, and a restart takes 94 s of CPU time per master. A
-file takes only 260 bytes of memory, because 1,000 of them are packed into one chunk.
+The first restart follows a SIGKILL of all nodes, so the masters replay the journal since their last checkpoint. The
+second follows a new checkpoint. Each lasts until the cluster is healthy and has answered a read.
+
+At the end, one client calls this cluster and an empty one in turns. Below a ratio of 1, this one is slower.
 """
 
 from __future__ import annotations
@@ -16,10 +18,11 @@ import json
 import multiprocessing
 import os
 import random
+import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -39,6 +42,15 @@ SAMPLE: Final = 1_000  # files that are read back
 PROBE_INTERVAL_S: Final = 0.05
 REPORT_EVERY: Final = 250_000  # files
 TIMEOUT_S: Final = 600.0
+CALL_COUNT: Final = 2_000  # of each kind
+CALLS: Final[dict[str, Callable[[DfsClient, str], object]]] = {
+    "put": lambda client, path: client.put(content_of(0), path),
+    "stat": lambda client, path: client.stat(path),
+    "read": lambda client, path: client.read_file(path),
+    "rename": lambda client, path: client.rename(path, f"{path}.old"),
+    "delete": lambda client, path: client.delete(f"{path}.old"),
+    "mkdir": lambda client, path: client.make_directory(path),
+}
 
 
 def path_of(number: int) -> str:
@@ -116,22 +128,25 @@ class Run:
         figures["fill_master_cpu_s"], figures["fill_client_cpu_s"] = self.cpu_s() - idle_s, time.process_time() - own_s
         figures["master_memory_mib"] = self.memory() / MIB
         figures["master_bytes_per_file"] = (self.memory() - empty) / self.count
+
+    def checkpoint(self, client: DfsClient, prober: Connection) -> None:
         with self.phase("snapshot_and_change", prober):
             client.snapshots.create("/files", "before-restart")
             client.touch(path_of(0))
-        with self.phase("three_checkpoints", prober):
+        with self.phase("checkpoints", prober):
             for master in self.cluster.config.masters:
-                figures["checkpoint_mib"] = client.admin.write_checkpoint(master.address).size / MIB
+                self.figures["checkpoint_mib"] = client.admin.write_checkpoint(master.address).size / MIB
 
-    def restart(self) -> None:
-        note("restart ...")
-        self.cluster.local.down()
+    def restart(self, name: str) -> None:
+        note(f"{name} ...")
+        for node in self.cluster.names():
+            self.cluster.kill(node)
         begun_s = time.monotonic()
-        self.cluster.local.up(report=note)
+        self.cluster.local.up(TIMEOUT_S, report=note)
         with self.cluster.client(timeout_s=TIMEOUT_S) as client:
             found = client.stat("/files").file_count
-            self.figures["restart_s"], self.figures["restart_master_cpu_s"] = time.monotonic() - begun_s, self.cpu_s()
-            self.figures["restart_master_memory_mib"] = self.memory() / MIB
+            self.figures[f"{name}_s"], self.figures[f"{name}_master_cpu_s"] = time.monotonic() - begun_s, self.cpu_s()
+            self.figures[f"{name}_master_memory_mib"] = self.memory() / MIB
             if found != self.count:
                 sys.exit(f"FAILED: {found} of {self.count} files exist after the restart")
             sample = {0, self.count - 1, *random.Random().sample(range(self.count), min(SAMPLE, self.count))}
@@ -141,21 +156,54 @@ class Run:
                     sys.exit(f"FAILED: {path_of(number)} has the wrong content")
             self.figures["files_verified"] = len(sample)
 
+    def compare_calls(self, empty: ClusterUnderTest) -> None:
+        """Measure each kind of call in directories throughout the full cluster, and in one of the empty cluster."""
+        numbers = random.Random(1).choices(range(self.count), k=min(CALL_COUNT, self.count))
+        with self.cluster.client() as full_client, empty.client() as empty_client:
+            for name, call in CALLS.items():
+                full_s, empty_s = [], []
+                for index, number in enumerate(numbers):
+                    full_s.append(duration_s(call, full_client, f"{path_of(number)}.{index}"))
+                    empty_s.append(duration_s(call, empty_client, f"/{index}"))
+                self.figures[f"{name}_speed_ratio"] = statistics.median(empty_s) / statistics.median(full_s)
 
-def measure(directory: Path, count: int) -> dict[str, float]:
-    with ClusterUnderTest(directory, chunk_servers=3, chunk_size=64 * MIB) as cluster:
-        run, (prober, other_end) = Run(cluster, count), multiprocessing.Pipe()
-        process = multiprocessing.get_context("spawn").Process(target=probe, args=(cluster.access, other_end))
+    @contextmanager
+    def probed(self) -> Iterator[tuple[DfsClient, Connection]]:
+        """Yield a client, and the connection to a process that runs `probe`."""
+        prober, other_end = multiprocessing.Pipe()
+        process = multiprocessing.get_context("spawn").Process(target=probe, args=(self.cluster.access, other_end))
         process.start()
         other_end.close()
         try:
-            with cluster.client(timeout_s=TIMEOUT_S) as client:
-                run.fill(client, prober)
+            with self.cluster.client(timeout_s=TIMEOUT_S) as client:
+                yield client, prober
         finally:
             process.kill()
             process.join()
-            note(f"measured so far: {json.dumps(run.figures)}")
-        run.restart()
+            note(f"measured so far: {json.dumps(self.figures)}")
+
+
+def duration_s(call: Callable[[DfsClient, str], object], client: DfsClient, path: str) -> float:
+    begun_s = time.perf_counter()
+    call(client, path)
+    return time.perf_counter() - begun_s
+
+
+def measure(directory: Path, count: int, masters: int) -> dict[str, float]:
+    def new_cluster(name: str) -> ClusterUnderTest:
+        (directory / name).mkdir()
+        return ClusterUnderTest(directory / name, masters=masters, chunk_servers=3, chunk_size=64 * MIB)
+
+    with new_cluster("full") as cluster:
+        run = Run(cluster, count)
+        with run.probed() as (client, prober):
+            run.fill(client, prober)
+        run.restart("restart_with_journal")
+        with run.probed() as (client, prober):
+            run.checkpoint(client, prober)
+        run.restart("restart")
+        with new_cluster("empty") as empty:
+            run.compare_calls(empty)
         return run.figures
 
 
@@ -163,13 +211,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench scale many_files", description=__doc__)
     parser.add_argument("files", type=int, help="number of files")
     parser.add_argument("--directory", type=Path, help="where to create the cluster (default: a temporary directory)")
+    parser.add_argument("--masters", type=int, default=3, help="number of masters (default: 3)")
     given = parser.parse_args()
-    if given.files < 1:
-        parser.error("the number of files must be at least 1")
+    if given.files < 1 or given.masters < 1:
+        parser.error("the numbers of files and masters must be at least 1")
     exit_on_signals()
     try:
         with tempfile.TemporaryDirectory(prefix="dfs-bench-", dir=given.directory) as directory:
-            figures = measure(Path(directory), given.files)
+            figures = measure(Path(directory), given.files, given.masters)
     except (DfsError, OSError, EOFError) as error:
         sys.exit(f"FAILED: {error!r}")
     print(json.dumps({name: round(value, 2) for name, value in figures.items()}, indent=2))

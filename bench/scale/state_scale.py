@@ -57,7 +57,6 @@ from dfs.raft.storage.checkpoint import (
     CheckpointWriter,
     Installation,
     read_pieces,
-    verify_checkpoint,
 )
 from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
@@ -107,16 +106,16 @@ class Pauses:
 
 
 class Load:
-    """A master state at the current feature level, and one client session that fills it."""
+    """A master state, and one client session that fills it."""
 
-    def __init__(self, server_count: int = SERVERS) -> None:
+    def __init__(self, server_count: int = SERVERS, level: int = LEVEL) -> None:
         self.rng = random.Random(1)
         self.state = MasterState()
         self.session = SessionId(self.rng.randbytes(16))
         self.servers = [ServerId(self.rng.randbytes(16)) for _ in range(server_count)]
         self.sequence = 0
-        self.state.apply(START_MS, RaiseLevel(LEVEL))
-        assert self.state.level == LEVEL, "the feature level was not raised"
+        self.state.apply(START_MS, RaiseLevel(level))
+        assert self.state.level == level, "the feature level was not raised"
         for number, server in enumerate(self.servers):
             self.state.apply(START_MS, PutServer(server, f"c{number}", f"10.0.0.{number}:7000", "r"))
 
@@ -263,7 +262,6 @@ def measure_checksum(load: Load) -> None:
 def measure_restart(path: Path) -> MasterState:
     before = resident_bytes()
     began_s = time.perf_counter()
-    verify_checkpoint(path)
     state = MasterState()
     state.load(read_pieces(path))
     settle_memory()
