@@ -1,7 +1,7 @@
 """`python -m bench`: benchmark dfs against local baselines, another file system or another checkout.
 
 Benchmark machines are shared and noisy, so each workload runs next to its baseline, and the results are ratios.
-`make bench PAIR=../other` shows what a change gains. Publish only runs that pass the noise check at their end.
+`make bench PAIR=../other` shows what a change gains. A page says so if its run has failed the noise check.
 `make performance`, `python -m bench mounts --page` and `python -m bench s3 --page` each generate a part of
 docs/reference/performance.md; the part below the last marker is written by hand.
 
@@ -50,7 +50,7 @@ def parsed() -> argparse.Namespace:
         description="Benchmark dfs against local baselines such as cp and a raw socket. When run as root, it measures "
         "remote clients (in a separate network namespace) as well as clients on the servers' host.",
         epilog="`python -m bench scale --help` lists the benchmarks of single components at scale, "
-        "`python -m bench mounts --help` describes the comparison with MooseFS, and "
+        "`python -m bench mounts --help` describes the comparison with other file systems, and "
         "`python -m bench s3 --help` the S3 benchmark.",
     )
     parser.add_argument("--preset", choices=PRESETS, help="workload sizes (default: full, or page with --page)")

@@ -1,16 +1,16 @@
-"""`python -m bench mounts`: compare both modes of the dfs mount with MooseFS, with and without network delay.
+"""`python -m bench mounts`: compare both modes of the dfs mount with MooseFS, CephFS and GlusterFS.
 
-It needs root, an idle machine, and Debian's moosefs-master, moosefs-chunkserver and moosefs-client. MooseFS has its
-default settings, except that its processes run at normal priority, like those of dfs. Its `close` waits until the chunk
-servers have received the data.
+It needs root, an idle machine, and the Debian packages that `--help` lists. Each peer has a module in bench/harness,
+which describes its configuration and the evidence for what it syncs.
 
 All mounts run in another network namespace than the servers, so all data travels over TCP. For loopback, a bridge
-connects the namespaces. For the delay, each server has its own namespace too, and a relay holds every IP packet of both
+connects the namespaces. For the delay, each server has its own namespace too, and a relay holds every IP packet of all
 systems, including those between servers. The relay shares the CPUs with them, which slows large transfers. The round
 trip is the median of a TCP ping-pong while the clusters are idle.
 
 In each round, the mounts take turns after every one to three jobs. Each time includes a final `fsync` of the working
-directory, which flushes a write-back mount. `rm -r` removes the tree that the same mount has just extracted.
+directory, which makes a write-back mount store and sync everything. On GlusterFS and MooseFS, it syncs nothing.
+`rm -r` removes the tree that the same mount has just extracted.
 
 Where the time goes, by py-spy and /proc:
 
@@ -39,12 +39,13 @@ from typing import Final
 
 from bench.demo import Failure, directory_with_space
 from bench.groups import CHUNK_SERVER_NAMES, MASTER_NAMES, cluster_in
-from bench.harness import moosefs
-from bench.harness.aims import DFS, PEER, RELAXED, RELAXED_OPTIONS
+from bench.harness.aims import DFS, RELAXED, RELAXED_OPTIONS
 from bench.harness.delay import delayed, round_trip_s
 from bench.harness.figures import Calibration, Figure, Report
 from bench.harness.machine import commit, describe, spread
 from bench.harness.network import CLIENTS, SERVERS, Network, is_permitted, separate_hosts
+from bench.harness.peer import REPLICAS
+from bench.harness.peers import PEERS
 from bench.harness.rounds import TINY, Site, Sizes, run_group
 from bench.harness.signals import exit_on_signals
 from bench.report import mount_section
@@ -60,15 +61,15 @@ PRESETS: Final = {
     "quick": Sizes(rounds=1, warm_ups=0, sources=100, large=32 * MIB, overwrites=50, commits=20),
     "tiny": TINY,
 }
-MODES: Final = {"default": DFS, "async": RELAXED, "moosefs": PEER}
+MODES: Final = {"default": DFS, "async": RELAXED, **{name.lower(): name for name in PEERS}}
 LINKS: Final = {"delayed": 0.0005, "loopback": 0.0}  # round-trip times in seconds; the first is the headline
 
 
 def parsed(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m bench mounts",
-        description="Run everyday jobs on mounts of temporary dfs and MooseFS clusters, in turns. Requires root, FUSE "
-        f"and iproute2, and Debian's packages {moosefs.PACKAGES}.",
+        description=f"Run everyday jobs on mounts of temporary clusters of dfs, {', '.join(PEERS)}, in turns. Requires "
+        f"root, FUSE and iproute2, and Debian's packages {' '.join(peer.PACKAGES for peer in PEERS.values())}.",
     )
     for option, choices, text in (
         ("--jobs", JOBS, "a job that uses the files of another one also selects that one"),
@@ -101,7 +102,7 @@ def measure(sizes: Sizes, jobs: Collection[str], subjects: Collection[str], link
     figures: list[Figure] = []
     calibrations: list[Calibration] = []
     round_trips_s = {}
-    parent = directory_with_space(2 * GIB + moosefs.REPLICAS * len(subjects) * (sizes.rounds + 1) * sizes.large)
+    parent = directory_with_space(2 * GIB + REPLICAS * len(subjects) * (sizes.rounds + 1) * sizes.large)
     with tempfile.TemporaryDirectory(prefix="dfs-bench-", dir=parent) as directory:
         spread(Path(directory))
         inputs = prepare(Path(directory, "inputs"), sizes)
@@ -120,7 +121,6 @@ def measure(sizes: Sizes, jobs: Collection[str], subjects: Collection[str], link
         asdict(sizes),
         tuple(figures),
         tuple(calibrations),
-        peer=moosefs.name_and_version() if PEER in subjects else "",
         round_trips_s=round_trips_s,
     )
 
@@ -128,8 +128,9 @@ def measure(sizes: Sizes, jobs: Collection[str], subjects: Collection[str], link
 def _check_requirements(jobs: Collection[str], subjects: Collection[str]) -> None:
     if not is_mountable() or not is_permitted():
         raise Failure("this benchmark requires root, /dev/fuse and iproute2")
-    if PEER in subjects and not moosefs.is_installed():
-        raise Failure(f"MooseFS is not installed; install {moosefs.PACKAGES}, or use --modes default async")
+    for name, peer in PEERS.items():
+        if name in subjects and not peer.is_installed():
+            raise Failure(f"{name} is not installed; install {peer.PACKAGES}, or select other systems with --modes")
     if missing := missing_programs(jobs):
         raise Failure(f"install {' and '.join(missing)}, or select other jobs with --jobs")
 
@@ -147,19 +148,24 @@ def _network(target_s: float) -> Iterator[Network]:
 
 @contextmanager
 def _mounters(site: Site, subjects: Collection[str]) -> Iterator[dict[str, Mounter]]:
-    """Start MooseFS if it is selected, and yield the function that mounts each subject."""
+    """Start the selected peers, and yield the function that mounts each subject. A peer's key has its version."""
     host = site.network.host
+    master, *standbys = map(host, MASTER_NAMES)
     chunk_servers = [host(name) for name in CHUNK_SERVER_NAMES]
-    peer = moosefs.MooseFs(site.directory / "moosefs", host(MASTER_NAMES[0]), chunk_servers, host(CLIENTS))
-    mounters: dict[str, Mounter] = {
+    own = {
         DFS: partial(dfs_mount, site, path="/default"),
         RELAXED: partial(dfs_mount, site, options=RELAXED_OPTIONS, path="/relaxed"),
-        PEER: peer.mounted,
     }
+    mounters: dict[str, Mounter] = {}
     with ExitStack() as stack:
-        if PEER in subjects:
+        for subject in dict.fromkeys(subjects):
+            if subject in own:
+                mounters[subject] = own[subject]
+                continue
+            peer = PEERS[subject](site.directory / subject.lower(), master, chunk_servers, host(CLIENTS), standbys)
             stack.enter_context(peer.running())
-        yield {subject: mounters[subject] for subject in subjects}
+            mounters[peer.name_and_version()] = peer.mounted
+        yield mounters
 
 
 def main(arguments: Sequence[str]) -> None:
@@ -175,7 +181,7 @@ def main(arguments: Sequence[str]) -> None:
             print(f"results saved to {given.json}", file=sys.stderr)
         elif not (report := Report.load(given.load)).round_trips_s:
             sys.exit(f"FAILED: {given.load} has the results of another benchmark")
-        print(*mount_section.results(report), mount_section.summary_table(report), sep="\n\n", end="\n\n")
+        print(*mount_section.results(report), *mount_section.headlines(report), sep="\n\n", end="\n\n")
         print(machine_line(report.machine), mount_section.python_build(report), *noise_lines(report), sep="\n")
         if given.page is not None:
             mount_section.write(report, given.page)

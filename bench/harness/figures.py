@@ -101,10 +101,10 @@ class Report(msgspec.Struct, frozen=True):
     def figure(self, key: Key) -> Figure | None:
         return next((figure for figure in self.figures if figure.key == key), None)
 
-    def require_quiet(self) -> None:
-        """Raise `ValueError` if a group has failed the noise check. Such a run is not published."""
-        if noise := next((f"{figure.group}: {figure.noisy}" for figure in self.figures if figure.noisy), ""):
-            raise ValueError(f"the page is unchanged, because the machine was too noisy ({noise}); measure again")
+    @property
+    def is_noisy(self) -> bool:
+        """Whether any group has failed the noise check."""
+        return any(figure.noisy for figure in self.figures)
 
     def save(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -23,7 +23,7 @@ from bench.harness.figures import Figure, Key, Report
 from bench.harness.network import Network
 from bench.harness.rounds import Sizes
 from bench.report import mount_section
-from bench.report.markdown import HAND_WRITTEN, S3_SECTION, median_cell, paragraph, ratio_cell, table
+from bench.report.markdown import HAND_WRITTEN, S3_SECTION, median_cell, paragraph, rate_cell, ratio_cell, table
 from bench.report.table import origin
 from bench.workloads import trees
 from dfs.config import MIB
@@ -98,7 +98,6 @@ def results(report: Report, rows: Sequence[Row]) -> list[Result]:
 
 def write(report: Report, path: Path) -> None:
     """Write the page. An existing page keeps its Mount and S3 sections and its hand-written sections."""
-    report.require_quiet()
     old = path.read_text(encoding="utf-8") if path.exists() else ""
     _, marker, sections = old.partition(S3_SECTION if S3_SECTION in old else HAND_WRITTEN)
     kept = f"\n{marker}{sections}" if marker else ""
@@ -116,7 +115,7 @@ def _library_section(report: Report) -> list[str]:
     cells = [
         (
             result.row.label,
-            median_cell(result.own),
+            rate_cell(result.own) if report.is_noisy and not result.ratios else median_cell(result.own),
             f"{result.row.baseline}: {median_cell(result.baseline)}" if result.baseline else "",
             ratio_cell(result.ratios),
         )

@@ -26,7 +26,6 @@ GATEWAY_OPTIONS: Final = ("--no-request-log",)  # MinIO and SeaweedFS log no req
 
 def write(report: Report, path: Path) -> None:
     """Replace or insert the section, which ends where the hand-written part of the page begins."""
-    report.require_quiet()
     generated, marker, hand_written = path.read_text(encoding="utf-8").partition(HAND_WRITTEN)
     before = generated.partition(S3_SECTION)[0].rstrip("\n")
     after = f"\n{marker}{hand_written}" if marker else ""
@@ -42,10 +41,11 @@ def section(report: Report) -> str:
         ),
         *report.peer_note.splitlines(),
     )
+    has_ratios = any(figure.key.subject != DFS for figure in report.figures)
     blocks = (
         "## S3",
         paragraph(summary),
-        results_table(report, median_cell),
+        results_table(report, rate_cell if report.is_noisy and not has_ratios else median_cell),
         bullet_list(servers),
         paragraph(f"{origin(report)} To reproduce them, start the peers as bench/s3.py describes, and run:"),
         "```sh\npython -m bench s3 --peers peers.toml --page docs/reference/performance.md\n```",

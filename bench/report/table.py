@@ -117,10 +117,11 @@ def summary(report: Report) -> str:
 
 
 def origin(report: Report) -> str:
-    """Return the sentence that says when, where and how often the figures of a page's section were measured."""
+    """Say when, where and how often the figures of a page's section were measured, and whether under noise."""
+    noise = " The machine failed the noise check, so read them with their ranges." if report.is_noisy else ""
     return (
         f"The figures are medians of {report.options['rounds']} rounds, from {report.when[:10]} at commit "
-        f"{report.commit}, on {machine_line(report.machine)}."
+        f"{report.commit}, on {machine_line(report.machine)}.{noise}"
     )
 
 

@@ -8,21 +8,21 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from bench.groups import cluster_in
-from bench.harness import hard_disk, moosefs
+from bench.harness import hard_disk
 from bench.harness.aims import AIMS, MOUNTED
 from bench.harness.clients import ONCE, Limit, Step, run_clients
 from bench.harness.figures import Report
 from bench.harness.network import is_permitted, network_namespaces
+from bench.harness.peers import PEERS
 from bench.harness.rounds import SETTINGS, TINY
 from bench.harness.targets import DfsTarget, Endpoint, clients_of
-from bench.report import page, s3_section
+from bench.report import page
 from bench.scale import erasure, versions
 from bench.workloads.everyday import JOBS, runnable_jobs
 from bench.workloads.mount import is_mountable
@@ -83,16 +83,10 @@ def test_every_workload_is_measured_with_its_baselines(tmp_path: Path) -> None:
     assert left_behind(tmp_path, error) == []
 
 
-def published(run, error, json, path, write):
-    """Return the report and the page of a run. Other tests make it noisy, so publish it then as if it were not."""
-    assert json.exists(), error
-    report = Report.load(json)
-    is_noisy = any(figure.noisy for figure in report.figures)
-    assert (run.returncode, "too noisy" in error) == (is_noisy, is_noisy), error
-    if is_noisy:
-        report = replace(report, figures=tuple(replace(figure, noisy="") for figure in report.figures))
-        write(report, path)
-    return report, path.read_text(encoding="utf-8")
+def published(run, error, json, path):
+    """Return the report and the page of a run."""
+    assert run.returncode == 0, error
+    return Report.load(json), path.read_text(encoding="utf-8")
 
 
 @pytest.mark.timeout(300)
@@ -100,12 +94,11 @@ def test_page_has_every_row_and_can_be_rendered_again_from_the_json(tmp_path: Pa
     json, path = tmp_path / "bench.json", tmp_path / "performance.md"
     with started(tmp_path, "--rounds", "2", "--json", str(json), "--page", str(path)) as run:
         _, error = run.communicate(timeout=280)
-    report, text = published(run, error, json, path, page.write)
+    report, text = published(run, error, json, path)
     assert len(page.results(report, page.library_rows(report.options))) == 7
     assert report.memory_per_file > 0
     assert str(tmp_path) not in text
     path.unlink()
-    report.save(json)
     page.main([str(json), str(path)])
     assert path.read_text(encoding="utf-8") == text
     assert left_behind(tmp_path, error) == []
@@ -117,13 +110,34 @@ def test_page_has_every_row_and_can_be_rendered_again_from_the_json(tmp_path: Pa
 )
 @pytest.mark.skipif(len(runnable_jobs()) < len(JOBS), reason="requires tar, diff and git")
 def test_mounts_run_every_job_on_a_delayed_network(tmp_path: Path) -> None:
-    json, modes = tmp_path / "bench.json", ["async", *(["moosefs"] if moosefs.is_installed() else [])]
+    json = tmp_path / "bench.json"
+    modes = ["async", *(name.lower() for name, peer in PEERS.items() if peer.is_installed())]
     with started(tmp_path, "mounts", "--links", "delayed", "--modes", *modes, "--json", str(json)) as run:
         out, error = run.communicate(timeout=280)
     assert run.returncode == 0, error
     assert len({figure.key for figure in Report.load(json).figures}) == len(JOBS) * len(modes)
     assert "The measured round trip" in out
+    assert ("the fastest peer is" in out) == (len(modes) > 1)
     assert list(tmp_path.glob("dfs-*")) == []
+    assert processes_of(tmp_path) == []
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(not (is_mountable() and REMOTE), reason="requires root, FUSE and iproute2")
+@pytest.mark.parametrize("name", PEERS)
+def test_interrupted_mounts_leave_nothing_of_a_peer(tmp_path: Path, name: str) -> None:
+    if not PEERS[name].is_installed():
+        pytest.skip(f"requires {PEERS[name].PACKAGES}")
+    options = "--links=loopback", f"--modes={name.lower()}", "--jobs=write-large", "--rounds=100"
+    with started(tmp_path, "mounts", *options, "--json", str(tmp_path / "bench.json")) as run:
+        assert run.stderr is not None
+        assert f" x {name} " in (line := run.stderr.readline()), line + run.stderr.read()
+        assert processes_of(tmp_path), "control: the processes of a run are found"
+        os.killpg(run.pid, signal.SIGINT)
+        _, error = run.communicate(timeout=150)
+    assert run.returncode == 128 + signal.SIGINT, error
+    assert list(tmp_path.glob("dfs-*")) == []
+    assert processes_of(tmp_path) == []
 
 
 @pytest.mark.timeout(300)
@@ -215,7 +229,7 @@ def test_s3_benchmark_measures_a_peer_and_deletes_only_its_own_bucket(tmp_path: 
         peers.write_text("\n".join(("[[peer]]", *lines, 'note = "one replica."')), encoding="utf-8")
         with started(tmp_path, "s3", "--peers", str(peers), "--json", str(json), "--page", str(path)) as run:
             _, error = run.communicate(timeout=280)
-        report, text = published(run, error, json, path, s3_section.write)
+        report, text = published(run, error, json, path)
         assert [entry.path for entry in client.list("/")] == ["other"]
     figures = report.figures
     assert len({figure.key for figure in figures}) == 7 * 2 * 2  # requests, numbers of clients, servers
@@ -296,6 +310,15 @@ def started(directory: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
             yield run
         finally:
             run.terminate()
+
+
+def processes_of(directory: Path) -> list[bytes]:
+    """Return the command lines that mention `directory`."""
+    commands = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with suppress(OSError):  # the process has exited
+            commands.append(path.read_bytes())
+    return [command for command in commands if bytes(directory) in command]
 
 
 def left_behind(directory: Path, error: str) -> list[str]:
