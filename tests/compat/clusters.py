@@ -65,14 +65,18 @@ def adopt_as_original(data: Path) -> None:
             notes.write_text(json.dumps(known))
 
 
-def logged_commands(cluster_ini: Path) -> list[Any]:
-    """Return all commands in the journal of the stopped master m1, without the `AsKey` around those of access keys."""
+def logged_commands(cluster_ini: Path, *, with_callers: bool = False) -> list[Any]:
+    """Return all commands in the journal of the stopped master m1, without the `AsKey` around those of access keys.
+
+    `with_callers` appends each `AsKey`.
+    """
     raft = cluster_ini.parent / "data" / "m1" / "raft"
     assert not list(raft.glob("checkpoints/*")), "the master must replay every command"
     with contextlib.closing(Journal(raft / "log", name="m1")) as journal:
         batches = [msgspec.msgpack.decode(data[1:]) for data, _, _ in journal.entries if data.startswith(COMMANDS)]
     logged = [commands.decode_command(entry)[1] for batch in batches for entry in batch]
-    return [commands.decode_command(it.entry)[1] if isinstance(it, commands.AsKey) else it for it in logged]
+    callers = [it for it in logged if with_callers and isinstance(it, commands.AsKey)]
+    return [commands.decode_command(it.entry)[1] if isinstance(it, commands.AsKey) else it for it in logged] + callers
 
 
 def release(tree: Path, launcher: Sequence[str] = ()) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ Surface: TypeAlias = dict[str, Any]  # by attribute: "value" for a field, or the
 
 CLASSES = {  # by import path; includes the classes that public methods accept or return
     "dfs.client": "Appender ClusterAccess DfsClient DfsFile DfsWriter FileChecksum FileStatus NewAttributes ObjectTree"
-    " ReadRules DeletedVersion"
+    " ReadRules DeletedVersion LockReport RestoreStep WatchEvent"
     " DefaultRetention Stamp Version VersionLock VersioningSettings VersioningStatus VersionsReport",
     "dfs.client.appender": "Appender",
     "dfs.client.open_file": "DfsFile",

@@ -42,6 +42,7 @@ from dfs.mount.task import Task
 from dfs.net import messages as m
 from dfs.net.parts import PORTABLE_XATTR
 from dfs.net.stamps import NULL_ID, Stamp, Written, stamp_of
+from dfs.rules.feature_level import LEVEL_SWEEP_TURNS
 from dfs.rules.ids import ChunkHandle
 from dfs.runtime import data_mounts
 from dfs.sync.attributes import SOURCE_XATTR
@@ -345,7 +346,9 @@ def _is_indexed(place: Path) -> bool:
 
 def check_journal_has_level6_commands(cluster_ini: Path) -> None:
     logged = logged_commands(cluster_ini)
-    kinds = {commands.PutHardware, commands.ExpireVersions, commands.ExpireTrash, m.RaiseRetainedStep}
+    level = max(command.level for command in logged if type(command) is commands.RaiseLevel)
+    sweep_step = commands.ExpireTrash if level < LEVEL_SWEEP_TURNS else commands.ContinueSweep
+    kinds = {commands.PutHardware, commands.ExpireVersions, sweep_step, m.RaiseRetainedStep}
     assert kinds <= set(map(type, logged))
     for kind, fields in {
         m.SetVersioning: ("state", "keep_s", "keep_count", "enables_locks", "retention", "bypass", "inode"),

@@ -1,9 +1,9 @@
-"""Archive the current on-disk formats: `python tests/compat/store.py v6` writes tests/data/compat/stored-v6.tar.xz.
+"""Archive the current on-disk formats: `python tests/compat/store.py v7` writes tests/data/compat/stored-v7.tar.xz.
 
 Run it manually for each release that changes an on-disk format, with that release's code. It fills a small cluster with
 a sample of every feature and saves two states. In `killed`, all processes were killed with SIGKILL while idle, and
 tails are open. `clean` has further changes and a clean shutdown. The archive also holds an export and the user-visible
-contents of both states. Each export writes a checkpoint, so only the clusters of fifth_release.py and sixth_release.py
+contents of both states. Each export writes a checkpoint, so only the clusters of fifth_release.py and its successors
 replay their whole journals. test_stored_data.py opens every archive.
 """
 
@@ -22,7 +22,7 @@ from typing import Any
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
-from tests.compat import fifth_release, sixth_release
+from tests.compat import fifth_release, seventh_release, sixth_release
 from tests.compat.clusters import give_free_ports, running
 from tests.compat.commands import ROOT, Commands
 from tests.compat.fourth_release import delegated, level4_state, store_groups_and_reset_time, store_level4_features
@@ -100,6 +100,7 @@ def store(archive: Path) -> None:
         expected: dict[str, object] = {"commit": head.stdout.strip()}
         expected |= store_level5_cluster(place / "level5", kept)
         expected |= store_level6_cluster(place / "level6", kept)
+        expected |= store_level7_cluster(place / "level7", kept)
         with Commands(cluster_ini) as dfs:
             source = Source(place / "source")
             with running(cluster_ini):
@@ -153,6 +154,28 @@ def store_level6_cluster(place: Path, kept: Path) -> dict[str, Any]:
         keep(place, kept / checkpoint)
     expected["tables"] = sixth_release.level6_tables((kept / sixth_release.EXPORT).read_bytes().splitlines())
     return {journal: expected, checkpoint: expected}
+
+
+def store_level7_cluster(place: Path, kept: Path) -> dict[str, Any]:
+    """Save both states of the cluster of seventh_release.py in `kept`, and return their expected contents."""
+    place.mkdir()
+    cluster_ini, checkpoints = place / "cluster.ini", place / "data" / "m1" / "raft" / "checkpoints"
+    cluster_ini.write_text(seventh_release.CONFIG)
+    give_free_ports(cluster_ini, HOST)
+    seventh_release.create_cluster(cluster_ini)
+    expected, samples, exports = {}, {}, []
+    with Commands(cluster_ini) as dfs:
+        for state, base in zip(seventh_release.STATES, seventh_release.BASES, strict=True):
+            written = set(checkpoints.glob("*"))
+            samples[base] = seventh_release.store_level7_features(dfs, base)
+            assert set(checkpoints.glob("*")) == written, "the new samples must be only in the journal"
+            keep(place, kept / state)
+            exports.append(seventh_release.export_without_sweeping(dfs))
+            assert set(checkpoints.glob("*")) != written, "the export must write a checkpoint"
+            tables = seventh_release.level7_tables(exports[-1].splitlines())
+            expected[state] = {"samples": dict(samples), "tables": tables}
+    (kept / seventh_release.EXPORT).write_bytes(exports[0])
+    return expected
 
 
 def cluster_text() -> str:

@@ -2,7 +2,7 @@
 
 tests/data/compat records each release's interface: surface-v*.json (library API, command options and JSON keys),
 calls-v*.txt (command lines with their exit codes) and cluster-v*.ini (all configuration keys). programs/library_v*.py
-exercises the library features that each release added. `python tests/compat/test_public_surface.py v6` records the
+exercises the library features that each release added. `python tests/compat/test_public_surface.py v7` records the
 interface of a new release.
 """
 

@@ -25,6 +25,7 @@ def test_archive_is_created_and_never_overwritten(tmp_path: Path) -> None:
     assert {"./exported.jsonl", "./killed/cluster.ini", "./clean/cluster.ini"} <= names
     assert {"./level5-journal/data/unsent/state", "./level5-checkpoint/data/settings.json"} <= names
     assert {"./level6-journal/data/c2/replicas.idx", "./level6-checkpoint/data/m1/raft/last-start"} <= names
+    assert {"./level7-journal/data/node.key", "./level7-checkpoint/data/downloads/second"} <= names
     assert seen["killed"]["counts"]["snapshot_count"] == 10
     assert (len(seen["killed"]["quotas"]), len(seen["killed"]["trash"])) == (2, 9)
     assert seen["killed"]["servers"]["c5"] == "drained"

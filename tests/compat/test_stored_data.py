@@ -1,8 +1,8 @@
 """Data stored by earlier releases opens intact and can be modified.
 
 Each tests/data/compat/stored-*.tar.xz holds two clusters as a release left them on disk: one killed, with open tails,
-and one shut down cleanly. From format 5 on, it also holds the cluster of fifth_release.py, and from format 6 on that of
-sixth_release.py. When a format changes, tests/compat/store.py creates the next archive. Old archives are never removed.
+and one shut down cleanly. From format 5 on, each format adds a cluster, which fifth_release.py and its successors
+describe. When a format changes, tests/compat/store.py creates the next archive. Old archives are never removed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 
 from dfs.config import load_config
 from dfs.master.admin.export import export_lines, load_export, read_export
-from tests.compat import fifth_release, sixth_release
+from tests.compat import fifth_release, seventh_release, sixth_release
 from tests.compat.clusters import adopt_as_original, give_free_ports, running, wait_settled
 from tests.compat.commands import ROOT, Commands
 from tests.compat.fourth_release import TABLES, check_mirror_and_removed_quota, check_parity_is_decoded, level4_state
@@ -141,6 +141,30 @@ def test_archive_contains_the_level_6_records(archive: Path, tmp_path: Path) -> 
     assert {record["type"] for record in records(lines)} >= set(sixth_release.TABLES)
     sixth_release.check_export_has_level6_state(lines)
     again = [*export_lines(read_export(lines, archive.name).dump(), cluster="fixture6", log_index=1)]
+    assert not differences(records(lines), records(again))
+
+
+@pytest.mark.guarantee("Stored data stays readable")
+@pytest.mark.parametrize("state", seventh_release.STATES)
+@of_archives(ARCHIVES[6:])
+def test_archived_cluster_keeps_the_level_7_features(archive: Path, state: str, tmp_path: Path) -> None:
+    cluster_ini, expected = unpack(archive, state, tmp_path)
+    with Commands(cluster_ini) as dfs:
+        tables = seventh_release.level7_tables(seventh_release.export_without_sweeping(dfs).splitlines())
+        assert not differences(expected["tables"], tables)
+        seventh_release.fill_disks_until_volumes_yield(cluster_ini)
+        with seventh_release.patched(cluster_ini), sixth_release.connected(cluster_ini) as client:
+            wait_settled(cluster_ini)
+            seventh_release.check_level7_features(dfs, client, expected["samples"])
+
+
+@of_archives(ARCHIVES[6:])
+def test_archive_contains_the_level_7_records(archive: Path, tmp_path: Path) -> None:
+    cluster_ini, _ = unpack(archive, seventh_release.STATES[0], tmp_path)
+    seventh_release.check_journal_has_level7_commands(cluster_ini)
+    lines = export_in(archive, seventh_release.EXPORT)
+    seventh_release.check_export_has_level7_state(lines)
+    again = [*export_lines(read_export(lines, archive.name).dump(), cluster="fixture7", log_index=1)]
     assert not differences(records(lines), records(again))
 
 
