@@ -4,9 +4,8 @@ This is a stored format. Unknown fields are refused, because ignoring a misspelt
 file says. A release that adds a field must therefore raise `FORMAT`.
 
 The file is sorted and has no timestamp, so that it can be kept in git. Only a key whose `status` is `active` is
-created. The `key` of a policy or of lifecycle rules is the access key that they act as, or null if that is revoked. A
-file without versioning and the `govern` right is saved as format 1, which release 0.5 reads too. The tests decode this
-example:
+created. The `key` of a policy or of lifecycle rules is the access key that they act as, or null if that is revoked. The
+tests decode this example:
 
     {
       "format": 2,
@@ -69,7 +68,7 @@ from dfs.net.security.access_key import check_key_name
 from dfs.rules.erasure import Code
 from dfs.s3.key_binding import is_own_key
 
-FORMAT: Final = 2  # adds `versioning` and the govern right; a file without them has format 1, which release 0.5 reads
+FORMAT: Final = 3  # the newest one; see `_lowest_format`
 FILE_SIZE_MAX: Final = 64 * 2**20  # bytes; 10,000 keys take 2 MiB
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND: Final = timedelta(milliseconds=1)
@@ -172,12 +171,20 @@ class _File(_Record, frozen=True):
 
 def encode(settings: SiteSettings) -> bytes:
     """Return the content of the file. Equal settings give equal bytes."""
-    has_govern = any(m.KeyRights.GOVERN in parse_rights(key.rights) for key in settings.keys.values())
-    number = FORMAT if has_govern or any(it.versioning for it in settings.directories.values()) else 1
+    number = _lowest_format(settings)
     content = _File(number, dict(sorted(settings.keys.items())), dict(sorted(settings.directories.items())))
     text = json.dumps(msgspec.to_builtins(content), ensure_ascii=False, indent=2)
     text = re.sub(r"[^\n -~]", lambda found: found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1], text)
     return f"{text}\n".encode()
+
+
+def _lowest_format(settings: SiteSettings) -> int:
+    """Return the first format that has these settings. Releases 0.5, 0.6 and 0.7 read up to formats 1, 2 and 3."""
+    versioning = [it.versioning for it in settings.directories.values() if it.versioning]
+    if any(it.allow_compliance_days for it in versioning):
+        return 3
+    has_govern = any(m.KeyRights.GOVERN in parse_rights(key.rights) for key in settings.keys.values())
+    return 2 if versioning or has_govern else 1
 
 
 def decode(data: bytes, source: str) -> SiteSettings:

@@ -44,7 +44,7 @@ def test_other_spellings_of_a_value_are_equal(old, new):
         ('"revoked"', "[]", "Expected `str`.*status"),
         ("T00:00:00Z", "T00:00:00", "timezone"),
         ("2030-01-31T00:00:00Z", "9999-12-31T23:59:59-10:00", "key 'intern'"),
-        ('"format": 2', '"format": 3, "new": 1', "format 3.*upgrade dfs"),
+        ('"format": 2', '"format": 4, "new": 1', "format 4.*upgrade dfs"),
         ('"format": 2,', "", "not a settings file"),
         ('"intern"', '"../intern"', "invalid key name"),
         ('"rights": "read",', f'"rights": "read", "id": "{"a" * 32}",', "only a key that an S3 gateway"),

@@ -34,10 +34,11 @@ def test_versioning_and_the_govern_right_are_saved_and_applied(a, b):
     assert json.loads(a.saved())["format"] == 1
     retention = m.DefaultRetention(LockMode.GOVERNANCE, years=1)
     a.client.versioning.set("/locked", m.VersioningState.ENABLED, keep_s=86400, keep_count=3, retention=retention)
-    a.client.versioning.set("/locked", allow_compliance_days=7)
     a.client.versioning.set("/paused", m.VersioningState.SUSPENDED)
     a.client.keys.create("officer", "/locked", "write,govern")
     assert json.loads(a.saved())["format"] == 2
+    a.client.versioning.set("/locked", allow_compliance_days=7)
+    assert json.loads(a.saved())["format"] == 3
     (b.folder / "site.json").write_bytes(a.saved())
     apply = "dfs admin settings apply site.json --key-dir keys --yes"
     output = b.run(apply).output
