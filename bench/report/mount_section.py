@@ -50,7 +50,7 @@ def section(report: Report, chart: str) -> str:
         *(f"{peer.NAME} {peer.GUARANTEES}" for peer in PEERS.values()),
     )
     method = (
-        f"All systems keep {REPLICAS} replicas on {CHUNK_SERVERS} servers, or {REPLICAS} for GlusterFS. "
+        f"All systems keep {REPLICAS} replicas. GlusterFS has {REPLICAS} servers, and the others {CHUNK_SERVERS}. "
         f"{python_build(report)} {origin(report)} To reproduce them, run as root:"
     )
     blocks = (

@@ -35,7 +35,10 @@ class StateMachine(Protocol):
         """Yield the whole state in pieces of bounded size, to be loaded in the same order."""
 
     def load(self, pieces: Iterable[bytes]) -> None:
-        """Replace the whole state with a dump; if the dump is damaged, raise `StorageCorrupt` and change nothing."""
+        """Replace the whole state with a dump; if the dump is damaged, raise `StorageCorrupt` and change nothing.
+
+        Exhaust `pieces` first, because the digest of a checkpoint file is verified after its last piece.
+        """
 
 
 @runtime_checkable

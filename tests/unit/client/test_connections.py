@@ -19,10 +19,11 @@ from dfs.client.read.local_replicas import LocalReplicas
 from dfs.client.rpc.connections import ChannelPool
 from dfs.client.rpc.masters import Calls, Masters
 from dfs.client.write.allocation import ChunkReserve
-from dfs.errors import ConnectionFailed, DfsError, InvalidArgument, NoQuorum
+from dfs.errors import ConnectionFailed, DfsError, InvalidArgument, NoQuorum, NotFound
 from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.stream import SocketStream
-from dfs.net.messages import MakeDirectory, Stat, StatReply, Touch
+from dfs.net.frames import encode_frame
+from dfs.net.messages import ErrorReply, MakeDirectory, Message, Stat, StatReply, Touch, encode
 from dfs.net.parts import LocatedExtent, ServerInfo
 from dfs.net.security.auth import ClusterKey
 from dfs.rules.ids import new_chunk_handle, new_server_id
@@ -45,6 +46,16 @@ def test_recently_used_connection_is_reused() -> None:
     with connected() as (channel, _):
         pool.give(CLOSED_PORT, channel)
         assert pool.take(CLOSED_PORT, Deadline.after(5.0)) is channel
+
+
+@pytest.mark.parametrize("error", [NotFound("/a"), NoQuorum("no leader"), InvalidArgument("bad")])
+def test_fast_path_takes_only_the_error_of_an_absent_name(error: DfsError) -> None:
+    reply, deadline = ErrorReply.of(error), Deadline.after(5.0)
+    with connected() as (channel, theirs):
+        theirs.sendall(encode_frame(reply.type_code, encode(reply), request_id=7))
+        answer = channel.ask(Stat("/a"), Message, deadline, wait_s=5.0, request_id=7)
+        assert (answer is not None) == isinstance(error, NotFound)
+        assert (answer or channel.receive(deadline).message) == reply
 
 
 def test_interrupted_connection_is_not_reused() -> None:

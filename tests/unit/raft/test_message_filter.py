@@ -470,6 +470,20 @@ def test_damaged_checkpoint_prevents_startup_with_advice(directory: Path) -> Non
     assert again.machine.commands == node.machine.commands
 
 
+def test_checkpoint_with_a_wrong_digest_does_not_replace_the_journal(directory: Path) -> None:
+    node = checkpointed(directory, 4)
+    later = node.checkpoints.path(500)
+    write_checkpoint(later, CheckpointHead(entry(499, 9), entry(500, 9)), node.machine.commands, fsync=False)
+    data = later.read_bytes()
+    later.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+    with pytest.raises(StorageCorrupt, match="digest"):
+        Node(directory)
+    later.unlink()
+    again = Node(directory)
+    assert (again.journal.last_index, again.journal.term) == (10, 1)
+    again.close()
+
+
 def test_entries_after_the_checkpoint_are_kept(directory: Path) -> None:
     checkpointed(directory, 6)
     again = Node(directory)

@@ -90,7 +90,10 @@ class UnmovedRow(FullNodeRow, frozen=True, array_like=True, gc=False):
 
 
 class InodeRow(UnmovedRow, frozen=True, array_like=True, gc=False):
-    """The form in which these rows are read. It is written only if one of its fields is set (feature level 4)."""
+    """The form in which these rows are read. It is written only if one of its fields is set (feature level 4).
+
+    A new field whose value is a struct also needs a strict form in `_ExactRow`.
+    """
 
     moved_us: int = 0
     origin: int = 0

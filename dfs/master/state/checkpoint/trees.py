@@ -216,13 +216,12 @@ class TreeLoader:
         parts.released.append(node)
 
     def _files(self, rows: list[InodeRow]) -> list[File]:
-        """Create files and reference their chunks. Most of a restart is spent in this loop, so it avoids calls."""
+        """Create files and reference their chunks. This loop takes most of the time of a load."""
         parts, chunks, next_id, files = self.parts, self.parts.chunks, self.parts.namespace.next_id, []
         for full in rows:
             row = full.node
             inode, replication, size, packed, hole_size = row.inode, row.replication, row.size, row.extents, 0
-            if not 0 < inode < next_id or full.mtime_rest_ns < 0 or full.extra_links < 0:
-                raise ValueError("invalid inode number, time or link count")
+            _check_numbers(full, next_id)
             try:
                 if len(packed) == ID_SIZE:  # the common single-chunk file: reuse the chunk map's objects to save memory
                     packed = chunks.interned.handle(packed)
@@ -241,8 +240,8 @@ class TreeLoader:
                 parts.namespace.has_hard_links = True
             version = inode if row.version == inode else row.version
             mtime_us = time_us(row.mtime_ms, full.mtime_rest_us)
-            rest = NANOSECONDS[full.mtime_rest_ns], full.extra_links + 1, hole_size
-            files.append(File(inode, version, mtime_us, full.ctime_us or mtime_us, attributes, size, packed, *rest))
+            ctime_us, rest_ns, links = full.ctime_us or mtime_us, NANOSECONDS[full.mtime_rest_ns], full.extra_links + 1
+            files.append(File(inode, version, mtime_us, ctime_us, attributes, size, packed, rest_ns, links, hole_size))
         return files
 
     def _reference_extents(self, packed: bytes, size: int, replication: int) -> int:
@@ -257,8 +256,7 @@ class TreeLoader:
 
     def _directory(self, full: InodeRow) -> Directory:
         row = full.node
-        require(0 < row.inode < self.parts.namespace.next_id, "inode number out of range")
-        require(full.mtime_rest_ns >= 0 <= full.extra_links, "invalid time or link count")
+        _check_numbers(full, self.parts.namespace.next_id)
         mtime_us = time_us(row.mtime_ms, full.mtime_rest_us)
         attributes = make_attributes(full.mode or DIRECTORY_MODE, full.uid, full.gid, 0, b"", full.xattrs)
         if row.version:
@@ -281,6 +279,13 @@ def _inode_rows(piece: Nodes | FullNodes | InodeNodes) -> Iterable[InodeRow]:
     if isinstance(piece, FullNodes):
         return (InodeRow(*astuple(row)) for row in piece.rows)
     return piece.rows
+
+
+def _check_numbers(full: InodeRow, next_id: int) -> None:
+    if not 0 < full.node.inode < next_id:
+        raise ValueError("inode number out of range")
+    if full.mtime_rest_ns < 0 or full.extra_links < 0:
+        raise ValueError("invalid time or link count")
 
 
 def _file_depth(row: InodeRow) -> int:

@@ -92,11 +92,10 @@ class InternTable:
         self.server_ids: set[ServerId] = set()  # of all tuples
 
     def add_handle(self, handle: ChunkHandle) -> None:
-        if (
-            len(handle) != ID_SIZE
-            or self._handles[handle[0] % _INTERNED_SHARDS].setdefault(handle, handle) is not handle
-        ):
+        handles = self._handles[handle[0] % _INTERNED_SHARDS]
+        if len(handle) != ID_SIZE or handle in handles:
             raise ValueError("invalid or duplicate chunk handle")
+        handles[handle] = handle
 
     def handle(self, handle: bytes) -> ChunkHandle:
         """Return the chunk map's object for a handle; raise KeyError if the chunk is unknown."""
@@ -327,6 +326,7 @@ class ChunkMap:
         """Add a chunk that is referenced by `reference_count` extents of files with this replication factor.
 
         If both are 0, the same command must go on to reference the chunk. `content` is the data of an inline chunk.
+        `restore` keeps the same counters for the chunks of a checkpoint; it does not call this method, for speed.
         """
         if content:
             self.inline.put(handle, content)
@@ -486,7 +486,7 @@ class ChunkMap:
         return self._coded_sets if is_coded else self._sets
 
     def _intern(self, servers: tuple[ServerId, ...], goal: int, is_coded: bool = False) -> ReplicaSet:
-        by_goal = self._coded_sets if is_coded else self._sets
+        by_goal = self._sets_of(is_coded)
         try:
             return by_goal[goal][servers]
         except KeyError:

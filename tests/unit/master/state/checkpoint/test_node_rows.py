@@ -23,7 +23,7 @@ from tests.support.call_counts import counted_here, deviation
 SERVER = ServerId(b"s" * 16)
 FILES = 3 * BLOCK_MAX + 5
 NODE, SHARED, FIELD_COUNT = 0, 10, 13  # positions in a row, and its length when it has all fields
-PYTHON_CALLS = 20  # per file
+PYTHON_CALLS = 22  # per file
 
 
 def filled(level=LEVEL):
