@@ -42,7 +42,7 @@ GATEWAY = {
     "GET 4 KiB": (309, lambda s3, n: s3.get_object(Bucket="bucket", Key=f"small/{n}")["Body"].read()),
     "HEAD": (261, lambda s3, n: s3.head_object(Bucket="bucket", Key=f"small/{n}")),
     "LIST": (452, lambda s3, _: s3.list_objects_v2(Bucket="bucket", Prefix="small/")),
-    "GET 8 MiB": (999, lambda s3, _: s3.get_object(Bucket="bucket", Key="large")["Body"].read()),
+    "GET 8 MiB": (739, lambda s3, _: s3.get_object(Bucket="bucket", Key="large")["Body"].read()),
     "DELETE": (325, lambda s3, n: s3.delete_object(Bucket="bucket", Key=f"small/{n}")),
 }
 NOT_FOR_LS = (

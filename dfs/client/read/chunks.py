@@ -214,8 +214,8 @@ class ReplicaReader:
     def read_range(self, located: Located, offset: int, view: memoryview, *, relocate: Relocate, path: str) -> None:
         """Fill `view` with the chunk's bytes at `offset`, with the same guarantees as `read`.
 
-        This is the fast path for small reads: one request to the preferred replica over an idle connection. If the
-        reply is late or invalid, `read` takes over the outstanding request.
+        This is the fast path for small reads: one read of the preferred replica, from the local page cache or over an
+        idle connection. If that fails or is late, `read` takes over, with any outstanding request.
         """
         self._owner.check()
         extent, now_s, asked = located.extent, time.monotonic(), None
@@ -233,7 +233,11 @@ class ReplicaReader:
         else:
             server = located.first
         hedging, channel = self._hedging, None
-        if server is not None and (self._distances.get(server.address) or self._local.find(server, extent) is None):
+        replica = None if server is None or self._distances.get(server.address) else self._local.find(server, extent)
+        if replica is not None and _read_cached(replica, offset, view):
+            self.count(local=1)
+            return
+        if server is not None and replica is None:
             channel = self._pool.take_idle(server.address, bulk=True)
         if server is not None and channel is not None:
             wait_s = self.patience_s(len(view))
@@ -570,6 +574,14 @@ class ReplicaReader:
             log.warning("replica_not_reported", handle=extent.handle, server=server.address, reason=error.message)
         else:
             log.warning("replica_reported", handle=extent.handle, server=server.address, is_good=reply.is_good)
+
+
+def _read_cached(replica: LocalReplica, offset: int, view: memoryview) -> bool:
+    """Fill `view` from a local replica; return False if the range is not in the page cache, or is corrupt."""
+    try:
+        return replica.read_range(offset, view)
+    except errors.ChunkCorrupt:
+        return False  # `read` will hit the same error and report it
 
 
 def _unreadable(reading: ChunkRead, path: str, health: ServerHealth) -> DfsError:

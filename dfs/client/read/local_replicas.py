@@ -31,7 +31,7 @@ from dfs.net.messages import STORE_SIZE_MAX, OpenReplica, OpenReplicaReply, Repo
 from dfs.net.parts import LocatedExtent, ServerInfo
 from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import is_own_address
-from dfs.rules.checksum import BLOCK_SIZE, CRC_SIZE, block_count, combine_blocks, first_bad_block
+from dfs.rules.checksum import BLOCK_SIZE, CRC_SIZE, block_count, combine_blocks, covering, first_bad_block
 from dfs.rules.ids import ChunkHandle, ServerId, id_text
 from dfs.runtime.clock import NOW, Deadline
 from dfs.runtime.log import get_logger
@@ -111,6 +111,16 @@ class LocalReplica:
         if self.unreported is not None:
             self.unreported.size += got
         return True
+
+    def read_range(self, offset: int, view: memoryview) -> bool:
+        """Like `read`, for a range that need not consist of whole blocks."""
+        start, end = covering(offset, len(view), self.length)
+        if end - start == len(view):
+            return self.read(start, view)
+        blocks = memoryview(bytearray(end - start))
+        if is_cached := self.read(start, blocks):
+            view[:] = blocks[offset - start : offset - start + len(view)]
+        return is_cached
 
     def _damaged(self, reason: str) -> ChunkCorrupt:
         self.is_damaged = True

@@ -355,13 +355,8 @@ class RangeReading(_ChunkRead):
     def read_local(self, replica: LocalReplica) -> None:
         for part in self._slices[self._done :]:
             self.cancellation.check()
-            start, end = covering(part.offset, len(part.view), self.extent.chunk_length)
-            is_whole = end - start == len(part.view)
-            blocks = part.view if is_whole else memoryview(bytearray(end - start))
-            if not replica.read(start, blocks):
+            if not replica.read_range(part.offset, part.view):
                 return
-            if not is_whole:
-                part.view[:] = blocks[part.offset - start : part.offset - start + len(part.view)]
             self._done += 1
 
     def read_zeros(self) -> None:

@@ -150,6 +150,20 @@ def test_read_falls_back_to_tcp_when_no_descriptor_is_usable(
         assert (client.read_counts.local, client.read_counts.remote) == (1, 1), "the last chunk is in a volume"
 
 
+@pytest.mark.parametrize(("offset", "length"), [(0, 2 * BLOCK_SIZE), (BLOCK_SIZE - 50, 100), (CHUNK - 110, 100)])
+def test_cached_local_range_is_read_on_the_fast_path(
+    cluster: MemoryCluster, assume_cached: None, monkeypatch: pytest.MonkeyPatch, offset: int, length: int
+) -> None:
+    for server in cluster.chunk_servers:
+        server.open_local_socket()
+    with cluster.client(reads=LOCAL) as client:
+        data = stored(client, "/file", CHUNK - 10)
+        monkeypatch.delattr("dfs.client.read.chunks.ReplicaReader.read")
+        with client.open("/file") as file:
+            assert file.read_at(offset, length) == data[offset : offset + length]
+        assert (client.read_counts.local, client.read_counts.remote) == (1, 0)
+
+
 @pytest.mark.guarantee("Requests do not hang")
 def test_uncached_ranges_are_read_through_the_server(
     cluster: MemoryCluster, assume_cached: None, monkeypatch: pytest.MonkeyPatch
