@@ -35,10 +35,12 @@ The file for `--peers` has a table for each. The performance page shows the name
 Where the CPU time of dfs goes, by py-spy and /proc:
 
 - GET of 4 KiB: the masters use nearly half, because they confirm the leadership for each linearizable read.
-- GET of 1 MiB: the masters use about a third, and Python in the gateway most of the rest.
+- GET of 1 MiB: the masters use about a third, and Python in the gateway most of the rest. The gateway caches fewer
+  descriptors than there are objects, so it asks a chunk server for one in nearly every request.
 - GET of 128 MiB: the gateway spends more than half of its time in the kernel, mostly on copies. An object that is not
   in the page cache goes through a chunk server, and takes longer.
 - PUT of 4 KiB: the masters use two thirds. The cost of a large PUT is writing and syncing three replicas.
+- PUT of 1 MiB: the chunk servers use more than half. In the gateway, MD5 and TLS are the largest parts.
 - LIST: the leader and the gateway have equal shares, in proportion to the number of keys.
 """
 
