@@ -69,6 +69,8 @@ CHECKPOINT_BACKLOG = 4 * 1024 * 1024  # bytes of a checkpoint that may be queued
 APPLY_BATCH_SIZE = 1024  # bytes of new entries after which a busy follower applies; about a dozen small commands
 SLOW_APPLY_S = 0.0005  # a batch of entries that each take this long would delay the follower's replies
 UNBATCHED_ENTRIES = 32  # entries after a slow one that a follower applies without delay
+# A master pauses while it forks for a checkpoint or a checksum: 0.35 s was measured for a checkpoint of 2 GiB.
+FORK_S_PER_GIB = 0.25
 _NEVER_S = float("inf")
 _ENDLESS = 1 << 60  # disables a limit of the library; dfs enforces its own
 _log = get_logger(__name__)
@@ -684,8 +686,12 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self.checkpoint_failed_at_s = time.monotonic()
 
     def _measure_state(self, index: int) -> None:
+        """Record the size of a checkpoint, and add the time to fork such a state to the election timeouts."""
         with contextlib.suppress(OSError):  # the previous size is a good enough estimate
             self.state_size = self.checkpoints.directory.path(index).stat().st_size
+        pause_s = FORK_S_PER_GIB * self.state_size / 2**30
+        self.conf.raftMinTimeout = self.timeout_min_s + pause_s
+        self.conf.raftMaxTimeout = self.conf.leaderFallbackTimeout = self.timeout_max_s + pause_s
 
     def accept_checkpoint(self, draft: Path) -> None:
         """Start loading a received checkpoint alongside the current state, if it is newer."""

@@ -417,6 +417,23 @@ def test_follower_replies_but_ignores_entries_during_an_installation(node: Node)
     assert (reply.next_index, reply.is_success) == (503, True)
 
 
+@pytest.mark.guarantee("A large state does not cause elections")
+@pytest.mark.parametrize(("size", "is_patient"), [(2**20, False), (400 * 2**30, True)])
+def test_election_timeouts_allow_for_the_fork_of_a_large_state(
+    node: Node, size: int, is_patient: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    silence_s = 2 * ELECTION_TIMEOUT_S[1]
+    with node.checkpoints.path(1).open("wb") as file:
+        file.truncate(size)
+    node.engine.checkpoint_done(1, is_good=True)
+    node.get("b", append(1, [], previous_term=0))
+    assert (node.engine.election_deadline_s > node.engine.leader_seen_at_s + silence_s) == is_patient
+    node.lead()
+    monkeypatch.setattr(library, "monotonicTime", lambda: time.monotonic() + silence_s)
+    node.engine.tick()
+    assert node.engine.is_leader == is_patient
+
+
 def test_second_checkpoint_does_not_disturb_an_installation(node: Node) -> None:
     filled(node)
     node.get("b", piece_of(node.directory, CheckpointHead((NOTHING, 499, 2), entry(500, 2))))
