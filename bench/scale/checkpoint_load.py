@@ -4,6 +4,10 @@ Usage: python -m bench scale checkpoint_load BASELINE [--files 200000] [--rounds
 
 Each load runs in a new process, and includes reading and verifying the file once. The sides take turns.
 The checkpoints have the highest feature level that both know.
+
+Results against e75988ad, as ratios of the CPU time: 0.27 for files that share chunks, 0.34 for objects with attributes,
+and 0.46 with one chunk per file and 20 files per directory. For the last kind, most of the time goes to the chunk map:
+each chunk is inserted into two large tables and found in both again, in random order, and then changes its replica set.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ PER_PACK: Final = 1_000
 SMALL_SIZE: Final = 100  # bytes
 # These programs also run in the baseline, so they use only names that release 0.6.0 has too.
 PRINT_LEVEL: Final = """
-from dfs.level import LEVEL
+from dfs.master.state.commands import LEVEL
 print(LEVEL)
 """
 LOAD: Final = """

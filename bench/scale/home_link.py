@@ -7,6 +7,9 @@ Usage, as root: python -m bench scale home_link
 
 Results for files of 3 MiB, a round trip of 40 ms and a queue of 200 ms: the use is 94% to 95% directly, and 92% to 94%
 through `ssh -D`. Every run had 1.04 bytes per byte, which is the overhead of the headers.
+
+With `--mbit 8 --size 209715200 --files 1 --interruptions 5`, a transfer takes 1.12 bytes per byte up and 1.09 down, or
+1.40 and 1.13 through `ssh -D`.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ All requests use one access key. The downloads start at once, and run in a separ
 Turns with and without them alternate. "Queued" is the data in the kernel's send queues, which RSS does not include.
 
 Results for 1,000 downloads at 64 KiB/s: the median GET takes 3.6 ms instead of 3.2 ms, and about 270 MiB are queued. A
-GET that arrives just as all downloads start waits behind them for up to 1.4 s.
+GET that arrives just as all downloads start waits behind them for up to 1.4 s. The 99th percentile rises from 7.6 to
+30 ms, and the gateway peaks at 450 MiB.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -267,6 +268,18 @@ def test_home_link_benchmark_measures_both_paths_in_both_directions() -> None:
     rows = [line.split("|") for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines()[2:]]
     assert len(rows) == 4
     assert all(float(row[6]) > 1 for row in rows)
+
+
+def test_checkpoint_load_benchmark_compares_each_kind_of_file() -> None:
+    command = [sys.executable, "-m", "bench", "scale", "checkpoint_load", ROOT, "--files=50", "--rounds=1"]
+    assert subprocess.check_output(command, cwd=ROOT, text=True).count("of the CPU time; per file") == 3
+
+
+def test_many_files_benchmark_verifies_its_files_after_both_restarts() -> None:
+    command = [sys.executable, "-m", "bench", "scale", "many_files", "20", "--masters=1"]
+    figures = json.loads(subprocess.check_output(command, cwd=ROOT, text=True))
+    assert figures["files_verified"] == 20
+    assert min(figures["restart_with_journal_s"], figures["restart_s"], figures["rename_speed_ratio"]) > 0
 
 
 def test_slow_downloads_benchmark_serves_more_downloads_than_a_key_has_slots() -> None:

@@ -15,6 +15,9 @@ jobs:
   append           all clients append records of 1 MB to one file, each with one record in flight
   own-append       the same with one file per client, so that some chains include the slow server
   later-write      write again, once the leader has found the slow server, or after a minute if it does not
+
+Results of one run each: with the slow server, writes reach 24% of the limit (9% and 15% in other runs), and later
+writes 60%. The repair reaches 47% of the limit (77% in another run).
 """
 
 from __future__ import annotations
