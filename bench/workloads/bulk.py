@@ -5,7 +5,8 @@
 
 A measurement's copies are deleted just before the next measurement. A virtual machine may return memory that has been
 free for seconds to its host, and faulting it back in costs up to 9 times the CPU time of a copy. Deleting late gives
-the next measurement recently freed memory. Each get runs twice for the same reason, and the second run is timed.
+the next measurement recently freed memory. For the same reason, each get runs twice and the second run is timed,
+and each put follows three local copies that are deleted at once.
 """
 
 from __future__ import annotations
@@ -112,6 +113,7 @@ class _Bulk:
                         target.sync("/put")
 
                 with endpoint.opened() as target:
+                    self._warm_page_cache()
                     yield put
                     target.remove("/put")
                     target.drain()
@@ -172,9 +174,18 @@ class _Bulk:
 
         @contextmanager
         def job(_: int) -> Iterator[Step]:
+            self._warm_page_cache()
             yield work
 
         return Measure(Key(workload, subject), UNIT, lambda _: self._run(job))
+
+    def _warm_page_cache(self) -> None:
+        """Fill as much page cache as three replicas need, and free it for the measurement."""
+        outputs = [self._copies / f"warm-up-{number}" for number in range(COPIES)]
+        for output in outputs:
+            copy(self.source, output)
+        for output in outputs:
+            output.unlink()
 
     def _by_process(self, workload: str, endpoint: Endpoint, job: Job) -> Measure:
         return Measure(Key(workload, endpoint.subject), UNIT, lambda _: self._run(job, endpoint.namespace))
