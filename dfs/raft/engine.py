@@ -79,7 +79,8 @@ _PRIVATE = """
     raftCurrentTerm votedForNodeId raftElectionDeadline raftState raftLeader raftCommitIndex raftLastApplied
     raftNextIndex raftMatchIndex lastResponseTime serializer needLoadDumpFile deleteEntriesTo doApplyCommand
     sendAppendEntries onMessageReceived onNodeConnected onNodeDisconnected generateRaftTimeout
-    getCurrentLogIndex getEntries connectedNodes newAppendEntriesTime otherNodes readonlyNodes raftLog"""
+    getCurrentLogIndex getEntries connectedNodes newAppendEntriesTime otherNodes readonlyNodes raftLog
+    lastSerializedEntry"""
 _PRIVATE_NAMES = frozenset(f"_SyncObj__{name}" for name in _PRIVATE.split())
 
 
@@ -157,6 +158,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     _SyncObj__raftCommitIndex: int
     _SyncObj__raftLastApplied: int
     _SyncObj__newAppendEntriesTime: float
+    _SyncObj__lastSerializedEntry: int | None
 
     def __init__(
         self,
@@ -684,6 +686,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             _log.info("checkpoint_written", index=index)
         else:
             self.checkpoint_failed_at_s = time.monotonic()
+            self._SyncObj__lastSerializedEntry = None  # the library would skip an index that it has already written
 
     def _measure_state(self, index: int) -> None:
         """Record the size of a checkpoint, and add the time to fork such a state to the election timeouts."""

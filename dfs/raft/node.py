@@ -27,7 +27,7 @@ from dfs.raft.membership import Membership
 from dfs.raft.message_filter import FilterOwner, MessageFilter
 from dfs.raft.replicated_log import CheckpointFile, StateMachine, out_of_memory
 from dfs.raft.rounds import Round
-from dfs.raft.storage.checkpoint import CheckpointDirectory
+from dfs.raft.storage.checkpoint import CheckpointDirectory, verify_checkpoint
 from dfs.raft.storage.identity import FILE as IDENTITY_FILE
 from dfs.raft.storage.identity import Identity
 from dfs.raft.storage.journal import Journal, disk_error
@@ -665,13 +665,16 @@ class RaftNode:
 
     async def write_checkpoint(self, timeout_s: float) -> CheckpointFile:
         """Write a checkpoint of the current state, and return once it is on disk."""
-        engine, begun_s = self.engine, time.monotonic()
+        engine = self.engine
         wanted = engine.applied_index
         if wanted < 2:  # a checkpoint needs two entries: the initial one and the first leader's no-op
             raise Overloaded(f"master {self.name} has no state yet; check `dfs admin masters` and try again")
+        if (existing := engine.checkpoints.directory.find(wanted)) is not None:
+            await self._verify_checkpoint(existing)
+        begun_s = time.monotonic()
         while True:
             found = engine.checkpoints.directory.find()
-            if found is not None and found.index >= wanted:
+            if found is not None and found.index >= wanted and engine.checkpoint_failed_at_s is None:
                 return found
             if not self.is_running or (engine.checkpoint_failed_at_s or 0) > begun_s:
                 raise errors.DiskFailed(f"master {self.name} could not write a checkpoint; see its log for the reason")
@@ -680,3 +683,11 @@ class RaftNode:
             engine.checkpoint_soon()
             self.wake()
             await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _verify_checkpoint(self, file: CheckpointFile) -> None:
+        """Count a damaged checkpoint as failed, so that it is written again. An export may be reading an intact one."""
+        try:
+            await asyncio.to_thread(verify_checkpoint, file.path)
+        except (errors.StorageCorrupt, OSError) as error:
+            _log.error("checkpoint_failed", index=file.index, why=str(error))
+            self.engine.checkpoint_done(file.index, is_good=False)

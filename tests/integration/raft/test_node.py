@@ -32,6 +32,7 @@ from dfs.raft import engine
 from dfs.raft import log as raft_log
 from dfs.raft import node as raft_node
 from dfs.raft.log import COMMAND_SIZE_MAX
+from dfs.raft.storage.checkpoint import verify_checkpoint
 from dfs.raft.wire import ReadRound
 from tests.support.sim.raft.group import CommandList, RaftGroup, run_group
 from tests.support.waiting import until
@@ -495,6 +496,36 @@ def test_checkpoints_are_spaced_by_the_last_one_also_after_a_restart(monkeypatch
         state_sizes.clear()
         await group.start("m1")
         await until(lambda: size in state_sizes, "the size of the loaded checkpoint is used")
+
+    run_group(scenario)
+
+
+@pytest.mark.parametrize("origin", ["written", "loaded"])
+def test_idle_master_replaces_its_checkpoint_only_if_it_is_damaged(origin: str) -> None:
+    async def scenario(group: RaftGroup) -> None:
+        await group.start()
+        await group.propose(bytes(100_000))
+        commands = await group.agree()
+        leader, _ = await group.leader()
+        name = next(name for name in group.logs if name != leader)
+        path = (await group.logs[name].write_checkpoint(60)).path
+        if origin == "loaded":
+            await group.stop(name)
+            await group.start(name)
+            await group.agree()
+
+        inode = path.stat().st_ino
+        found = await group.logs[name].write_checkpoint(60)
+        assert found.path != path or path.stat().st_ino == inode  # an election would have extended the log
+
+        await until(lambda: not group.logs[name].node.engine.checkpoints.writer.is_writing, "the writer has exited")
+        with found.path.open("r+b") as file:
+            file.seek(found.size // 2)
+            file.write(b"damage")
+        verify_checkpoint((await group.logs[name].write_checkpoint(60)).path)
+        await group.stop(name)
+        await group.start(name)
+        assert await group.agree() == commands
 
     run_group(scenario)
 
