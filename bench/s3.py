@@ -40,6 +40,8 @@ Where the CPU time of dfs goes, by py-spy and /proc:
 - GET of 128 MiB: the gateway spends more than half of its time in the kernel, mostly on copies. An object that is not
   in the page cache goes through a chunk server, and takes longer.
 - PUT of 4 KiB: the masters use two thirds. The cost of a large PUT is writing and syncing three replicas.
+  On a virtual machine that returns free memory to its host, most of that is faulting in new page cache: `dd` with
+  `conv=fsync` wrote 220 MiB/s there, and 1,000 MiB/s with `oflag=direct`.
 - PUT of 1 MiB: the chunk servers use more than half. In the gateway, MD5 and TLS are the largest parts.
 - LIST: the leader and the gateway have equal shares, in proportion to the number of keys.
 """

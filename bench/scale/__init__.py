@@ -2,7 +2,7 @@
 
 The docstrings hold the figures that only developers need. Unless one names another machine, they were measured on
 2 CPUs (AMD EPYC), 24 GiB, Linux 7.3, ext4 and Python 3.11.2: a virtual machine on a shared host, whose CPU speed varies
-by a factor of two. It passed the noise check of bench.harness.machine before and after each benchmark.
+by a factor of two. Many runs on it fail the noise check of bench.harness.machine.
 """
 
 from __future__ import annotations

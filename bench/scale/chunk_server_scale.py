@@ -4,7 +4,7 @@ The replicas are written directly to the disks of four servers and then committe
 Usage: python -m bench scale chunk_server_scale [replicas per server] [bytes per replica] [volumes | files]
 `volumes` packs the replicas like small chunks; `files` stores one file per replica, like large chunks.
 
-Result: with 50,000 replicas, a server starts in about 2.3 s, and typically uses less than 0.5% of a core when idle.
+Result: with 50,000 replicas, a server starts in about 1.8 s, and typically uses less than 0.5% of a core when idle.
 """
 
 from __future__ import annotations

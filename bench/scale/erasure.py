@@ -10,9 +10,8 @@ Memory is that of a generated chunk map, per data chunk and including its share 
 Each group is on a random copyset.
 
 Results on two cores: with `--only memory --chunks 200000 --servers 30`, the 50,000 groups have 2,250 shapes, and take
-470 B per data chunk. Reading only the chunks of a dead server has 0.14 of the replicated speed, because a decoded byte
-is transferred four times. The published speeds are relative (`--only large --rounds 9`), because that machine failed
-the noise check.
+470 B per data chunk. Reading only the chunks of a dead server has 0.16 of the replicated speed, because a decoded byte
+is transferred four times. The published speeds are relative, because the machine failed the noise check.
 """
 
 from __future__ import annotations

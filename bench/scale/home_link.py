@@ -5,7 +5,7 @@ carry from the start to the exit of the command. "Bytes per byte" counts the IP 
 With --interruptions, the command is killed that often, at random points, and run again.
 Usage, as root: python -m bench scale home_link
 
-Results for files of 3 MiB, a round trip of 40 ms and a queue of 200 ms: the use is 94% to 95% directly, and 92% to 94%
+Results for files of 3 MiB, a round trip of 40 ms and a queue of 200 ms: the use is 92% to 95% directly, and 90% to 94%
 through `ssh -D`. Every run had 1.04 bytes per byte, which is the overhead of the headers.
 
 With `--mbit 8 --size 209715200 --files 1 --interruptions 5`, a transfer takes 1.12 bytes per byte up and 1.09 down, or

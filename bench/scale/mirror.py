@@ -6,7 +6,7 @@ The mounts stay up between rounds, so rsync has warm caches. A first rsync is sl
 smaller tree, and rsync's full-size target is seeded with `put_many`. Memory is the growth of a leader's resident set
 while it receives the full-size tree. Needs root, FUSE and rsync.
 
-Results with `--first-files 2000 --rounds 2`: a first run of 2,000 files takes 0.9 s, against 25 s for rsync. The leader
+Results with `--first-files 2000 --rounds 2`: a first run of 2,000 files takes 0.9 s, against 28 s for rsync. The leader
 of the mirror grows by 510 bytes per file and that of the source by 370, because a mirrored file records its original.
 """
 

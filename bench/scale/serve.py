@@ -4,8 +4,8 @@ The time runs from starting the command until it prints that it is ready. PSS di
 processes that map it; summed RSS counts it once for each. Run this on an idle machine without other Python processes,
 which would take their share of the libraries.
 
-Results (medians of 5 starts): ready after 1.9 s in a new directory, and after 1.8 s in an existing one. After 20 idle
-seconds, the five processes have a PSS of 156 MiB and a summed RSS of 205 MiB.
+Results (medians of 5 starts): ready after 1.3 s in a new directory, and after 1.1 s in an existing one. After 20 idle
+seconds, the five processes have a PSS of 168 MiB and a summed RSS of 218 MiB.
 """
 
 from __future__ import annotations

@@ -3,9 +3,9 @@
 One client uses the S3 gateway of a local cluster with three masters. The cases of each comparison alternate.
 With --sweeps, measure instead how changes of a large versioned directory delay the requests for other directories.
 
-Results for objects of 4 KiB (medians of 1,000): versioning takes a PUT of a new key from 5.09 to 5.32 ms, and a PUT
-over a key from 6.17 to 6.85 ms. With 10 and 100,000 versions of a key, a PUT takes 5.70 ms in both cases, a GET 2.03
-and 1.94 ms, and a page of 10 versions 2.75 and 2.56 ms. Memory is measured by tracemalloc, with a lock and S3 metadata
+Results for objects of 4 KiB (medians of 1,000): versioning takes a PUT of a new key from 6.49 to 6.73 ms, and a PUT
+over a key from 6.48 to 6.87 ms. With 10 and 100,000 versions of a key, a PUT takes 5.68 and 5.61 ms, a GET 1.29
+and 1.22 ms, and a page of 10 versions 3.01 and 2.74 ms. Memory is measured by tracemalloc, with a lock and S3 metadata
 but without the records of the chunks.
 
 Results of `--sweeps 200000`, on two cores of a Xeon at 2 GHz, with a request for another directory every 20 ms: no

@@ -10,12 +10,12 @@ all processes.
 Results of 25 rounds on 2 CPUs (AMD EPYC, OpenSSL 3.0), by wall time and (in parentheses) CPU time:
 
     Operation     To plaintext   To "bare"     To "memory"
-    stat          0.70 (0.71)
-    Read 4 KiB    0.64 (0.66)
-    touch         0.82 (0.83)
-    Put 32 KiB    0.83 (0.80)
-    Get 64 MiB    0.30 (0.25)    0.76 (0.74)   0.77 (0.72)
-    Put 64 MiB    0.42 (0.39)    1.00 (1.00)   0.80 (0.77)
+    stat          0.81 (0.79)
+    Read 4 KiB    0.72 (0.71)
+    touch         0.90 (0.88)
+    Put 32 KiB    0.86 (0.86)
+    Get 64 MiB    0.32 (0.28)    0.82 (0.80)   0.81 (0.82)
+    Put 64 MiB    0.44 (0.43)    0.99 (0.96)   0.86 (0.83)
 """
 
 from __future__ import annotations

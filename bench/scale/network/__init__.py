@@ -15,20 +15,20 @@ a tail fills, the records in transit are sent again to the next one, which costs
 Mounts are compared at 50 Mbit/s, because 100 Mbit/s saturate two CPUs. A dfs mount buffers a chunk before it sends it,
 and its `fsync` waits for the disks. The kernel's readahead transfers bytes beyond each random read.
 
-docs/reference/performance.md has the main results. In the same runs, which kept the CPUs 12% to 78% busy:
+docs/reference/performance.md has the main results. In the same runs, which kept the CPUs 11% to 98% busy:
 
     Job                                                 Clients   MB/s   Limit
-    Reads of the same 24 MB of one chunk                     16   33.2    37.5
-    Three servers: random reads                               3   29.7    37.5
-    Three servers: writes                                     3   11.2    12.5
-    Three servers: record appends                             3   11.0    12.5
-    One slow server: random reads                            16  124.8   188.8
-    One slow server: writes, before it is found slow         16   15.1    62.9
-    One slow server: writes, after it is found slow          16   37.9    62.9
-    One slow server: record appends, a file per client       16   49.3    62.9
+    Reads of the same 24 MB of one chunk                     16   30.7    37.5
+    Three servers: random reads                               3   30.1    37.5
+    Three servers: writes                                     3   10.2    12.5
+    Three servers: record appends                             3   10.3    12.5
+    One slow server: random reads                            16  121.9   188.8
+    One slow server: writes, before it is found slow         16    5.3    62.9
+    One slow server: writes, after it is found slow          16   34.3    62.9
+    One slow server: record appends, a file per client       16   45.8    62.9
 
     Share of the limit, dfs / MooseFS    1 mount     4 mounts    16 mounts
-    Write and fsync                      90% / 94%   86% / 93%   65% / 69%
-    Sequential read                      95% / 94%   95% / 91%   64% / 64%
-    Random reads of 4 MB                 78% / 89%   77% / 86%   48% / 51%
+    Write and fsync                      83% / 94%   83% / 87%   60% / 76%
+    Sequential read                      94% / 96%   87% / 71%   60% / 55%
+    Random reads of 4 MB                 72% / 73%   72% / 68%   39% / 39%
 """

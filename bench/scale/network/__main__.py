@@ -16,8 +16,7 @@ jobs:
   own-append       the same with one file per client, so that some chains include the slow server
   later-write      write again, once the leader has found the slow server, or after a minute if it does not
 
-Results of one run each: with the slow server, writes reach 24% of the limit (9% and 15% in other runs), and later
-writes 60%. The repair reaches 47% of the limit (77% in another run).
+Between runs, the first writes with the slow server vary from 8% to 24% of the limit, and the repair from 42% to 77%.
 """
 
 from __future__ import annotations
