@@ -114,6 +114,8 @@ class SimMaster(Node):
         if sender is not None and not is_registration:
             previous_s, sender.heard_s = sender.heard_s, self.cluster.now
         reply = await serve(self.master, request, RequestContext("sim:1", 1, Deadline.after(timeout_s), caller))
+        if isinstance(reply, m.HeartbeatReply) and sender is not None and self.replication.leader is self.log:
+            sender.answered_s = self.cluster.now
         if is_registration:
             if isinstance(reply, m.RegisterServerReply):
                 sender.heard_s = self.cluster.now

@@ -258,7 +258,7 @@ class Protection:
         absent = [it for it in cluster.servers if it.server_id in cluster.parts.servers and it.computer == machine]
         if cluster.leader is None or cluster.now - elected_s <= cluster.config.dead_after_s or history.last is None:
             return
-        are_witnesses = all(it.heard_s > elected_s and it.disk.mark and it.disk.mark in history for it in others)
+        are_witnesses = all(it.answered_s > elected_s and it.disk.mark and it.disk.mark in history for it in others)
         if are_witnesses and len(set(map(self.rack_of, others))) > 1 >= len(set(map(self.rack_of, absent))):
             cluster.count("start without a machine checked")
             if cluster.master.cluster_status.current().is_unconfirmed:

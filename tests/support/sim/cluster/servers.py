@@ -56,6 +56,7 @@ class SimServer(Node):
         self.disk, self.capacity, self.home_rack = Disk(), CAPACITY, rack
         self.is_destroyed = False
         self.heard_s = 0.0  # when a leader last accepted its heartbeat or registration, or received its report
+        self.answered_s = 0.0  # when the current leader last answered its heartbeat, and so checked its history mark
         self.sends_reports = True
         self.page_size = m.REPORT_PAGE_MAX
         self.disk_s = 0.001  # the time of one disk operation
