@@ -12,6 +12,8 @@ with ESTALE in a working directory that has just been replaced by one with the s
 
 Two errors remain until the dentry is invalidated. A file that was replaced by a directory gives ENOTDIR, because the
 kernel sends no request. An open gives ESTALE if it needs a retry of its own, as for a file that has moved.
+
+A retry is not recognized, and fails too, if the directory moves again or the daemon restarts during the system call.
 """
 
 from __future__ import annotations
@@ -85,6 +87,8 @@ class StalePaths:
             return
         refusal = _Use(node.id, name, stale.unnamed_s, is_refused=True)
         if self._uses.pop(caller.pid, None) == refusal:
+            return
+        if path == node.cached_path():  # another thread has just found it there, which has reset `unnamed_s`
             return
         if name and self._status(f"{replacement}/{name}") is None:
             self._remember(caller, refusal._replace(is_refused=False))

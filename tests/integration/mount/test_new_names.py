@@ -14,6 +14,7 @@ import pytest
 
 from dfs.errors import Conflict
 from dfs.mount.fuse import protocol as k
+from dfs.mount.handlers.stale_paths import StalePaths
 from dfs.testing.cluster import ClusterUnderTest
 from tests.differential.differences import seeds
 from tests.differential.mount_runner import Worker
@@ -241,6 +242,30 @@ def test_a_lookup_that_revalidates_a_dentry_does_not_use_up_the_retry(counted, o
         with pytest.raises(Conflict, match="'/outer' was replaced"):
             counted.ask(k.Lookup("inner"), outer)
     assert counted.ask(k.Lookup("inner"), outer)[:8] == bytes(8), "a retry that starts in the old directory"
+
+
+@pytest.mark.parametrize("requests_before", range(3))
+def test_a_retry_passes_while_another_thread_finds_the_old_directory(counted, other, monkeypatch, requests_before):
+    current, old = f"current-{requests_before}", f"old-{requests_before}"
+    other.make_directory(f"/{current}")
+    other.symlink("first", f"/{current}/link")
+    link = int.from_bytes(counted.ask(k.Lookup("link"), counted.look(current))[:8], "little")
+    other.rename(f"/{current}", f"/{old}")
+    other.make_directory(f"/{current}")
+    other.symlink("second", f"/{current}/link")
+    with pytest.raises(Conflict, match="was replaced"):
+        counted.ask(k.ReadLink(), link)
+
+    status, requests = StalePaths._status, count()
+
+    def interleaved(self, path):
+        found = status(self, path)
+        if next(requests) == requests_before:
+            counted.look(old)
+        return found
+
+    monkeypatch.setattr(StalePaths, "_status", interleaved)
+    assert counted.ask(k.ReadLink(), link) == b"first"
 
 
 def test_mkdir_in_a_working_directory_that_was_replaced_long_ago_is_not_refused(counted, other, monkeypatch):
