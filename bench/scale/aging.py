@@ -12,11 +12,11 @@ those that fio wrote, from the first phase until the cluster has settled. Settle
 chunk servers' directories, without garbage that a backup pins, divided by the replicated bytes of files and snapshots.
 Peaks of disk use and of the masters' largest resident set are sampled every 2 seconds during the mixed load.
 
-Results at scale 1 and 10: an amplification of 6.1 and 9.2, of which the master has 2.0 and 2.4; 457 and 2,293 MiB of
-live data; peak disk use of 1,573 and 4,439 MiB; peak master memory of 300 and 313 MiB. Scale 1 misses the target for
-disk use, because the ballast and the garbage in volumes take 75 MiB per server. Masters add to the amplification
-because a 4 KiB write is an inline chunk in the Raft log, whose segments are zero-filled first. Their memory hardly
-depends on the scale, because most of it is in bounded buffers.
+Results at scale 1 and 10, run concurrently: an amplification of 6.7 and 10.0, of which the master has 2.2 and 2.3; 409
+and 2,123 MiB of live data; peak disk use of 1,287 and 4,883 MiB; peak master memory of 275 and 327 MiB. Scale 1 misses
+the target for disk use, because the ballast and the garbage in volumes take 72 MiB per server. Masters add to the
+amplification because a 4 KiB write is an inline chunk in the Raft log, whose segments are zero-filled first. Their
+memory hardly depends on the scale, because most of it is in bounded buffers.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ A start lasts from an empty page cache until the leader has the report. The file
 more seeks to list its directories.
 
 Results of one run each, on two cores that other programs also used, with three disks and 30,000 replicas of 3 MiB (and,
-with `--size 40000`, of 40 KB in volumes): 252.7 s (7.9 s) for the baseline 354a3d2e, which reads every footer; 91.4 s
-(2.7 s) without an index; 2.5 s (3.0 s) after a clean stop; and 2.6 s (2.6 s) after `kill -9`. With all large replicas
+with `--size 40000`, of 40 KB in volumes): 260.8 s (7.9 s) for the baseline 354a3d2e, which reads every footer; 91.6 s
+(2.7 s) without an index; 2.5 s (3.0 s) after a clean stop; and 2.4 s (2.6 s) after `kill -9`. With all large replicas
 on one disk, a start takes 5.2 s. By the busy time of the busiest disk, one put of 128 MiB reaches 348 MiB/s on both
 sides, and four concurrent puts reach 454 MiB/s against the baseline's 445 (medians of 5 rounds).
 """
