@@ -15,7 +15,6 @@ from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.cache.eviction import Evictor
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.cache.stale_retries import StaleRetries
 from dfs.mount.data.content import Content
 from dfs.mount.data.memory import Memory
 from dfs.mount.data.object_metadata import ObjectMetadata
@@ -118,13 +117,13 @@ class Filesystem:
         self._write_back = client.write_back
         if is_async and not info.is_append_only:
             self._enable_write_back(client, handover, info, memory_size, pods)
-        metadata, retries = ObjectMetadata(client, self._nodes, handover.calls), StaleRetries(handover)
+        metadata = ObjectMetadata(client, self._nodes, handover.calls)
         names = Names(
             client,
             self._nodes,
             self._contents,
             self._feed.expire,
-            retries,
+            handover,
             info.owners,
             metadata,
             caches_absence=not has_close_to_open,

@@ -30,6 +30,7 @@ from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers import file_handles
 from dfs.mount.handlers.stale_paths import StalePaths, directory_in
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import DIRTY_REVISION, GrowingStatus, Revision, attributes_of, revision_of
 from dfs.net.parts import FileStatus, Kind, NewAttributes
@@ -66,7 +67,7 @@ class Names:
         nodes: Nodes,
         contents: Mapping[Node, Content],
         expire: Callable[[Node, str], None],
-        retries: StaleRetries,
+        handover: HandoverState,
         owners: OwnerMap | None,
         metadata: ObjectMetadata,
         *,
@@ -78,8 +79,9 @@ class Names:
         """
         self._client, self._nodes, self._contents, self._expire = client, nodes, contents, expire
         self._freshness, self._barriers = nodes.freshness, nodes.barriers
-        self.retries, self.metadata = retries, metadata
-        self.caches_absence, self.stale_paths = caches_absence, StalePaths(client, nodes, expire, retries)
+        self.retries, self.metadata = StaleRetries(handover), metadata
+        self.caches_absence = caches_absence
+        self.stale_paths = StalePaths(client, nodes, expire, self.retries, handover)
         self._has_owner_map, self.owners = owners is not None, owners or OwnerMap()
         self.handlers: dict[type[k.Body], Handler] = {
             k.Lookup: self._lookup,

@@ -13,11 +13,13 @@ with ESTALE in a working directory that has just been replaced by one with the s
 Two errors remain until the dentry is invalidated. A file that was replaced by a directory gives ENOTDIR, because the
 kernel sends no request. An open gives ESTALE if it needs a retry of its own, as for a file that has moved.
 
-A retry is not recognized, and fails too, if the directory moves again or the daemon restarts during the system call.
+Refusals are in the handover state, so that the next daemon recognizes a retry. It is not recognized, and fails too, if
+the directory moves again during the system call.
 """
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -27,12 +29,14 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.cache.stale_retries import StaleRetries
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import is_kernel_thread
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE
 from dfs.net.parts import FileStatus
 
 INVALIDATED_WITHIN_S: Final = 2.0  # how long after its invalidation was queued a dentry may still lead to a request
 THREADS_MAX: Final = 1000  # whose last use of a stale path is remembered
+_BEFORE_RESTART: Final = -1.0  # the `unnamed_s` of an earlier daemon's refusal
 
 
 class _Use(NamedTuple):
@@ -48,11 +52,21 @@ class StalePaths:
     """Thread-safe. Each check raises `Conflict` if the kernel has to retry."""
 
     def __init__(
-        self, client: MountClient, nodes: Nodes, expire: Callable[[Node, str], None], retries: StaleRetries
+        self,
+        client: MountClient,
+        nodes: Nodes,
+        expire: Callable[[Node, str], None],
+        retries: StaleRetries,
+        handover: HandoverState,
     ) -> None:
         """`expire` invalidates a dentry after the current request."""
         self._client, self._nodes, self._expire, self._retries = client, nodes, expire, retries
+        self._handover, self._lock = handover, threading.RLock()
         self._uses: dict[int, _Use] = {}  # by thread
+        self._slots: dict[int, int] = {}  # of the refusals, by thread
+        for record, name in handover.stale_paths():
+            self._uses[record.key] = _Use(record.extra, name, _BEFORE_RESTART, is_refused=True)
+            self._slots[record.key] = record.slot
 
     def check(
         self,
@@ -86,7 +100,7 @@ class StalePaths:
         if self._retries.is_retry(caller) or is_kernel_thread(caller):
             return
         refusal = _Use(node.id, name, stale.unnamed_s, is_refused=True)
-        if self._uses.pop(caller.pid, None) == refusal:
+        if self._forget(caller.pid) in (refusal, refusal._replace(unnamed_s=_BEFORE_RESTART)):
             return
         if path == node.cached_path():  # another thread has just found it there, which has reset `unnamed_s`
             return
@@ -111,9 +125,20 @@ class StalePaths:
         return errors.Conflict(f"{node.shown_path!r} was replaced by another client")
 
     def _remember(self, caller: k.Header, use: _Use) -> None:
-        if len(self._uses) >= THREADS_MAX:
-            self._uses = {}
-        self._uses[caller.pid] = use
+        with self._lock:
+            self._forget(caller.pid)
+            if len(self._uses) >= THREADS_MAX:
+                self._forget(next(iter(self._uses)))
+            self._uses[caller.pid] = use
+            if use.is_refused:
+                self._slots[caller.pid] = self._handover.save_stale_path(caller.pid, use.node, use.name)
+
+    def _forget(self, thread: int) -> _Use | None:
+        """Remove and return the last use of a thread."""
+        with self._lock:
+            if thread in self._slots:
+                self._handover.records.drop([self._slots.pop(thread)])
+            return self._uses.pop(thread, None)
 
     def _stale_ancestor(self, node: Node) -> Node | None:
         """Return the lowest of a node and its ancestors that has lost its cached name, and invalidate that name."""

@@ -55,6 +55,7 @@ DEVICE_NUMBER: Final = 29  # of the mounted file system
 CLUSTER_IDENTITY: Final = 30  # as in `GetMasterStatusReply`
 ABANDONED_FILE: Final = 31  # the key is its inode; extra: the request that has reported it
 WAITING_COPY: Final = 32  # data that neither the trash nor the local disk has taken (dfs.mount.data.copies)
+STALE_PATH: Final = 33  # a refusal of the thread `key` (dfs.mount.handlers.stale_paths); extra: the node
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
 RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them
@@ -474,6 +475,14 @@ class HandoverState:
     def save_refusal(self, thread: int, request: int, ended_by: int) -> int:
         """Record that a request fails with ESTALE; return the slot."""
         return self.records.put(REFUSAL, thread, ended_by, request.to_bytes(8, "little"))
+
+    def stale_paths(self) -> Iterator[tuple[Record, str]]:
+        """Yield the last refusal of a stale path for each thread, with the name that it concerned."""
+        return ((record, bytes(record.body).decode("utf-8", "surrogateescape")) for record in self.latest(STALE_PATH))
+
+    def save_stale_path(self, thread: int, node: int, name: str) -> int:
+        """Record that a request is refused because of a stale path; return the slot."""
+        return self.records.put(STALE_PATH, thread, node, name.encode("utf-8", "surrogateescape"))
 
     def new_handle(self) -> int:
         """Return a file or directory handle that no daemon of this mount has used."""

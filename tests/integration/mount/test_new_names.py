@@ -20,6 +20,7 @@ from tests.differential.differences import seeds
 from tests.differential.mount_runner import Worker
 from tests.support.frontends.s3 import new_credentials, running_gateway
 from tests.support.in_process.commands import Dfs
+from tests.support.mount.daemon import Server
 from tests.support.mount.fuse_mounts import cut, require_permission, why_not_mountable
 from tests.support.tiers import sampled
 
@@ -266,6 +267,23 @@ def test_a_retry_passes_while_another_thread_finds_the_old_directory(counted, ot
 
     monkeypatch.setattr(StalePaths, "_status", interleaved)
     assert counted.ask(k.ReadLink(), link) == b"first"
+
+
+def test_a_retry_passes_after_a_restart_of_the_daemon(cluster, other):
+    other.make_directory("/live")
+    server = Server(cluster)
+    try:
+        old = server.node("live")
+        other.rename("/live", "/previous")
+        other.make_directory("/live/new", parents=True)
+        for _ in range(2):  # only the retry passes, and not the next system call
+            server = server.successor()
+            with pytest.raises(Conflict, match="was replaced"):
+                server.ask(k.Lookup("new"), old)
+            server = server.successor()
+            assert server.ask(k.Lookup("new"), old)[:8] == bytes(8)
+    finally:
+        server.end()
 
 
 def test_mkdir_in_a_working_directory_that_was_replaced_long_ago_is_not_refused(counted, other, monkeypatch):
